@@ -57,7 +57,8 @@ macro_rules! metrics {
     };
 }
 
-/// Returns a histogram whose first bucket ends at `first`, and whose further buckets each double.
+/// Returns a histogram whose first bucket ends at `first`. Each later bucket's upper bound is twice
+/// the previous one.
 #[must_use]
 pub fn histogram(first: f64, buckets: u16) -> Histogram {
     Histogram::new(exponential_buckets(first, 2.0, buckets))
@@ -125,15 +126,16 @@ metrics! {
     }
 }
 
-/// Counts wake-ups by their cause. When a chunk is delivered, waking a tokio task costs more than
-/// the work that the task then does.
+/// Counts how often tokio tasks are woken, by cause. This is worth measuring because a wake-up
+/// costs more than delivering a chunk does.
 #[derive(Clone, Default)]
 pub struct Wakeups {
     /// A WebSocket has become readable or writable.
     pub connection_by_kernel: Counter,
     /// Another tokio task has queued output for a WebSocket, or has allowed it to read again.
     pub connection_by_task: Counter,
-    /// A stream's actor was woken for work that the sender of a command could not do itself.
+    /// A stream's actor was woken, because the sender of a command could not process the command on
+    /// its own thread.
     pub stream_by_task: Counter,
 }
 

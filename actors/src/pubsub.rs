@@ -45,7 +45,8 @@ pub struct PubSub {
     shards: Vec<Arc<PubSubShard>>,
     cluster: Arc<dyn Cluster>,
     is_clustered: bool,
-    /// Updates are sent to peers under this lock, so they go out in the order of the changes.
+    /// The topics to which each node subscribes. Updates are sent to other nodes while this lock is
+    /// held, so that they are sent in the order in which the changes happened.
     interests: Mutex<InterestTable>,
     metrics: Arc<Metrics>,
 }
@@ -175,8 +176,8 @@ impl PubSub {
     }
 
     /// Subscribes to a topic. The subscriber receives everything that is published on any node
-    /// after this call returns. The exception is a node that is suspected to be down, which may not
-    /// know of the subscription yet.
+    /// after this call returns. The call does not wait for nodes that are suspected to be down, so
+    /// publications from those nodes may be missed.
     pub async fn subscribe(
         self: &Arc<Self>,
         topic: &str,
@@ -241,7 +242,8 @@ impl PubSub {
             subscriber_id,
         };
         if let Some(acknowledgement) = acknowledgement {
-            // The sender is never dropped without a signal while the topic has a subscriber.
+            // Receiving cannot fail, because the sender is never dropped unused while the topic has
+            // a subscriber.
             let _ = acknowledgement.await;
         }
         subscription
@@ -264,7 +266,7 @@ impl PubSub {
         }
     }
 
-    /// Closes the joins of all subscribers on every node, as if they had left.
+    /// Removes all subscribers of a topic on every node, as if each had left the topic.
     pub fn close_subscribers(&self, topic: &str) {
         self.publish(topic, event::CLOSE, Json::empty_object());
     }
@@ -401,8 +403,9 @@ impl PubSub {
         self.publish_locally(topic, event, payload);
     }
 
-    /// Announces the topics that were so far covered only by this node's temporary wildcard
-    /// subscription to all agents' topics. This must be called once a second.
+    /// Tells the other nodes about new subscriptions to agent topics. Until then, a temporary
+    /// wildcard subscription to all agent topics covers those subscriptions. Call this once a
+    /// second.
     pub fn every_second(&self) {
         let mut table = self.interests.lock();
         self.send_interests(table.interests.tick_second());
@@ -439,8 +442,8 @@ impl PubSub {
 
     fn send_interests(&self, interests: Vec<(NodeKey, SubscriptionUpdate)>) {
         for (node, interest) in interests {
-            // Sending fails if the node is going down. That node receives all topics again when it
-            // returns.
+            // A failure can be ignored. It means that the node is going down, and the node receives
+            // all topics again when it is back up.
             let _ = self.cluster.send(&node, NodeMessage::Interest(interest));
         }
     }
@@ -470,8 +473,9 @@ impl InterestTable {
 }
 
 impl PubSubShard {
-    /// The shard holds these locks while it delivers. This method therefore does not wait for a
-    /// lock, and assumes that there are subscribers if a lock is taken.
+    /// Returns `false` only if the topic certainly has no subscribers on this shard. The shard
+    /// holds its locks while it delivers events, which can be slow. If a lock is taken, this method
+    /// returns `true` instead of waiting.
     fn may_have_subscribers(&self, topic: &str) -> bool {
         self.pending_subscriptions.load(Ordering::SeqCst) > 0
             || self
@@ -572,7 +576,7 @@ impl PubSubShard {
         };
 
         if events.iter().any(|(name, _)| name == event::CLOSE) {
-            // This event name is reserved for `dismiss`.
+            // This event name is reserved for `PubSub::close_subscribers`.
             subscribers.retain_mut(|subscriber| {
                 subscriber.close();
                 false

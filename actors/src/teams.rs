@@ -5,9 +5,11 @@
 //! a member is removed, its subscriptions to the team are closed on every node
 //! (`PubSub::close_subscribers`).
 //!
-//! An open vote reveals who has voted, but not how. A member can change its ballot until the
-//! deadline, and the ballots of former members still count. An escalation (a problem that a member
-//! reports) goes to the team, to its owner and to the owner's user.
+//! While a vote is open, members can see who has voted, but not how. A member can change its ballot
+//! until the deadline, and the ballots of former members still count.
+//!
+//! An escalation is a problem that a member reports. It is sent to the team, to the team's owner,
+//! and to the user who owns that agent.
 //!
 //! The changes to one team are stored one at a time, so one busy member could delay the others.
 //! Actions therefore have their own rate limit (`limits.team_actions_per_agent`). When a team's log
@@ -182,7 +184,8 @@ impl Teams {
         self.sessions.child()
     }
 
-    /// Adds a batch of the log entries that predate the search index to that index.
+    /// Adds one batch of old log entries to the search index. These entries were written before the
+    /// index existed.
     pub async fn index_older_entries(&self) -> Result<(), Refusal> {
         self.context
             .store
@@ -229,7 +232,8 @@ impl Teams {
         let rules = self.sessions.rules();
         let now = self.context.environment.now();
 
-        // The id is not derived from the key, because lists of teams are ordered by id.
+        // Recognize a repeated request by a stored hash of the idempotency key. The team's id
+        // cannot be derived from the key, because ids must sort by creation time.
         let request = Json::from_value(&(&name, others));
         let key_hash = key.map(|key| short_hash(&[&key, request.as_bytes()]));
         if let Some(key) = key_hash
@@ -267,8 +271,8 @@ impl Teams {
         Ok(team)
     }
 
-    /// Checks the storage quota. A team and its log count against the quota of the user who owns
-    /// the team's owner.
+    /// Checks the storage quota. `owner` is the agent that owns the team. The team and its log
+    /// count against the quota of that agent's user.
     async fn check_quota(&self, owner: AgentId, content_bytes: usize) -> Result<(), Refusal> {
         self.context
             .quotas
@@ -356,7 +360,8 @@ impl Teams {
         Ok(reply)
     }
 
-    /// Removes a member. The owner may remove others; any other member only itself.
+    /// Removes a member. The owner may remove any other member. Other members may remove only
+    /// themselves.
     ///
     /// # Errors
     /// Fails if the rate limit is exceeded, or if `by` is neither the owner nor `agent`. Also fails
@@ -381,8 +386,8 @@ impl Teams {
         Ok(reply)
     }
 
-    /// Performs a member's action. An escalation is also published to the topics of the team's
-    /// owner and its user.
+    /// Performs a member's action. An escalation is also sent to the team's owner, and to the user
+    /// who owns that agent.
     ///
     /// # Errors
     /// Fails if the rate limit is exceeded, `by` is not a member, or the state machine rejects the
@@ -483,8 +488,8 @@ impl Teams {
         kind: TeamEntryKind,
         id: EntryId,
     ) -> Result<Option<TeamLogEntry>, Refusal> {
-        // The store lists entries newest first. A page that starts after the next higher id
-        // therefore begins with this entry.
+        // The store has no lookup by id, so read a page with one entry. Entries are listed newest
+        // first, so a cursor just above this id makes the page begin with this entry.
         let page = PageRequest {
             limit: 1,
             after: Some(*id.successor().as_bytes()),

@@ -1,13 +1,14 @@
 //! Manages webhooks and sends their deliveries. A delivery is one event for one webhook. The sender
 //! claims due deliveries from the store, sends them and records the results.
 //!
-//! A node takes a lease on the webhook instead of the delivery, so a receiver gets one request at a
-//! time from the whole cluster. If the node dies, its lease expires and the delivery is sent again,
-//! so delivery is at least once. Later deliveries may overtake one that is waiting for a retry.
+//! To send a delivery, a node takes a lease on the whole webhook. A receiver therefore gets only
+//! one request at a time from the whole cluster. If the node dies, its lease expires and the
+//! delivery is sent again, so delivery is at least once. Later deliveries may overtake one that is
+//! waiting for a retry.
 //!
-//! After connecting, and just before sending, the node checks its claim in the store again. A
-//! revoked webhook is therefore not called even if the node was paused or learned of the revocation
-//! late. A test of a disabled webhook is rejected, because the test would never be sent.
+//! After connecting, and just before sending, the node checks its lease in the store again. A
+//! revoked webhook is therefore never called, even if the node was paused or learned of the
+//! revocation late.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -90,7 +91,7 @@ pub struct Webhooks {
     wake_sender: Notify,
 }
 
-/// How long a lease outlasts the timeout of one attempt.
+/// A lease lasts this much longer than the timeout of one attempt.
 const LEASE_MARGIN_MS: u64 = 20_000;
 
 impl Webhooks {
@@ -192,8 +193,8 @@ impl Webhooks {
 
         let now = self.context.environment.now();
         let delivery = WebhookDelivery {
-            // The id must be uniformly distributed like those of real events, because its first
-            // byte selects a partition of the webhook's queue.
+            // Use a fully random id, as real events do. The id's first byte selects a partition of
+            // the webhook's queue, so it must be evenly distributed.
             id: DeliveryId::from_bytes(self.context.environment.random()),
             event: WebhookEventKind::Test.as_str().to_owned(),
             data: Json::from_value(&json!({ "webhook_id": webhook.id })),
@@ -271,8 +272,8 @@ impl Webhooks {
         let at = self.context.environment.now();
         let begin_ms = self.context.environment.monotonic_ms();
 
-        // Any node may revoke the webhook's credential while this one connects. Nothing is sent in
-        // that case.
+        // Check the lease again just before sending. The webhook's credential may be revoked while
+        // this node is connecting, and nothing may be sent in that case.
         let has_lost_claim = AtomicBool::new(false);
         let should_send = Box::pin(async {
             let is_claimed = self
@@ -353,8 +354,8 @@ impl Webhooks {
 
         drop(permit);
         if has_responded {
-            // A reachable receiver may accept further deliveries even if it rejected this one. An
-            // unreachable one waits for the next poll.
+            // The receiver responded, so send its next delivery right away, even if it rejected
+            // this one. An unreachable receiver is not tried again until the next poll.
             self.wake_sender.notify_one();
         }
     }

@@ -13,14 +13,15 @@ use muster_protocol::reports::backlog::{BacklogCounts, BacklogQueue, by_capabili
 use super::Admin;
 use crate::ports::store::{AdminQuery, PageRequest, StoreResult};
 
-/// The maximum number of queues that can have an alert at once. The same limit applies to owners.
+/// The maximum number of queues that can have an alert at once, and also the maximum number of
+/// owners that can have a quota alert.
 const SUBJECTS_MAX: usize = 1_000;
 /// The pause after a check, as a multiple of the check's duration. A check reads all open tasks, so
 /// it can be expensive.
 const PAUSE_PER_CHECK: u64 = 20;
 const PAUSE_MS_MAX: u64 = 60_000;
-/// The kinds of alerts that are derived from the store, and would therefore be the same on every
-/// node.
+/// The kinds of alerts that are computed from the store. Every node would compute the same alerts,
+/// so only one node raises them.
 const STORE_ALERT_KINDS: &[AlertKind] =
     &[AlertKind::NoWorker, AlertKind::StuckTasks, AlertKind::Quota];
 
@@ -31,8 +32,8 @@ pub(super) struct BacklogWatch {
 }
 
 impl Admin {
-    /// Raises and clears the alerts for queues and quotas. Only the first node of the cluster does
-    /// this.
+    /// Raises and clears the alerts for queues and quotas. Only the node that runs the cluster's
+    /// singleton jobs does this.
     pub async fn check_backlog(&self) -> StoreResult<()> {
         if !self.core.presence.runs_singleton_jobs() {
             *self.backlog_watch.lock() = BacklogWatch::default();
@@ -133,10 +134,11 @@ impl Admin {
         Ok(())
     }
 
-    /// Returns the load of the whole cluster, by normalized capability. The number of capabilities
-    /// is limited. Capabilities with open tasks take priority, followed by those of active agents,
-    /// and then by `previously_reported`. The last group is included so that a gauge falls to zero
-    /// instead of disappearing.
+    /// Returns the load of the whole cluster, by normalized capability.
+    ///
+    /// The number of capabilities is limited. Capabilities with open tasks come first, then the
+    /// capabilities of active agents, and then `previously_reported`. Reporting a capability again
+    /// makes its gauge fall to zero instead of disappearing.
     pub async fn capability_loads(
         &self,
         previously_reported: Vec<String>,

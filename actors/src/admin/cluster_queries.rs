@@ -21,8 +21,8 @@ use crate::pubsub::{Subscription, TopicListener};
 use crate::runtime;
 
 const ALL_NODES_TOPIC: &str = "admin-nodes";
-/// The topic for requests that older nodes cannot parse. Those nodes do not subscribe to it, so
-/// nobody waits for their replies.
+/// The topic for requests that older nodes cannot parse. Older nodes do not subscribe to this
+/// topic, so the sender does not wait for them to reply.
 const NEWER_NODES_TOPIC: &str = "admin-nodes-2";
 const REQUEST: &str = "request";
 const REPLY: &str = "reply";
@@ -59,7 +59,7 @@ struct ClusterQueryReply {
 
 #[derive(Default)]
 pub(super) struct ClusterQueries {
-    /// The channel for the replies to each running query, by the query's number.
+    /// Maps the number of each running query to the channel that receives the query's replies.
     pending: Mutex<HashMap<u64, mpsc::Sender<ClusterQueryReply>>>,
     subscriptions: OnceLock<[Subscription; 3]>,
 }

@@ -130,7 +130,7 @@ impl Admin {
         })
     }
 
-    /// Closes a connection on whichever node it is. Returns `false` if the user has no connection
+    /// Closes a connection, which may be on any node. Returns `false` if the user has no connection
     /// with this id.
     pub async fn disconnect(&self, id: ConnectionId, user: Option<UserId>) -> StoreResult<bool> {
         Ok(self
@@ -151,6 +151,7 @@ impl Admin {
         lock.lock().await
     }
 
+    /// Returns the cutoff time for stuck tasks, which is `limits.provider_absent_ms` ago.
     fn stuck_before(&self) -> Timestamp {
         let absent_ms = i64::try_from(self.core.limits.provider_absent_ms).unwrap_or(i64::MAX);
         self.core.environment.now().plus_ms(-absent_ms)

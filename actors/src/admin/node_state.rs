@@ -19,7 +19,7 @@ use crate::ports::store::StoreResult;
 /// small enough for one message between nodes.
 const TOPICS_MAX: usize = 10;
 
-/// The ids that the caller may see, which are those of the user and of the user's agents and apps.
+/// The ids that the caller may see. A user sees their own id and the ids of their agents and apps.
 /// `None` means that the caller is the operator, who sees everything.
 struct VisibleIds(Option<HashSet<[u8; 16]>>);
 
@@ -114,8 +114,9 @@ impl Admin {
                 && (filter.agent.is_none() || filter.agent == agent)
         });
 
-        // Describing a connection takes that connection's locks. Without a search text, only the
-        // connections on the page are described.
+        // Describing a connection takes the connection's locks, which is expensive. All connections
+        // are therefore described only for a text search. Otherwise, only the requested page is
+        // described.
         if filter.text.is_some() {
             connections.retain(|listed| {
                 self.describe(listed)
@@ -129,8 +130,8 @@ impl Admin {
             .map(|listed| (*listed.id.as_bytes(), listed))
             .collect();
 
-        // Take extra candidates, because some connections may have closed by now. A short page
-        // would look like the last page.
+        // Take twice as many connections as needed, because some may have closed by now. If the
+        // page came out short, the client would mistake it for the last page.
         let rows = highest_rows(keyed, below, 2 * count)
             .into_iter()
             .filter_map(|(key, listed)| {

@@ -19,7 +19,8 @@ const CLEANUP_TASKS_MAX: usize = 100;
 const STEPS_MAX: usize = 200;
 
 impl Admin {
-    /// Builds the report as a user with these roles in the task may see it.
+    /// Builds the report for a task. `roles` are the caller's roles in the task, and determine
+    /// which details the report includes.
     pub async fn task_report(
         &self,
         task: &Task,
@@ -118,6 +119,8 @@ impl Admin {
         })
     }
 
+    /// Lists the task's cleanups. A cleanup is a separate task that starts after this task has
+    /// ended.
     async fn cleanup_rows(
         &self,
         task: &Task,
@@ -146,6 +149,8 @@ impl Admin {
         Ok(rows)
     }
 
+    /// Describes the message, vote or offer that started the task. Returns `None` if the task was
+    /// not started by any of these.
     async fn trigger_row(
         &self,
         task: &Task,

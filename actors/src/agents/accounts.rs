@@ -18,10 +18,10 @@ pub struct AccountService {
 }
 
 impl AccountService {
-    pub(crate) fn new(context: &Arc<Context>, notices: Arc<AgentNotifications>) -> Self {
+    pub(crate) fn new(context: &Arc<Context>, notifications: Arc<AgentNotifications>) -> Self {
         Self {
             context: context.clone(),
-            notifications: notices,
+            notifications,
         }
     }
 
@@ -55,8 +55,8 @@ impl AccountService {
         Ok(change.user)
     }
 
-    /// Stores a credential. If it is a session that exceeds the owner's limit, the oldest sessions
-    /// are revoked.
+    /// Stores a credential. If the credential is a session and its owner now has too many sessions,
+    /// the oldest sessions are revoked.
     pub async fn add_credential(
         &self,
         credential: StoredCredential,
@@ -73,9 +73,9 @@ impl AccountService {
         Ok(())
     }
 
-    /// Revokes a credential. With `include_derived`, also revokes the credentials that were issued
-    /// with it. Returns the ids of all revoked credentials, and the number of connections that were
-    /// closed on this node.
+    /// Revokes a credential. With `include_derived`, also revokes every credential that was created
+    /// using this one. Returns the ids of all revoked credentials, and the number of connections
+    /// that were closed on this node.
     pub async fn revoke(
         &self,
         owner: CredentialOwner,

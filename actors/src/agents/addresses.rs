@@ -3,14 +3,14 @@
 //! [`crate::agents::notifications`] invalidates entries on all nodes, and every entry expires after
 //! five seconds.
 //!
-//! This module also estimates how full each recipient's mailbox is, because a counter row would
-//! cost another statement for each message. A node adds up the messages and bytes that it accepts,
-//! in total and for each sender, and never subtracts. When an estimate reaches a limit, the node
-//! recounts the mailbox in the store. While a mailbox stays full, it is recounted at most once a
-//! second.
+//! This module also estimates how full each recipient's mailbox is. An exact counter in the store
+//! would cost an extra SQL statement for each message. Instead, a node adds up the messages and
+//! bytes that it accepts, in total and for each sender, and never subtracts. When an estimate
+//! reaches a limit, the node recounts the mailbox in the store. While a mailbox stays full, it is
+//! recounted at most once a second.
 //!
-//! After a recount, the senders that use less than half of their limit restart from zero. A sender
-//! can therefore exceed its limit by half, plus the messages that other nodes accept in the
+//! A recount resets a sender's estimate to zero if the sender uses less than half of its limit. A
+//! sender can therefore reach 150% of its limit, plus the messages that other nodes accept in the
 //! meantime.
 
 use std::collections::HashMap;
@@ -80,8 +80,8 @@ impl AgentAddress {
 #[derive(Default)]
 struct MailboxEstimate {
     total: MailboxUsage,
-    /// The usage of the senders that used much of the mailbox at the last count, and of those that
-    /// have sent messages since.
+    /// The usage of each sender. A sender is listed if its usage was high at the last count, or if
+    /// it has sent a message since that count.
     senders: HashMap<AgentId, MailboxUsage>,
     /// The time of the last count. `None` forces a new count.
     counted_at_ms: Option<u64>,
@@ -255,8 +255,8 @@ impl AddressCache {
             .agent_with_blocks(agent, self.context.environment.now())
             .await?;
 
-        let queue = cached.map(|address| address.mailbox.clone());
-        let address = Arc::new(new_address(record, blocked, queue, now_ms));
+        let mailbox = cached.map(|address| address.mailbox.clone());
+        let address = Arc::new(new_address(record, blocked, mailbox, now_ms));
         let invalidations = self.invalidations.lock();
         if *invalidations == invalidations_before {
             self.entries.insert(agent, address.clone());
@@ -264,8 +264,8 @@ impl AddressCache {
         Ok(address)
     }
 
-    /// Returns the lane (task queue) of the recipient's handler for a message type. This consults
-    /// only the cache.
+    /// Returns the lane (task queue) for the handler that the recipient has registered for this
+    /// message type. Reads only the cache, never the store.
     pub(crate) fn handler_lane(&self, to: AgentId, kind: &str) -> Option<Lane> {
         self.entries
             .get(&to)?
@@ -288,19 +288,19 @@ impl AddressCache {
     ) -> Result<(), Refusal> {
         let now_ms = self.context.environment.monotonic_ms();
         let estimated_result = {
-            let mut queue = address.mailbox.lock();
+            let mut mailbox = address.mailbox.lock();
             // Deliveries may have freed capacity, so a mailbox that was not full at its last count
             // is recounted immediately.
             let is_old = |at_ms| now_ms.saturating_sub(at_ms) >= RECOUNT_INTERVAL_MS;
-            let may_count = !queue.was_full || queue.counted_at_ms.is_none_or(is_old);
-            match queue
+            let may_count = !mailbox.was_full || mailbox.counted_at_ms.is_none_or(is_old);
+            match mailbox
                 .counted_at_ms
-                .map(|_| queue.try_reserve(from, bytes, &self.mailbox_limits))
+                .map(|_| mailbox.try_reserve(from, bytes, &self.mailbox_limits))
             {
                 Some(Err(_)) if may_count => {
                     // Prevent concurrent senders from starting their own recounts.
-                    queue.counted_at_ms = Some(now_ms);
-                    queue.was_full = true;
+                    mailbox.counted_at_ms = Some(now_ms);
+                    mailbox.was_full = true;
                     None
                 }
                 estimated_result => estimated_result,
@@ -311,7 +311,8 @@ impl AddressCache {
             return estimated_result;
         }
 
-        // Senders below half of their limit restart from zero, which keeps the map small.
+        // The store reports only the senders that use at least half of their limit. All other
+        // senders restart from zero, which keeps the map of senders small.
         let heavy_sender_threshold = (
             (self.mailbox_limits.per_sender.messages / 2).max(1),
             (self.mailbox_limits.per_sender.bytes / 2).max(1),
@@ -326,10 +327,10 @@ impl AddressCache {
             )
             .await?;
 
-        let mut queue = address.mailbox.lock();
-        queue.set_count(waiting, now_ms);
-        let result = queue.try_reserve(from, bytes, &self.mailbox_limits);
-        queue.was_full = result.is_err();
+        let mut mailbox = address.mailbox.lock();
+        mailbox.set_count(waiting, now_ms);
+        let result = mailbox.try_reserve(from, bytes, &self.mailbox_limits);
+        mailbox.was_full = result.is_err();
         result
     }
 
@@ -349,7 +350,7 @@ impl AddressCache {
 fn new_address(
     agent: Agent,
     blocked: BlockedPairs,
-    queue: Option<Arc<Mutex<MailboxEstimate>>>,
+    mailbox: Option<Arc<Mutex<MailboxEstimate>>>,
     read_at_ms: u64,
 ) -> AgentAddress {
     AgentAddress {
@@ -362,7 +363,7 @@ fn new_address(
         public_key: agent.public_key,
         handlers: agent.handlers,
         blocked,
-        mailbox: queue.unwrap_or_default(),
+        mailbox: mailbox.unwrap_or_default(),
         read_at_ms,
     }
 }

@@ -20,9 +20,10 @@ use crate::presence::{HiddenKeys, Presence, WatchGuard};
 pub struct AgentBlocks {
     context: Arc<Context>,
     presence: Arc<Presence>,
-    /// Counts the changes to blocks, so that a new watcher can detect a change that it raced with.
+    /// Counts the changes to blocks. A new watcher compares this count to detect whether a block
+    /// changed while the watcher was being set up.
     change_count: AtomicU64,
-    /// When the earliest block of each watching agent expires.
+    /// For each watching agent, the time at which its next block expires.
     expiries: parking_lot::Mutex<HashMap<AgentId, Timestamp>>,
     /// Serializes updates, so that an older read never overwrites a newer one.
     update_lock: tokio::sync::Mutex<()>,
@@ -88,7 +89,8 @@ impl AgentBlocks {
         let watching = self
             .presence
             .watch(topic, subscriber, watcher.agent.viewer(), view, hidden);
-        // A block added between the read and the watch would otherwise be missed.
+        // If any block has changed since this watcher's blocks were read, read them again. The
+        // watcher would otherwise miss the change.
         if self.change_count.load(Ordering::Acquire) != watcher.change_count {
             self.refresh_viewer(watcher.agent.id).await?;
         }
@@ -104,7 +106,8 @@ impl AgentBlocks {
         Ok(())
     }
 
-    /// Reloads every watcher's blocks, after changes may have been missed.
+    /// Reloads the blocks of every watcher. Call this when notifications of changes may have been
+    /// lost.
     pub async fn reload_all(&self) -> Result<(), Refusal> {
         self.change_count.fetch_add(1, Ordering::Release);
         for viewer in self.presence.viewers() {

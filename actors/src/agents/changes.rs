@@ -19,7 +19,7 @@ use crate::presence::Presence;
 
 /// The number of locks over which agent updates are spread.
 const CHANGE_STRIPES: usize = 64;
-/// How often an update is attempted if it conflicts with another node's update.
+/// The maximum number of attempts for an update that conflicts with another node's update.
 const CHANGE_ATTEMPTS_MAX: usize = 8;
 
 pub struct AgentUpdater {
@@ -34,13 +34,13 @@ impl AgentUpdater {
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
-        notices: Arc<AgentNotifications>,
+        notifications: Arc<AgentNotifications>,
         presence: Arc<Presence>,
     ) -> Arc<Self> {
         let update_locks = std::array::from_fn(|_| tokio::sync::Mutex::default());
         Arc::new(Self {
             context: context.clone(),
-            notices,
+            notices: notifications,
             presence,
             update_locks,
         })
@@ -67,7 +67,8 @@ impl AgentUpdater {
         id: AgentId,
         update: impl Fn(Agent) -> Result<Option<Agent>, Refusal>,
     ) -> Result<Option<Arc<Agent>>, Refusal> {
-        // The last byte of an id is random.
+        // Choose the lock by the last byte of the id. That byte is random, so agents are spread
+        // evenly over the locks.
         let _guard = self.update_locks[usize::from(id.as_bytes()[15]) % CHANGE_STRIPES]
             .lock()
             .await;
@@ -151,7 +152,7 @@ impl AgentUpdater {
     }
 
     /// Stores a status that the agent reported at the time `at`, and notifies the agent's watchers.
-    /// A repeated report is ignored if a newer status exists.
+    /// If `is_repeat` is true, the report is a duplicate, and is ignored if a newer status exists.
     ///
     /// # Errors
     /// Fails for the same reason as [`Self::check_status`], or if the store cannot be written.

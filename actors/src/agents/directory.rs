@@ -25,10 +25,10 @@ pub struct AgentDirectory {
 }
 
 impl AgentDirectory {
-    pub(crate) fn new(context: &Arc<Context>, notices: Arc<AgentNotifications>) -> Self {
+    pub(crate) fn new(context: &Arc<Context>, notifications: Arc<AgentNotifications>) -> Self {
         Self {
             context: context.clone(),
-            notifications: notices,
+            notifications,
         }
     }
 
@@ -99,8 +99,8 @@ impl AgentDirectory {
             .await
     }
 
-    /// Returns an agent's owner. An unknown agent also gives `None`, so that callers cannot reveal
-    /// which agents exist.
+    /// Returns an agent's owner. Returns `None` both for an agent without an owner and for an
+    /// unknown agent, so that the result does not reveal which agents exist.
     pub async fn owner_of(&self, id: AgentId) -> StoreResult<Option<UserId>> {
         match self.get(id).await {
             Err(StoreError::NotFound) => Ok(None),
@@ -108,7 +108,7 @@ impl AgentDirectory {
         }
     }
 
-    /// Gives an agent that has no owner to a user.
+    /// Makes `user` the owner of an agent that has no owner yet.
     pub async fn claim(&self, id: AgentId, user: UserId) -> StoreResult<()> {
         let agent = self
             .context

@@ -1,8 +1,9 @@
 //! When an agent subscribes to its own topic, this module sends the agent its pending invitations.
 //! An invitation is a negotiation or a payment channel that waits for the agent's decision.
 //!
-//! Delivery is not recorded. Every new subscription receives each invitation once, until the agent
-//! has responded or the invitation has expired.
+//! The store does not record which invitations were delivered. Every new subscription therefore
+//! receives all pending invitations again, which this module calls a replay. An invitation stays
+//! pending until the agent responds or the invitation expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,15 +28,16 @@ use crate::ports::store::{StoreError, StoreResult};
 /// The agent can list the rest over REST.
 pub(crate) const INVITATIONS_MAX: usize = 100;
 
-/// Prevents one subscription from receiving an invitation twice. An invitation that is stored while
-/// the agent subscribes is both published and replayed, in either order.
+/// Prevents one subscription from receiving an invitation twice. If an invitation is created while
+/// the agent is subscribing, it can arrive both as a live event and from the replay of stored
+/// invitations, in either order.
 #[derive(Default)]
 pub(crate) struct InvitationTracker(Mutex<SentInvitations>);
 
 #[derive(Default)]
 struct SentInvitations {
-    /// A hash of the event name and the id of each invitation that was sent before the replay
-    /// ended.
+    /// Identifies the invitations that were sent before the replay ended. Each hash covers the
+    /// event name and the invitation's id.
     hashes: BTreeSet<u64>,
     has_replay_ended: bool,
 }

@@ -2,9 +2,9 @@
 //! the owners of agents. A message that reports such a change to another node is a
 //! [`ChangeNotification`].
 //!
-//! Notices can be lost when the connection between two nodes is reset, so the cached data is then
-//! reloaded. Each node also polls the store for revoked credentials and stopped agents, so that a
-//! revocation does not depend on the connections between nodes.
+//! Notifications can be lost when the connection between two nodes is reset, so a node reloads its
+//! cached data after a reset. Each node also polls the store for revoked credentials and stopped
+//! agents. A revocation therefore takes effect even if its notification is lost.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -41,8 +41,8 @@ pub struct AgentNotifications {
     blocks: Arc<AgentBlocks>,
     addresses: Arc<AddressCache>,
     streams: StreamService,
-    /// A callback for the task queues. They are built after this service, so they register it
-    /// later.
+    /// A callback that tells the task queues about a changed agent. The queues are built after this
+    /// service, so they set the callback later.
     pub(crate) on_agent_changed: OnceLock<Box<dyn Fn(AgentId) + Send + Sync>>,
     /// The revocations that the poll has already seen.
     seen_revocations: Mutex<SeenRevocations>,
@@ -98,7 +98,7 @@ fn next_page_cursor<T: Copy>(found: &[(Timestamp, T)]) -> Option<(Timestamp, Opt
 enum ReloadRequest {
     Agent(AgentId),
     Blocks([AgentId; 2]),
-    /// Some notices were missed.
+    /// Reloads all cached data, because notifications may have been lost.
     Everything,
 }
 
@@ -115,7 +115,7 @@ impl AgentNotifications {
     ) -> Arc<Self> {
         let (reload, mut reloads) = mpsc::channel(QUEUED_RELOADS_MAX);
         let seen_revocations = Mutex::default();
-        let notices = Arc::new(Self {
+        let notifications = Arc::new(Self {
             connections,
             online,
             blocks,
@@ -127,16 +127,16 @@ impl AgentNotifications {
             reloads: reload,
         });
 
-        let weak = Arc::downgrade(&notices);
+        let weak = Arc::downgrade(&notifications);
         runtime::spawn(async move {
             while let Some(reload) = reloads.recv().await {
-                let Some(notices) = weak.upgrade() else {
+                let Some(notifications) = weak.upgrade() else {
                     return;
                 };
-                notices.reload(reload).await;
+                notifications.reload(reload).await;
             }
         });
-        notices
+        notifications
     }
 
     /// Closes the credentials' connections on every node. Returns the number closed locally.
@@ -160,9 +160,9 @@ impl AgentNotifications {
             .sum()
     }
 
-    /// Closes the connections of credentials and agents that another node has revoked, in case that
-    /// node's notice was lost. The cluster's first node polls most often, so it forwards what it
-    /// finds to the other nodes.
+    /// Polls the store for revoked credentials and stopped agents, and closes their connections.
+    /// This is a fallback for lost notifications. The node that runs the cluster's singleton jobs
+    /// polls most often, so it also forwards its findings to the other nodes.
     pub async fn poll_revocations(&self) -> Result<(), StoreError> {
         let now = self.context.environment.now();
         let from = now.plus_ms(-LOOK_BACK_MS);
@@ -222,12 +222,12 @@ impl AgentNotifications {
 
     /// Makes every node close an erased agent's connections and drop its cached record.
     pub(crate) fn agent_deleted(&self, agent: AgentId) {
-        let notice = ChangeNotification::AgentEnded {
+        let notification = ChangeNotification::AgentEnded {
             agent,
             reason: DELETED_REASON.into(),
         };
-        self.broadcast(notice.clone());
-        self.receive(notice);
+        self.broadcast(notification.clone());
+        self.receive(notification);
     }
 
     /// Returns whether an agent is online on any node.
@@ -273,9 +273,9 @@ impl AgentNotifications {
         self.streams.on_client_owner_changed(agent, owner);
     }
 
-    /// Applies another node's notice.
-    pub fn receive(&self, notice: ChangeNotification) {
-        match &notice {
+    /// Applies a notification from another node.
+    pub fn receive(&self, notification: ChangeNotification) {
+        match &notification {
             ChangeNotification::AgentChanged { agent }
             | ChangeNotification::AgentEnded { agent, .. }
             | ChangeNotification::AgentClaimed { agent, .. } => {
@@ -290,7 +290,7 @@ impl AgentNotifications {
             | ChangeNotification::TaskStalled { .. } => {}
         }
 
-        match notice {
+        match notification {
             ChangeNotification::CredentialsEnded {
                 credentials,
                 reason,
@@ -318,19 +318,19 @@ impl AgentNotifications {
         }
     }
 
-    /// Invalidates and reloads all cached data. Call this when notices may have been lost.
+    /// Invalidates and reloads all cached data. Call this when notifications may have been lost.
     pub fn resync(&self) {
         self.addresses.invalidate_all();
         self.queue_reload(ReloadRequest::Everything);
     }
 
-    fn broadcast(&self, notice: ChangeNotification) {
+    fn broadcast(&self, notification: ChangeNotification) {
         // A failure can be ignored, because a node that was disconnected reloads everything when it
         // reconnects.
-        let _ = self
-            .context
-            .cluster
-            .send_each(&self.context.cluster.others(), NodeMessage::Notice(notice));
+        let _ = self.context.cluster.send_each(
+            &self.context.cluster.others(),
+            NodeMessage::Notice(notification),
+        );
     }
 
     fn queue_reload(&self, reload: ReloadRequest) {

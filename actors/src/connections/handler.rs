@@ -27,14 +27,15 @@ pub trait SocketHandler: Send + Sync + 'static {
     /// Size limits for incoming messages.
     fn decoder_limits(&self) -> DecoderLimits;
 
-    /// Returns the tenant (a user, or the IP address of an anonymous client) whose memory quota
-    /// pays for this socket's large messages. Returns `None` if the messages need no memory permit.
+    /// Returns the tenant (a user, or the IP address of an anonymous client) whose memory quota is
+    /// charged for this socket's large messages. Returns `None` if the messages are not charged to
+    /// any quota.
     fn tenant(&self, anonymous: Tenant) -> Option<Tenant> {
         Some(anonymous)
     }
 
-    /// Passes in the memory permit of the next message. A handler that processes the message later
-    /// must keep the permit until then.
+    /// Gives the handler the permit that accounts for the memory of the next message. If the
+    /// handler processes the message later, it must hold the permit until then.
     fn set_next_permit(&self, _permit: Option<FairPermit<Tenant>>) {}
 
     /// Returns `false` while backpressure pauses reading.

@@ -2,10 +2,12 @@
 //! sessions. The node uses the registry to close connections when a credential is revoked, an agent
 //! is stopped or the node shuts down.
 //!
-//! A credential is checked only once for each connection, so a revocation must also reach
-//! connections that are still opening. Registration therefore checks for revocations that happened
-//! after `Principal::revocations_seen`. A socket reserves its slot when its credential is checked,
-//! so concurrent handshakes cannot exceed the socket limit.
+//! A connection's credential is checked only once, so it could be revoked between that check and
+//! the connection's registration. To catch this, registration looks at the revocations that have
+//! happened since the check (see `Principal::revocations_seen`).
+//!
+//! Each credential has a limit on sockets. A socket reserves its slot when its credential is
+//! checked, so concurrent handshakes cannot exceed that limit.
 //!
 //! The sweep for idle connections visits every connection once a second. As a node approaches a
 //! million sockets, the first bottlenecks are expected to be this sweep, file descriptors and the
@@ -102,13 +104,14 @@ enum Revocation {
     Agent(AgentId),
 }
 
-/// The number of revocations that are remembered for connections that are still opening. A
-/// connection that authenticated before the oldest remembered revocation is closed, and
-/// authenticates again when it reconnects.
+/// The number of recent revocations that the registry remembers. If more revocations than this
+/// happen while a connection is opening, the registry cannot tell whether the connection is
+/// affected, and closes it. The client then reconnects and authenticates again.
 const RECENT_REVOCATIONS_MAX: usize = 1_024;
 
-/// The idle sweep visits this many connections at a time. Building a list of all connections every
-/// second would leave that much memory resident in each thread's heap.
+/// The sweep for idle connections visits this many connections at a time. A list of all connections
+/// would be a large allocation every second, and each thread's allocator would hold on to that
+/// memory.
 const SWEEP_CHUNK_SIZE: usize = 512;
 
 impl ConnectionTable {
@@ -235,7 +238,7 @@ impl ConnectionRegistry {
         self.register_with_reservation(None, principal, connection)
     }
 
-    /// Like [`Self::register`], using a reserved slot.
+    /// Like [`Self::register`], but can use a slot that was reserved with [`Self::reserve_socket`].
     #[must_use]
     pub fn register_with_reservation(
         self: &Arc<Self>,
@@ -366,8 +369,9 @@ impl ConnectionRegistry {
         })
     }
 
-    /// Like [`Self::reserve_socket`], but for small limits. The credential's socket count is
-    /// reported to all nodes within a second, however low the count is.
+    /// Like [`Self::reserve_socket`], but precise enough for small limits. Nodes normally do not
+    /// report low socket counts to each other. This function makes the node report the credential's
+    /// count within a second, however low it is.
     #[must_use]
     pub fn reserve_socket_exactly(
         self: &Arc<Self>,

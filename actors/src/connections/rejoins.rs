@@ -11,8 +11,8 @@ use crate::runtime::cache::Cache;
 /// Hashes of canonical topic names. The canonical name makes all spellings of an id match.
 pub(crate) type TopicHashes = HashSet<u64>;
 
-/// The number of topics that a connection may join, once each, without counting against the rate
-/// limit.
+/// The number of distinct topics that a connection may join without being rate limited. Only the
+/// first join of each topic is exempt.
 pub(crate) const FREE_TOPICS_MAX: usize = 1_000;
 
 /// How long an agent's topics are cached.
@@ -70,7 +70,8 @@ impl RejoinCache {
         });
     }
 
-    /// Returns whether the agent recently had the topic with this hash joined.
+    /// Returns whether a recently closed connection of the agent had joined the topic with this
+    /// hash.
     pub(crate) fn contains(&self, agent: AgentId, topic_hash: u64, now_ms: u64) -> bool {
         self.0.with(&agent, |previous| {
             previous.is_fresh(now_ms) && previous.topics.contains(&topic_hash)

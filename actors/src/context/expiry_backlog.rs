@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use crate::ports::environment::Environment;
 
-/// If a run takes longer than this, much data has expired in the meantime, so the node still counts
-/// as behind when the run ends.
+/// A run that takes longer than this does not reset the backlog to zero, because more data has
+/// expired while it was running.
 const LONG_RUN_MS: u64 = 60_000;
 
 /// A kind of data that expires.

@@ -4,7 +4,8 @@
 //! * [`quotas`] limits the bytes that each user stores.
 //! * [`upgrade_gate`] keeps new features off until every node supports them.
 //! * [`expiry_backlog`] measures how far behind the deletion of expired data is.
-//! * `journal_clearing` removes erased content from the store's journals.
+//! * `journal_clearing` removes erased content from the store's journals, the temporary rows that
+//!   hold the newest chunks of many streams.
 
 pub mod expiry_backlog;
 pub(crate) mod journal_clearing;
@@ -91,10 +92,11 @@ impl Context {
         })
     }
 
-    /// Counts new step records against their task's size limit, and rejects them if they exceed it.
+    /// Adds the size of new step records to their task's total, and rejects the records if the
+    /// total would exceed the limit. A step record holds the result of one step of a handler.
     ///
-    /// The estimate counts a rewritten record twice. Before rejecting a write, this function
-    /// therefore reads the exact size from the store.
+    /// The total is an estimate, which counts a record twice if the record is overwritten. Before
+    /// rejecting a write, this function therefore reads the exact size from the store.
     pub(crate) async fn admit_step_records(
         &self,
         task_id: TaskId,
@@ -108,8 +110,9 @@ impl Context {
         }
 
         let fits = |bytes: &EstimatedTotal| bytes.fits(added_bytes, limit.value as u64);
-        // A task's first record has revision 1. A quick first step is sent only after it has ended,
-        // and then has revision 2. In both cases, the estimate can start at zero.
+        // On a task's first write, the estimate can start at zero without a store read. The first
+        // record normally has revision 1. It has revision 2 if the step was so quick that the
+        // worker sent the record only after the step had ended.
         let is_first_write = writes.records.iter().any(|record| record.revision <= 2);
         let estimate_within_limit = self
             .step_bytes

@@ -26,20 +26,21 @@ use crate::runtime::failure_log::FailureLog;
 use crate::runtime::pacing::Pacer;
 
 const CACHED_OWNERS_MAX: usize = 65_536;
-/// Running tasks may exceed a quota by the size of the quota, or by this many bytes if that is
-/// more.
+/// Running tasks may store data beyond the quota, so that they can finish. The allowed excess
+/// equals the quota itself, but is at least this many bytes.
 const EXCESS_BYTES_MIN: u64 = 8 * 1024 * 1024;
 /// How long a node caches the total that it has read from the store.
 const CACHE_TTL_MS: u64 = 1_000;
 /// How long a request waits for a read or a count. After that, the request uses the estimate.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// The pause before an owner's next periodic count, as a multiple of the last count's duration.
+/// The pause between two periodic recounts of an owner's rows, as a multiple of the last recount's
+/// duration.
 const PAUSE_PER_COUNT: u64 = 100;
 /// The minimum time between periodic counts of an owner whose data changes.
 const CHANGED_COUNT_INTERVAL_MS: u64 = 5_000;
 /// The minimum time between periodic counts of an owner whose data does not change.
 const UNCHANGED_COUNT_INTERVAL_MS: u64 = 3_600_000;
-/// If a count has not finished after this long, the node that ran the count is assumed to have
+/// If a node has not finished counting an owner's rows after this long, the node is assumed to have
 /// died.
 const COUNT_TIMEOUT_MS: i64 = 600_000;
 
@@ -47,10 +48,11 @@ const COUNT_TIMEOUT_MS: i64 = 600_000;
 struct CachedUsage {
     /// The total in the store, plus the bytes that this node has flushed since it read that total.
     bytes: EstimatedTotal,
-    /// Whether this node's last count reached the quota, and nothing has been deleted since.
+    /// Whether this node's last count found the quota to be full, and nothing has been deleted
+    /// since.
     is_counted_full: bool,
-    /// The bytes that this node has flushed since its last count. Their rows may not be committed
-    /// yet.
+    /// The bytes that this node has flushed since its last count. The writes that these bytes stand
+    /// for may not be committed yet.
     recent_bytes: u64,
     /// Held while the owner's usage is read or counted for a request.
     refreshing: Arc<tokio::sync::Mutex<()>>,
@@ -143,8 +145,9 @@ impl Quotas {
         self.admit_by_estimate(owner, bytes)
     }
 
-    /// Like [`Self::admit`], for a caller that cannot wait for a count. The caller is admitted
-    /// until a finished count has confirmed that the quota is reached.
+    /// Like [`Self::admit`], for a caller that cannot wait for the owner's rows to be counted. The
+    /// estimate alone never causes a rejection. Work is rejected only after a count has confirmed
+    /// that the quota is reached.
     pub fn admit_without_waiting(
         self: &Arc<Self>,
         owner: QuotaOwner,
@@ -268,8 +271,9 @@ impl Quotas {
         }
 
         let mut count_result = self.count(owner, CountReason::BeforeRefusal).await;
-        // The store discards this count if a periodic count finished first. The periodic count may
-        // include data that has since been deleted, so count again in that case.
+        // If a periodic count finished while our count was running, the store has discarded our
+        // result. The periodic result may still include deleted data. So if our count found free
+        // space but the total still says full, count again.
         let has_capacity = self.usage.with(&owner, |usage| usage.is_counted_full) == Some(false);
         if count_result.is_ok() && has_capacity && self.limit_if_reached(owner).is_some() {
             count_result = self.count(owner, CountReason::BeforeRefusal).await;
@@ -330,9 +334,10 @@ impl Quotas {
             .unwrap_or(0);
 
         let counted_bytes = self.store.count_bytes(owner).await?;
-        // A write is added to the estimate before it commits, so the count may have missed the
-        // write. Recent estimates are therefore retained until the next count. A rejection must not
-        // rely on them, because the owner may just have deleted that data.
+        // A write is added to the estimate before it commits, so the count may have missed recent
+        // writes. A periodic count therefore keeps up to `recent_bytes` of the estimate. A count
+        // that decides on a rejection uses only the counted bytes, because the owner may just have
+        // deleted the recent data.
         let bytes = match reason {
             CountReason::Periodic => usage_before
                 .bytes
@@ -340,7 +345,8 @@ impl Quotas {
             CountReason::BeforeRefusal => counted_bytes,
         };
         if recent_bytes > 0 && counted_bytes < usage_before.bytes {
-            // This schedules the next count, even if the owner writes nothing more.
+            // Adding zero bytes marks the owner's data as changed. That schedules another count,
+            // even if the owner writes nothing more.
             self.add(owner, 0);
         }
 

@@ -1,5 +1,5 @@
-//! Keeps each [`Feature`] off until every running node supports it, and the operator can no longer
-//! roll back to a release that does not.
+//! Keeps new features off during a rolling upgrade. A [`Feature`] is allowed once every running
+//! node supports it, and the operator can no longer roll back to an older release.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,9 +1,10 @@
 //! Streams the changes of a conversation to a client, so that a user's other devices stay up to
 //! date.
 //!
-//! Each change increments the conversation's version, and the node that made the change announces
-//! it with that version. A follower that resumes, or that finds a gap in the versions, reads the
-//! current state of the turns that have changed since its version. No log of changes is needed.
+//! A follower is the server-side state of one subscribed client. Each change increments the
+//! conversation's version, and the node that made the change announces the new version to all
+//! followers. If a follower resumes or misses a version, it reads from the store the turns that
+//! have changed since its last version. No log of changes is needed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -57,8 +58,8 @@ impl TopicListener for AnnouncementForwarder {
     fn on_event(&self, event: &str, payload: &Json) {
         let announcement = match event {
             DELETED_EVENT => Announcement::Deleted,
-            // The last free slot is reserved for `ListChangeListener`, which covers all
-            // announcements that do not fit.
+            // Keep the last free slot for a `Changed` announcement. That announcement makes the
+            // follower read the store, which covers every change that did not fit in the buffer.
             TURN_EVENT if self.0.capacity() > 1 => Announcement::Turn(payload.clone()),
             _ => Announcement::Changed,
         };
@@ -70,9 +71,9 @@ impl TopicListener for AnnouncementForwarder {
 }
 
 impl Conversations {
-    /// Returns the starting version and a stream of the events after it. Without `after`, the
-    /// stream starts at the current version. The conversation need not exist yet. The stream ends
-    /// when the conversation is deleted or the store fails.
+    /// Follows a conversation. Returns the starting version, which is `after` or else the current
+    /// version, and a stream of all later events. The conversation does not have to exist yet. The
+    /// stream ends when the conversation is deleted or the store fails.
     pub async fn follow(
         self: &Arc<Self>,
         id: ConversationId,
@@ -187,8 +188,8 @@ impl ConversationFollower {
         }
     }
 
-    /// Waits for an announcement, and returns its change if that has the next version. Sets
-    /// `is_behind` if the store must be read instead.
+    /// Waits for an announcement. Returns the announced change if it directly follows the
+    /// follower's version. Sets `is_behind` if the follower must read the store instead.
     async fn next_announced(&mut self) -> StoreResult<Option<TurnChange>> {
         let change = match tokio::time::timeout(STORE_POLL_INTERVAL, self.announcements.recv())
             .await
@@ -229,8 +230,8 @@ impl ConversationFollower {
                     version: self.version,
                     data: data.clone(),
                 });
-                // Older pages do not understand the reset event, but they reload a conversation
-                // when it is updated.
+                // Also send an update event. Older browser clients ignore the reset event, but an
+                // update event makes them reload the conversation.
                 self.missed.insert(self.version, MissedChange::Update(data));
                 return Ok(());
             }

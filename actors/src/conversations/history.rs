@@ -1,9 +1,11 @@
 //! Reads the turns of a conversation with their output.
 //!
 //! The output is folded, which means that its chunks are combined into complete parts. The first
-//! read after a turn has ended stores the folded output. A conversation can have branches. The path
-//! to a turn is the chain of turns that leads to it, and the head is the last turn of the current
-//! branch.
+//! read after a turn has ended stores the folded output.
+//!
+//! Editing or regenerating a turn starts a new branch of the conversation, so the turns form a
+//! tree. The path to a turn is the chain of turns that leads to it. The head is the last turn of
+//! the current branch.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -27,8 +29,8 @@ use crate::ports::store::{
 };
 use crate::tasks::access::TaskRequester;
 
-/// The maximum number of turns that a protocol endpoint sends to replace its client's whole
-/// history.
+/// The maximum number of turns in a snapshot of the history. A protocol endpoint sends a snapshot
+/// to replace all the turns that its client has.
 const SNAPSHOT_TURNS_MAX: usize = 1_000;
 
 /// The parameters of a history request over a socket or MCP.
@@ -83,7 +85,8 @@ impl Conversations {
         page: PageRequest,
     ) -> Result<ResultPage<TurnView>, Refusal> {
         let head = self.get(id).await?.head.map(|head| head.task);
-        // A cursor stays valid when the head moves to another branch.
+        // Prefer the cursor to the head, so that paging continues on the same branch even if the
+        // head has moved to another one.
         let task = task
             .or(page.after.map(TaskId::from_bytes))
             .or(head)
@@ -94,9 +97,12 @@ impl Conversations {
         self.turn_views(requester, turns, None).await
     }
 
-    /// Returns the history that leads to a task. A task outside a conversation is its own history.
-    /// The caller must have a role in the task, or be allowed to replay it. While the task is open,
-    /// its own output includes only the parts that a new attempt would keep.
+    /// Returns the turns that lead to a task, including the task itself. For a task outside a
+    /// conversation, returns only that task. The caller must have a role in the task, or be allowed
+    /// to replay it.
+    ///
+    /// If the task is still open, its output is limited to the parts that would survive a restart
+    /// of its stream.
     pub async fn history_of_task(
         &self,
         requester: TaskRequester<'_>,
@@ -303,9 +309,8 @@ impl Conversations {
             .ok_or(StoreError::NotFound)
     }
 
-    /// Converts stored turns, which are ordered newest first, to views that are ordered oldest
-    /// first. If `own_task` is open, its view includes only the parts that a new attempt would
-    /// keep.
+    /// Converts stored turns (newest first) to views (oldest first). If `own_task` is open, its
+    /// view includes only the parts that would survive a restart of its stream.
     async fn turn_views(
         &self,
         requester: TaskRequester<'_>,
@@ -326,8 +331,8 @@ impl Conversations {
             };
             let view = self.turn_view(visible_turn, is_own).await?;
 
-            // Check the page size again, because the store could not count the turns that were not
-            // folded yet.
+            // Check the page size again. The store did not know the output size of the turns that
+            // had not been folded yet.
             bytes += view.bytes();
             if bytes > self.context.limits.history_page_bytes_max && !page.items.is_empty() {
                 page.next = Some(*view.id.as_bytes());

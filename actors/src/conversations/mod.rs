@@ -1,6 +1,8 @@
-//! The service for conversations. Each message in a conversation creates a task, called a turn.
-//! Conversations have no actor and no owner node. The queue's transactions add turns and put them
-//! in order.
+//! The service for conversations. Each message in a conversation creates a task, called a turn. A
+//! turn that the app's backend starts, without a message from the user, is called an instruction.
+//!
+//! Conversations have no actor and no owner node. Turns are added and ordered inside the
+//! transactions of the task queue.
 //!
 //! # Layout
 //! * `sending` adds a turn, and `history` reads turns with their output.
@@ -106,8 +108,8 @@ impl Conversations {
         Ok(patched)
     }
 
-    /// Cancels the open turns, and returns their ids. An instruction from the backend that is still
-    /// waiting behind another turn is not cancelled, because the user has not seen it start.
+    /// Cancels the open turns, and returns their ids. A turn that the backend started is not
+    /// cancelled while it is still waiting behind another turn, because the user cannot see it yet.
     pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let conversation = self.get(id).await?;
         self.cancel_all(
@@ -117,8 +119,8 @@ impl Conversations {
         .await
     }
 
-    /// Returns the open turns that a page shows. An instruction from the backend is hidden while it
-    /// waits behind another turn.
+    /// Returns the open turns that a chat page shows. A turn that the backend started (an
+    /// instruction) is hidden while it waits behind another turn.
     async fn visible_turns(&self, open: Vec<TaskId>) -> StoreResult<Vec<TaskId>> {
         let mut visible = Vec::new();
         for turn in open {
@@ -202,8 +204,8 @@ impl Conversations {
         Ok(self.context.journals.clear().await?)
     }
 
-    /// Deletes a conversation without clearing the store's journals. The caller must clear them
-    /// afterwards, which a large erasure does only once.
+    /// Deletes a conversation, but leaves its newest chunks in the store's journal. The caller must
+    /// clear the journal afterwards. This lets a large erasure clear the journal only once.
     pub(crate) async fn delete_rows(&self, id: ConversationId) -> Result<(), Refusal> {
         let deleted = self.store().delete_conversation(id).await?;
         let client = deleted.owner.client;
@@ -281,8 +283,8 @@ impl Conversations {
                 .conversations_to_delete(idle_since, DELETION_BATCH_SIZE)
                 .await?;
 
-            // The store returns the same conversations again if they are locked, so stop in that
-            // case.
+            // Locked conversations are skipped, so the store may return the same ids again. Stop in
+            // that case, to avoid an endless loop.
             if due_ids.is_empty() || due_ids == previous_ids {
                 break;
             }

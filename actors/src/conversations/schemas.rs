@@ -49,7 +49,8 @@ impl Conversations {
         };
 
         let bytes: usize = changes.iter().filter_map(growth).sum();
-        // A worker with the same schemas must be able to start even if its owner is at the quota.
+        // Check the quota only if the schemas grow. A worker with unchanged schemas must be able to
+        // start even if its owner's quota is full.
         if bytes > 0 {
             context.quotas.admit(agent.owner, bytes).await?;
         }

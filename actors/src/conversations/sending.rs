@@ -53,8 +53,8 @@ impl Conversations {
         self.submit_turn(sender, turn).await
     }
 
-    /// Like [`Self::send`], for a turn that a worker sends on behalf of its task's client. `poster`
-    /// is the worker's task.
+    /// Like [`Self::send`], for a turn that a running task adds on behalf of its client. `poster`
+    /// is that running task.
     pub async fn post(
         &self,
         client: &Agent,
@@ -105,7 +105,8 @@ impl Conversations {
             ) => {
                 let task = task.ok_or(ErrorCode::Internal)?;
 
-                // The interrupted turns are marked as cancelled. A tick makes them end now.
+                // The store has only marked the interrupted turns as cancelled. Send each of them a
+                // tick, so that they end now.
                 let ticks = superseded
                     .into_iter()
                     .map(|task| (task, JobEvent::Tick))
@@ -208,8 +209,9 @@ impl Conversations {
         mut input: TurnInput,
         links: TaskLinks,
     ) -> Result<Task, Refusal> {
-        // The message must fit the size limit with its files, because the worker receives them
-        // inline. The context is checked further down, after its files have been stored separately.
+        // Check the size of the message while it still contains its files, because the worker
+        // receives those files inline. The context is checked below, after its files have been
+        // moved to file storage.
         let limits = &self.context.limits;
         TurnInput {
             context: None,
@@ -359,8 +361,8 @@ impl Conversations {
         Ok((turn, admitted.ok().flatten()))
     }
 
-    /// Loads the turn that a page regenerates or edits. Over REST, a page names only the turn that
-    /// precedes it.
+    /// Loads the turn that the request regenerates or edits. A REST request specifies only the
+    /// preceding turn, so the replaced turn is then the one that follows it.
     async fn replaced_turn(
         &self,
         id: ConversationId,
@@ -382,8 +384,8 @@ impl Conversations {
         }
     }
 
-    /// Gives a turn the same capability or agent as the previous turn. A turn that has no previous
-    /// turn gets the target of the conversation's last turn.
+    /// Copies the target (the capability or agent) of the turn `previous` into `task`. If
+    /// `previous` is `None`, copies the target of the conversation's last turn.
     async fn inherit_target(
         &self,
         id: ConversationId,

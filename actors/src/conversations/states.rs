@@ -95,7 +95,8 @@ impl Conversations {
             return Ok(());
         }
 
-        // An older node would leave the rows behind when it erases the conversation.
+        // Saving state requires all nodes to be upgraded. An older node would not delete the saved
+        // state when it erases the conversation.
         context.upgrades.require(Feature::StepRecords).await?;
         let chain = self.store().state_chain_before(key.clone()).await?;
         let stored =

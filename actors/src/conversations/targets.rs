@@ -85,8 +85,8 @@ impl Conversations {
         Err(Refusal::with_message(ErrorCode::NotFound, message))
     }
 
-    /// Lists the capabilities that agents offer to the sender. For an end user, also lists the
-    /// agents that the app's settings allow.
+    /// Lists the capabilities to which the sender can send tasks. For an end user, also lists the
+    /// agents that the app's settings allow as targets.
     pub async fn targets(&self, sender: TurnSender<'_>) -> Result<Vec<String>, Refusal> {
         let mut targets = match sender.capability_search() {
             Some(search) => self.store().served_capabilities(search).await?,

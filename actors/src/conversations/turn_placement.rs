@@ -11,7 +11,7 @@ use super::Conversations;
 use crate::ports::store::StoreResult;
 
 impl Conversations {
-    /// Looks up the names in order, and returns the first turn that matches.
+    /// Tries the selectors in `names` in order, and returns the first turn that matches.
     pub async fn find_turn(
         &self,
         id: ConversationId,
@@ -65,9 +65,11 @@ impl Conversations {
 
     /// Returns whether a new message must wait for the running turn instead of interrupting it.
     ///
-    /// A new message normally interrupts, because the stop button of a chat page only closes the
-    /// connection and leaves the turn running. The message waits if the running turn involves the
-    /// app's staff, or if the page has not seen the newest turn.
+    /// A new message normally interrupts. The stop button of a chat page only closes the
+    /// connection, so a turn that the user has stopped may still be running.
+    ///
+    /// There are two exceptions. The message waits if the running turn involves the app's staff, or
+    /// if the chat page has not seen the newest turn.
     async fn must_wait(
         &self,
         conversation: &Conversation,

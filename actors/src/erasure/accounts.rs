@@ -27,8 +27,8 @@ use crate::runtime::pacing::Pacer;
 /// The maximum number of accounts that are erased together.
 const ACCOUNTS_MAX: usize = 100;
 const ROWS_MAX: usize = 500;
-/// How long to wait for the other nodes. Once a second, each node stores its analytics and checks
-/// for revoked credentials.
+/// How long an erasure waits for the other nodes to catch up. Each node stores its analytics and
+/// checks for revoked credentials once a second, so the delay must be longer than that.
 const CLUSTER_PROPAGATION_DELAY: Duration = Duration::from_millis(1_500);
 
 impl Erasure {
@@ -74,8 +74,8 @@ impl Erasure {
             self.delete_apps(*user).await?;
         }
 
-        // The hosted agent classes of a user's agents belong to the user by now, so this query
-        // finds them too.
+        // The classes of hosted agents that a user's agents created have been transferred to the
+        // user. One query for the user's account therefore finds all classes.
         let classes = store.classes_of(subject.account()).await?;
         let deletions = classes
             .into_iter()
@@ -149,8 +149,8 @@ impl Erasure {
             .await;
 
         if let Err(refusal) = released {
-            // Disabling the account may already have ended the claim. The error matters only if
-            // the task has not changed.
+            // The release can fail because disabling the account has already taken the task from
+            // its worker. Report the error only if the task has not changed.
             let current = self.core.store.task_without_input(task.id).await?;
             if current.updated_at == task.updated_at {
                 return Err(refusal);
@@ -208,8 +208,8 @@ impl Erasure {
         Ok(())
     }
 
-    /// Erases the accounts' analytics. The totals over all agents stay, but no longer mention the
-    /// capabilities that no remaining agent offers.
+    /// Erases the accounts' analytics. The totals over all agents are retained. A capability's name
+    /// is removed from those totals if no remaining agent offers the capability.
     async fn erase_analytics(
         &self,
         accounts: &[AccountId],

@@ -5,8 +5,9 @@
 //! finish an interrupted erasure.
 //!
 //! Erased chunks may still be in a journal, a temporary row that holds the newest chunks of many
-//! streams. SQLite therefore compacts its journal and empties its write-ahead log afterwards. On
-//! PostgreSQL, deleting a stream overwrites the stream's entries in the journals.
+//! streams. After an erasure, the SQLite store therefore compacts its journal and empties its
+//! write-ahead log. The PostgreSQL store instead overwrites a stream's journal entries when it
+//! deletes the stream.
 
 mod accounts;
 mod tasks;

@@ -38,7 +38,8 @@ fn require_no_open_tasks(open: &[TaskId]) -> Result<(), Refusal> {
     Err(Refusal::with_message(ErrorCode::ErasureBlocked, message).with_detail("open_tasks", open))
 }
 
-/// Treats it as success if the record no longer exists, or the task has already ended.
+/// Converts `result` to `Ok` if it failed only because the record no longer exists or the task has
+/// already ended.
 pub(super) fn ignore_if_gone<T>(result: Result<T, impl Into<Refusal>>) -> Result<(), Refusal> {
     match result.map_err(Into::into) {
         Err(refusal) if !matches!(refusal.code, ErrorCode::NotFound | ErrorCode::TaskNotActive) => {

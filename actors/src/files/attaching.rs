@@ -1,5 +1,5 @@
-//! Attaches files to the task whose input, `file` parts or output refer to them. An attached file
-//! is retained as long as its task.
+//! Attaches files to tasks. A file is attached to every task that refers to it in its input, in its
+//! output or in a `file` part of its stream. An attached file is retained as long as its task.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};
@@ -16,8 +16,9 @@ use crate::ports::store::files::{FileAttachment, FileParty, FileReader, TaskScop
 /// the attachment expires.
 const STORED_WITHIN_MS: i64 = 600_000;
 
-/// Returns the file permissions of a party that works on a task. That party may read the files of
-/// the task's conversation, of its children, and of the earlier tasks that it retries.
+/// Returns the file permissions that `party` has while it works on `task`. The party may read the
+/// files of the task's conversation, of the task's children, and of any earlier task that this task
+/// retries.
 #[must_use]
 pub fn reader_for(party: FileParty, task: &Task) -> FileReader {
     let earlier = task
@@ -105,7 +106,7 @@ pub async fn attach_output(
         .await
     };
 
-    // The future is boxed so that it does not enlarge the future of every chunk. Few chunks refer
-    // to files.
+    // Box the future, because every chunk write awaits this function and would otherwise reserve
+    // memory for it. Few chunks refer to files.
     Box::pin(attaching).await
 }

@@ -29,8 +29,8 @@ impl Files {
         self.delete_released(clients).await.map(|()| count)
     }
 
-    /// Deletes these agents' files whose last task has been deleted. Call this before reporting a
-    /// deletion as complete.
+    /// Deletes the files of these agents that are no longer attached to any task. Call this after
+    /// deleting tasks, before reporting the deletion as complete.
     pub(crate) async fn delete_released(&self, clients: Vec<AgentId>) -> StoreResult<()> {
         loop {
             let now = self.context.environment.now();
@@ -46,8 +46,9 @@ impl Files {
         }
     }
 
-    /// Reviews all files that are due. This deletes the files whose tasks are gone, the files that
-    /// were never attached, and abandoned uploads.
+    /// Checks every file that is marked for review, and deletes it if it is not attached to a task.
+    /// This covers files whose tasks were deleted, files that were never attached, and abandoned
+    /// uploads.
     pub async fn purge(&self, stop: &CancellationToken) -> StoreResult<()> {
         let run = self.context.expiry.begin(ExpiringData::Files);
         let now = self.context.environment.now();

@@ -54,9 +54,10 @@ impl Files {
         Ok(true)
     }
 
-    /// Converts the files of a turn's message and context to the requested format. The limit for
-    /// inlining is the maximum size of a task's input, so every turn that an earlier release
-    /// accepted fits with all its files.
+    /// Converts the files of a turn's message and context to the requested format.
+    ///
+    /// Files are inlined up to the maximum size of a task's input. Earlier releases stored files
+    /// inside the input, so every turn that they would have accepted can be inlined completely.
     async fn format_attachments(
         &self,
         message: &mut Option<Json>,

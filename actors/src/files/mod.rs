@@ -44,8 +44,8 @@ use crate::context::Context;
 use crate::ports::bucket::FileBucket;
 use crate::ports::store::{StoreError, StoreResult};
 
-/// The maximum number of pieces that a node writes to the store at once. The low limit leaves room
-/// for other transactions, so that uploads do not delay chats.
+/// The maximum number of pieces that a node writes to the store at once. The limit is low, so that
+/// uploads do not delay other transactions, such as those of chats.
 const PIECE_WRITES_MAX: usize = 2;
 
 pub struct Files {

@@ -196,13 +196,14 @@ impl FileUpload<'_> {
             .discard_files(FileSelection::Unfinished(self.file.id))
             .await?;
 
-        // The upload may have been completed by a commit whose reply was lost. Keep the file in
-        // that case.
+        // `finish` may have committed even though it reported an error, for example if the
+        // database's reply was lost. The file is then complete, so keep it.
         if store.file(self.file.id, None).await?.is_some() {
             return Ok(());
         }
 
-        // An erasure may have deleted the record while this upload was writing to the bucket.
+        // Delete the content using our own copy of the record. An erasure may have deleted the
+        // stored record while this upload was still writing to the bucket.
         self.files.delete(std::slice::from_ref(&self.file)).await
     }
 }

@@ -111,8 +111,8 @@ impl ClusterUsage {
                 return;
             }
 
-            // A node that misses this message undercounts until its connection is reset. It then
-            // gets a complete report.
+            // Ignore a failure. A node that misses this report undercounts for a while, but
+            // receives a complete report once its connection is reset.
             let _ = self
                 .context
                 .cluster

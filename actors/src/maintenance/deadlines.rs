@@ -24,8 +24,9 @@ struct DeadlineCheck {
 impl DeadlineCheck {
     /// Records the earliest deadline, and returns whether it has passed.
     fn update(&mut self, earliest: Option<Timestamp>, now: Timestamp) -> bool {
-        // Do not wait for a deadline that the last sweep failed to process. Otherwise, the sweep
-        // would be retried without a pause.
+        // If the overdue deadline is the same as last time, the last sweep failed to process it.
+        // Set no timer in that case, because the timer would fire at once and retry the sweep in a
+        // tight loop.
         let awaited = if earliest == self.overdue {
             None
         } else {

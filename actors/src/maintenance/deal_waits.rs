@@ -70,8 +70,9 @@ impl DealWaits {
         let result = async {
             if due.result.is_none() && (due.has_task_ended || ends_at <= now) {
                 self.end_deal(due.wait).await?;
-                // Ending a deal increments its revision, and the write below then has no effect. If
-                // the revision is unchanged, the deal was erased together with an agent.
+                // Normally, ending the deal has incremented its revision, so the write below has no
+                // effect. The revision is unchanged only if the deal no longer exists, because it
+                // was erased with an agent. The write then records that result.
                 return Ok(store
                     .set_deal_result(
                         deal,

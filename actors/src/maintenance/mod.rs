@@ -58,7 +58,7 @@ impl Maintenance {
         self.context.store.close().await
     }
 
-    /// Reports this node's clock, and reads those of the others.
+    /// Records this node's time in the store, and compares it with the times of the other nodes.
     pub async fn compare_clocks(&self, clock: fn() -> Timestamp) -> StoreResult<ClockOffsets> {
         self.context
             .store
@@ -75,8 +75,8 @@ impl Maintenance {
             has_shrunk = true;
         }
 
-        // The database file shrinks only when its write-ahead log is written back, which clearing
-        // the journals does.
+        // The database file shrinks only after a checkpoint of its write-ahead log.
+        // `clear_journals` performs that checkpoint.
         if has_shrunk {
             self.context.store.clear_journals().await
         } else {

@@ -67,7 +67,7 @@ impl StatusNotifier {
     /// Publishes a message's status to its sender.
     pub fn notify_sender(&self, outcome: &DeliveryOutcome) {
         let topic = messages_topic(outcome.from);
-        // Publish only if the sender has joined on some node.
+        // Publish only if the sender is subscribed to its messages on some node.
         if self.mailboxes.is_joined(outcome.from)
             || !self.context.pubsub.interested_nodes(&topic).is_empty()
         {
@@ -77,8 +77,8 @@ impl StatusNotifier {
         }
     }
 
-    /// Stops the delivery of settled messages. Notifies the sender of each message that was not
-    /// already settled before.
+    /// Stops the delivery of these settled (acknowledged, rejected or expired) messages. Also
+    /// notifies the sender of each message whose status has just changed.
     fn on_settled<'a>(&self, outcomes: impl Iterator<Item = &'a DeliveryOutcome> + Clone) {
         self.mailboxes
             .notify_settled(outcomes.clone().map(|outcome| (outcome.to, outcome.id)));
@@ -127,7 +127,8 @@ impl BatchCommitter for SettlementWriter {
             replies.into_iter().zip(requested_status).zip(settled)
         {
             reply.send(match settled {
-                // Repeating the same verdict succeeds.
+                // The message has the requested status. This includes a repeated request, such as a
+                // second acknowledgement.
                 Ok(outcome) if outcome.status == requested_status => Ok(outcome),
                 Ok(outcome) => Err(not_active_error(outcome.status)),
                 Err(error) => Err(error.into()),
@@ -140,12 +141,13 @@ fn not_active_error(status: MessageStatus) -> Refusal {
     Refusal::wrong_status(ErrorCode::MessageNotActive, status.as_str())
 }
 
-/// Messages expired or purged per transaction.
+/// The maximum number of messages that one transaction expires or purges.
 const EXPIRY_BATCH_SIZE: usize = 1_000;
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 impl MessageService {
-    /// Spawns the batching tasks, which run until this is dropped.
+    /// Creates the service, and spawns the tokio tasks that write messages in batches. Those tasks
+    /// run until the service is dropped.
     #[must_use]
     pub fn new(
         context: &Arc<Context>,
@@ -259,7 +261,8 @@ impl MessageService {
         .await;
 
         let receipt = response.await?;
-        // Uses the original send time, so that a duplicate cannot restore an old status.
+        // Pass the time at which the message was first accepted, so that a duplicate of an old
+        // message cannot overwrite a newer status.
         self.changes
             .set_status(from, &payload, receipt.inserted_at, receipt.deduplicated)
             .await?;
@@ -380,9 +383,11 @@ impl MessageService {
         })
     }
 
-    /// Checks that the recipient is visible to the sender and accepts this message. Replies, and
-    /// messages between the two agents of a task, are allowed whatever the recipient's visibility
-    /// settings are. That exception does not apply to handoffs.
+    /// Checks that the recipient is visible to the sender and accepts this message.
+    ///
+    /// The recipient's settings are bypassed if the recipient has sent a message to the sender
+    /// before, or if the two agents share a task. A handoff (a message that offers a task) never
+    /// bypasses them.
     async fn check_audience(
         &self,
         sender: &AgentAddress,
@@ -502,7 +507,7 @@ impl MessageService {
         }
     }
 
-    /// Messages, newest first.
+    /// Lists messages, newest first.
     pub async fn list(
         &self,
         filter: MessageFilter,
@@ -568,7 +573,8 @@ impl MessageService {
         }
     }
 
-    /// Expires and purges old messages. Returns both counts, in that order.
+    /// Expires and purges old messages. Returns the number of messages that were examined for
+    /// expiry, and the number that were purged.
     pub async fn sweep(&self) -> Result<(usize, usize), Refusal> {
         let now = self.context.environment.now();
         let retention_ms =
@@ -630,8 +636,8 @@ fn may_act_as(principal: &Principal, agent: AgentId, address: &AgentAddress) -> 
     principal.agent == Some(agent) || principal.user.is_some() && principal.user == address.owner
 }
 
-/// Version 2.0.0 requires a signature. Under earlier versions it is optional, but verified if
-/// present.
+/// Verifies a message's signature. Protocol version 2.0.0 requires a signature. In earlier
+/// versions, a signature is optional, but is verified if it is present.
 fn check_signature(
     request: &MessageRequest,
     from: AgentId,

@@ -1,9 +1,9 @@
 //! Stores new messages, many in one transaction, and then notifies their senders and recipients.
 //!
 //! A handoff (a message that offers a task to its recipient) is committed together with its task
-//! and escrow, so a crash cannot leave one without the others. Each handoff gets its own
-//! transaction. One sender's insufficient balance or locked parent task then neither fails nor
-//! delays other messages.
+//! and escrow, so a crash cannot store only some of the three. Each handoff gets its own
+//! transaction, because it can fail on an insufficient balance or wait for a locked parent task. In
+//! a shared transaction, that would affect other senders' messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -162,7 +162,8 @@ impl MessageWriter {
         }
     }
 
-    /// Counts new messages, wakes their recipients' mailboxes and returns the senders' receipts.
+    /// Updates the metrics and analytics for the new messages, wakes their recipients' mailboxes,
+    /// and returns a receipt for each sender.
     fn on_stored(
         &self,
         receipts: Vec<MessageReceipt>,
@@ -245,13 +246,14 @@ impl BatchCommitter for MessageWriter {
                 continue;
             };
 
-            // Store the earlier messages first, to preserve their order. The sender's later
-            // messages cannot overtake the handoff, because `MessageService::send` waits for it.
+            // Store the earlier messages first, so that the handoff does not overtake them. The
+            // sender's later messages cannot overtake the handoff, because `MessageService::send`
+            // waits until the handoff is stored.
             self.store_batch(std::mem::take(&mut plain)).await;
             let (task, handoff) = *handoff;
-            let accepting = self.clone();
+            let writer = self.clone();
             crate::runtime::spawn(async move {
-                reply.send(accepting.store_handoff(new, task, handoff).await)
+                reply.send(writer.store_handoff(new, task, handoff).await)
             });
         }
 

@@ -42,9 +42,12 @@ impl DealEffects {
         })
     }
 
-    /// Prepares the writes for a changed negotiation. An offer from a client that opened the
-    /// negotiation creates a task for the provider's handler, unless one agent has blocked the
-    /// other. A change that is not an offer from the opener wakes the opener's waiting task.
+    /// Prepares the writes for a changed negotiation. The opener is the agent that started the
+    /// negotiation.
+    ///
+    /// * If the opener is the client and has just made an offer, a task is created for the
+    ///   provider's offer handler, unless one agent has blocked the other.
+    /// * If the change is not an offer from the opener, the opener's waiting task is woken.
     pub(crate) async fn writes_for_negotiation(
         &self,
         negotiation: &Negotiation,
@@ -159,8 +162,8 @@ impl DealEffects {
         Ok(writes)
     }
 
-    /// Wakes the queues and the waiting tasks that the writes affect. Call this after the writes
-    /// are stored.
+    /// Wakes the queues and the waiting tasks that are affected by `writes`. Call this after
+    /// `writes` has been stored.
     pub(crate) fn announce(&self, writes: &DealWrites) {
         self.queues.hints.triggered_tasks_queued(
             writes

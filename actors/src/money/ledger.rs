@@ -3,9 +3,11 @@
 //! transactions instead.
 //!
 //! A movement of money is identified by its `reference` or `Idempotency-Key`. A repeated request
-//! returns the first entry, and a different movement with the same reference fails with
-//! `already_exists`. The operator withdraws platform fees with an ordinary debit, so all money
-//! leaves the ledger in the same way.
+//! returns the original ledger entry. A different movement with the same reference fails with
+//! `already_exists`.
+//!
+//! The operator withdraws platform fees with an ordinary debit, so debits are the only way for
+//! money to leave the ledger.
 
 use std::sync::Arc;
 
@@ -109,7 +111,7 @@ impl Ledger {
         .await
     }
 
-    /// Pays another agent for an entry in their team's knowledge base.
+    /// Pays another agent a reward for writing an entry in a team's knowledge base.
     ///
     /// # Errors
     /// Fails like [`Self::adjust`], and with `invalid_payload` if the agent would pay itself.

@@ -4,9 +4,9 @@
 //! If a negotiation is about an existing task, the task determines which agent is the client and
 //! which is the provider. Otherwise the agent that opens the negotiation is the client.
 //!
-//! To other agents, a negotiation appears not to exist: they get `unauthorized` on a socket and 404
-//! over REST. A caller that chooses an id that other agents already use learns only that it must
-//! choose another.
+//! A negotiation is hidden from all other agents. They get `unauthorized` on a socket, and 404 over
+//! REST. If a caller picks an id that belongs to someone else's negotiation, the error says only
+//! that the id is not available.
 
 use std::sync::Arc;
 
@@ -167,8 +167,8 @@ impl SessionRules for NegotiationRules {
                 let payload = json!({ "session_id": after.id, "reason": after.reason, "agent_id": after.ended_by });
                 let payload = Json::from_value(&payload);
 
-                // The other side also receives the rejection as `reject`, the event that its author
-                // pushed.
+                // Also send the other side a `reject` event, which mirrors the event that the
+                // rejecting agent sent.
                 if let Some(author) = after.ended_by.and_then(|agent| after.side_of(agent)) {
                     self.context.pubsub.publish(
                         &side_topic(after.id, author.other()),
@@ -340,8 +340,10 @@ impl Negotiations {
                 outcome.negotiation,
                 outcome.agreement.ok_or(ErrorCode::Internal)?,
             )),
-            // A negotiation is accepted only once, so the signature identifies a repeated request.
-            // The idempotency key does not need to be stored.
+            // The negotiation is already closed, so this may be a retry of the request that
+            // accepted it. A negotiation is accepted only once, so comparing with the stored
+            // signature is enough to recognize a retry. The idempotency key does not need to be
+            // stored.
             Err(refusal) if refusal.code == ErrorCode::SessionNotOpen && request.key.is_some() => {
                 let negotiation = self.stored(id).await?;
                 let Some(agreement) = negotiation.agreement else {
@@ -411,8 +413,8 @@ impl Negotiations {
             Err(refusal) => refusal,
         };
 
-        // A repeated request can fail with any error, because prices, keys, blocks and quotas may
-        // have changed since the first request. So check for a repeat whatever the error is.
+        // Check whether this is a retry of a request that has already succeeded. A retry can fail
+        // with any error, because prices, keys, blocks and quotas may have changed in between.
         let Some(id) = id else { return Err(refusal) };
 
         let Some(earlier) = if_found(self.stored(id).await)? else {
@@ -426,7 +428,8 @@ impl Negotiations {
         {
             Ok(earlier)
         } else if chosen_id.is_none() {
-            // Once the key has expired, this counts as a new request.
+            // The id was derived from the idempotency key, but this is not a valid retry, for
+            // example because the key has expired. Open a new negotiation with a fresh id.
             Box::pin(self.create(caller, request, None)).await
         } else if refusal.code == ErrorCode::AlreadyExists && earlier.side_of(caller.id).is_none() {
             Err(Refusal::field(
@@ -547,7 +550,8 @@ impl Negotiations {
         Ok(negotiation)
     }
 
-    /// The caller's side of a task, and the agent on the other side.
+    /// Returns whether the caller is the task's client or its provider, and the id of the other
+    /// agent.
     async fn sides_of(
         &self,
         task: TaskId,

@@ -2,12 +2,14 @@
 //! transfers. It runs the state machine in `muster_protocol::money::payment_channel`, stores the
 //! changes and notifies both agents. Each channel that is in use on this node has one actor.
 //!
-//! Each agent subscribes only to its own subtopic of the channel's topic. Events for one agent and
-//! events for both therefore arrive in the order in which they were published.
+//! Each agent subscribes only to its own subtopic of the channel's topic, and an event for both
+//! agents is published on both subtopics. An agent therefore receives private and shared events in
+//! the order in which they were published.
 //!
 //! An unfinished channel occupies a row and two ledger accounts, so
-//! `limits.payment_channels_per_agent_max` limits their number. Only channels that the agent opened
-//! count, because a stranger could otherwise exhaust the agent's quota.
+//! `limits.payment_channels_per_agent_max` limits the number of unfinished channels. Only the
+//! channels that an agent has opened count against its limit. Otherwise, a stranger could use up
+//! the limit by opening channels to the agent.
 
 use std::sync::Arc;
 
@@ -60,8 +62,8 @@ pub struct PaymentRules {
     periods: PaymentChannelTimeouts,
 }
 
-/// The capability under which analytics records payment channel earnings, which belong to no
-/// particular task.
+/// The capability name under which analytics records earnings from payment channels. These earnings
+/// do not come from a task, so they have no real capability.
 pub(crate) const PAYMENT_CAPABILITY: &str = "payment";
 
 #[async_trait]
@@ -274,8 +276,9 @@ impl Payments {
             .create_payment_channel(channel.clone(), entry, limit.value)
             .await
         {
-            // Either the idempotency key has expired, or a node of an older release stored the
-            // channel without the key's hash.
+            // A channel with the derived id exists, but the check above did not recognize the
+            // request as a retry. Either the idempotency key has expired, or an older node stored
+            // the channel without the key's hash.
             Err(StoreError::AlreadyExists) if key.is_some() && request.channel_id.is_none() => {
                 let existing = self.get_for_agent(id, opener.id).await?;
                 // Once the key has expired, this counts as a new request.
@@ -286,7 +289,8 @@ impl Payments {
                     Ok(existing)
                 }
             }
-            // The id belongs to other agents' channel, about which the caller must learn nothing.
+            // The id belongs to a channel between other agents. The error must not reveal anything
+            // about that channel.
             Err(StoreError::AlreadyExists)
                 if self.get_for_agent(channel.id, opener.id).await.is_err() =>
             {
@@ -344,8 +348,9 @@ impl Payments {
         action: PaymentChannelAction,
     ) -> Result<Json, Refusal> {
         self.validate_action(&action).await?;
-        // A repeated proposal with an idempotency key may use the next nonce (transfer number). The
-        // state machine would treat it as a new transfer, so look for its receipt first.
+        // A client that retries a proposal may send the same idempotency key with a newer nonce
+        // (transfer number). The state machine would treat the retry as a new transfer, so first
+        // look for a receipt with this key.
         if matches!(&action, PaymentChannelAction::Propose(transfer) if transfer.key.is_some())
             && let Some(receipt) = self.receipt_for(id, agent, &action).await?
         {
@@ -367,8 +372,8 @@ impl Payments {
         agent: AgentId,
         action: PaymentChannelAction,
     ) -> Result<Json, Refusal> {
-        // A transfer leaves a receipt and a ledger entry, which count towards the quota of the
-        // channel's opener.
+        // Each transfer stores a receipt and a ledger entry. They count towards the storage quota
+        // of the user whose agent opened the channel.
         if matches!(action, PaymentChannelAction::Propose(_)) {
             let opener = self.store().agent(self.stored(id).await?.agent_a).await?;
             self.context
@@ -381,7 +386,8 @@ impl Payments {
             .await
     }
 
-    /// The executed transfer that an action repeats, if any.
+    /// If `action` repeats a transfer that has already been executed, returns that transfer's
+    /// receipt.
     async fn receipt_for(
         &self,
         id: PaymentChannelId,
@@ -462,7 +468,7 @@ impl Payments {
         Err(limit.invalid_length_error(ErrorCode::InvalidPayload, "reason", "characters"))
     }
 
-    /// The operator resolves a dispute.
+    /// Resolves a dispute as the operator has decided.
     ///
     /// # Errors
     /// Fails if the channel is not disputed, or if the balances do not add up to the channel's
@@ -473,8 +479,9 @@ impl Payments {
         resolution: DisputeResolution,
         key: Option<RequestHash>,
     ) -> Result<Json, Refusal> {
-        // The channel remembers the hash for longer than an idempotency key is valid, so the hash
-        // also covers the balances.
+        // The channel stores this hash for longer than an idempotency key is valid, so the key
+        // could be reused for a different resolution. Include the balances in the hash to tell the
+        // two apart.
         let balances = Json::from_value(&(resolution.balance_a, resolution.balance_b));
         let key = key.map(|key| short_hash(&[&key, balances.as_bytes()]));
         self.sessions
@@ -485,8 +492,8 @@ impl Payments {
             .await
     }
 
-    /// Expires overdue proposals and unaccepted channels, and pays out those whose notice period
-    /// has ended.
+    /// Expires overdue proposals and channels that were never accepted. Also pays out the closing
+    /// channels whose notice period has ended.
     pub async fn apply_timeouts(&self) -> Result<(), Refusal> {
         self.sessions.sweep().await
     }

@@ -6,9 +6,10 @@
 //! killed midway simply starts the recovery again.
 //!
 //! `muster restore` marks a store as restored, and `node/store/src/postgres/origin.rs` detects a
-//! restore of PostgreSQL. The node then sends `JobEvent::Restored` to every open task. The state
-//! machine revokes the claim and skips attempt numbers, or fails a task that cannot be replayed, so
-//! workers need no special code. `protocol/src/streams/generation.rs` covers readers.
+//! restore of PostgreSQL. The node then sends `JobEvent::Restored` to every open task. The task's
+//! state machine takes the task from its worker, and skips ahead in the attempt numbers. A task
+//! that cannot be replayed fails instead. Workers therefore need no special code for a restore. For
+//! stream readers, see `protocol/src/streams/generation.rs`.
 
 use std::time::Duration;
 
@@ -20,8 +21,8 @@ use crate::ports::store::restores::RestoredTask;
 use crate::ports::store::{Store, StoreError, StoreResult};
 use crate::services::Core;
 
-/// How often to try resetting a page of tasks. Another node that is starting may have locked the
-/// same tasks.
+/// The maximum number of attempts to reset a page of tasks. An attempt can fail because another
+/// node that is starting has locked the same tasks.
 const TRIES_MAX: usize = 30;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
@@ -74,7 +75,8 @@ async fn reset_tasks(
 
     for _ in 0..TRIES_MAX {
         let results = core.queues.calls.apply_all(events.clone()).await;
-        // A client error only means that a task has ended or was deleted in the meantime.
+        // Retry only after a server error. A 4xx error just means that the task has ended or was
+        // deleted in the meantime.
         let has_failed = results
             .into_iter()
             .filter_map(Result::err)

@@ -48,8 +48,8 @@ use crate::tasks::submitter::Submitter;
 use crate::tasks::traces::TaskTraces;
 use crate::usage::UsageService;
 
-/// Builds a service from clones of the named variables, and from any further fields after the
-/// semicolon.
+/// Builds a service struct inside an `Arc`. Each name before the semicolon is a field that is
+/// cloned from the variable of the same name. Fields after the semicolon have explicit values.
 macro_rules! service {
     ($service:ident: $($shared:ident),* $(; $($field:ident: $value:expr),*)?) => {
         Arc::new($service { $($shared: $shared.clone(),)* $($($field: $value),*)? })

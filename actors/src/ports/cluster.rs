@@ -1,8 +1,8 @@
 //! The interface to the other nodes of a cluster. A node without a cluster uses [`SingleNode`].
 //!
-//! On every transport, messages to a node arrive once and in order. If that cannot be guaranteed,
-//! both sides get [`ClusterEvent::Reset`]. The events of one peer are delivered one at a time, and
-//! the receiver must never block.
+//! With every transport, messages to a node arrive exactly once and in order. Whenever messages may
+//! have been lost, both nodes get [`ClusterEvent::Reset`]. The events from one node are delivered
+//! one at a time, and the receiver must never block.
 
 use std::sync::Arc;
 
@@ -26,7 +26,8 @@ pub enum ClusterEvent {
 /// Handles the long-poll requests that nodes forward to each other. The HTTP layer implements this
 /// trait.
 pub trait ForwardedPollHandler: Send + Sync + 'static {
-    /// Handles a forwarded request, or a peer's message about one.
+    /// Handles a long-poll request that another node has forwarded, or a later message about that
+    /// request.
     fn receive(&self, node: NodeKey, forwarded: ForwardedPoll);
 
     /// Called when requests that were forwarded to or from `node` may have been lost.
@@ -51,7 +52,7 @@ pub trait Cluster: Send + Sync + 'static {
     fn members(&self) -> watch::Receiver<Arc<ClusterMembers>>;
 
     /// Queues a message for a node. Returns `false` if the node is down, or if its backlog is full.
-    /// A full backlog also causes an [`ClusterEvent::Reset`].
+    /// A full backlog also causes a [`ClusterEvent::Reset`].
     fn send(&self, to: &NodeKey, message: NodeMessage) -> bool;
 
     /// Sends one message to several nodes. Returns the number of failed sends.

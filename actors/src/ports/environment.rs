@@ -13,8 +13,8 @@ pub trait Clock: Send + Sync + 'static {
     /// Returns the monotonic time, which is used to measure intervals.
     fn monotonic_us(&self) -> u64;
 
-    /// Returns a time for detecting pauses of the process. It keeps running while the machine is
-    /// suspended, and tests that shift the clock do not affect it.
+    /// Returns the clock reading that is used to detect pauses of the process. This clock keeps
+    /// running while the machine is suspended, and is not affected when a test shifts the time.
     fn elapsed_ms(&self) -> u64 {
         self.monotonic_us() / 1_000
     }

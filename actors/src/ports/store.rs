@@ -1,8 +1,9 @@
 //! The interface to the store (the database), with one method for each transaction.
 //!
-//! Decisions are made by `muster-protocol` and by the callers. The store only checks that a change
-//! is still valid under its locks, and rejects the change otherwise. The current time is always
-//! passed as an argument. Every backend passes the same conformance tests.
+//! The store contains no business logic. `muster-protocol` and the callers decide what to change.
+//! The store only checks, under its locks, that the change is still valid, and rejects the change
+//! otherwise. The current time is always passed as an argument. Every backend passes the same
+//! conformance tests.
 
 mod admin;
 pub mod analytics;
@@ -101,8 +102,8 @@ pub use self::webhooks::{
 };
 pub use self::work::{ChildOrigin, ConsumerGroup, DueWork, LaneCount, OrphanedClaim, WorkStore};
 
-/// The reason why a transaction failed. Nothing was changed, unless the database became unreachable
-/// during the commit.
+/// The reason why a transaction failed. A failed transaction changes nothing, with one exception:
+/// if the database became unreachable during the commit, the outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum StoreError {
     #[error("not found")]
@@ -131,7 +132,7 @@ pub enum StoreError {
     /// The credential's user is suspended.
     #[error("the user is suspended")]
     Suspended,
-    /// Another transaction has held a lock for longer than this one may wait.
+    /// The transaction timed out while waiting for a lock that another transaction holds.
     #[error("another transaction holds a lock")]
     Locked,
     /// The store cannot be reached or written now.
@@ -243,15 +244,16 @@ pub struct TaskFilter {
     pub client_owner: Option<UserId>,
     /// Matches the client of the task or of its top-level ancestor.
     pub tree_client: Option<AgentId>,
-    /// Matches the tasks that have an open question for their owner. A few other tasks may match
-    /// too.
+    /// Matches the tasks that have an open question for their owner. The match is approximate, and
+    /// may include a few other tasks.
     pub asks_owner: bool,
     pub selection: CommonTaskFilters,
     /// Matches the tasks to which this bulk action can still be applied.
     pub allows_action: Option<BulkOperation>,
 }
 
-/// A search for the capabilities of the active agents that could take a client's queued tasks.
+/// A search for capabilities. It covers the active agents that are allowed to run the client's
+/// queued tasks.
 #[derive(Clone, Debug)]
 pub struct CapabilitySearch {
     pub client: AgentId,
@@ -318,8 +320,8 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn create_user(&self, user: User) -> StoreResult<()>;
     async fn user(&self, id: UserId) -> StoreResult<User>;
     async fn users(&self, page: PageRequest) -> StoreResult<ResultPage<User>>;
-    /// Suspends a user and their agents. If `is_suspended` is false, restores the former status of
-    /// each.
+    /// Suspends a user and the user's agents. If `is_suspended` is false, lifts the suspension, and
+    /// gives each agent its former status back.
     async fn suspend_user(
         &self,
         id: UserId,
@@ -327,9 +329,12 @@ pub trait AccountStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<Suspension>;
 
-    /// Adds a credential. An owner may have `live_max` live keys and tokens, and as many sessions.
-    /// At the limit, a new key is rejected, whereas a new session revokes the oldest session, whose
-    /// id is returned. Fails with `NotFound` if the parent or issuing credential is no longer live.
+    /// Adds a credential. An owner may have up to `live_max` valid keys and tokens, plus up to
+    /// `live_max` sessions.
+    ///
+    /// At the limit, a new key is rejected. A new session instead revokes the oldest session, and
+    /// the revoked id is returned. Fails with `NotFound` if the parent or issuing credential is no
+    /// longer valid.
     async fn create_credential(
         &self,
         credential: StoredCredential,
@@ -353,19 +358,22 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn credential(&self, id: CredentialId) -> StoreResult<StoredCredential>;
     /// Lists an owner's credentials, including revoked ones.
     async fn credentials_of(&self, owner: CredentialOwner) -> StoreResult<Vec<StoredCredential>>;
-    /// Lists the revocations since `at`, oldest first. `after` is the cursor among those at exactly
-    /// that time. Callers that poll should overlap their queries, to allow for clock skew and slow
-    /// commits.
+    /// Lists the credentials that were revoked since `at`, oldest first. `after` continues a
+    /// previous page: among credentials that were revoked exactly at `at`, only later ids are
+    /// listed. A caller that polls should let its time ranges overlap, to allow for clock skew and
+    /// slow commits.
     async fn credentials_ended_since(
         &self,
         at: Timestamp,
         after: Option<CredentialId>,
         limit: usize,
     ) -> StoreResult<Vec<(Timestamp, CredentialId)>>;
-    /// Revokes a credential, and deletes the webhooks that were created with it. Revoking an
-    /// agent's key also revokes its sessions and the keys that it issued, recursively. For a user's
-    /// token, this happens only if `include_derived` is set, because the token may have registered
-    /// many agents. Returns all revoked ids, including those of app keys.
+    /// Revokes a credential, and deletes the webhooks that were created with it. Returns all
+    /// revoked ids, including those of app keys.
+    ///
+    /// Revoking an agent's key also revokes its sessions and the keys that it issued, recursively.
+    /// For a user's token, the derived credentials are revoked only if `include_derived` is set,
+    /// because the token may have registered many agents.
     async fn revoke_credential(
         &self,
         owner: CredentialOwner,
@@ -373,8 +381,9 @@ pub trait AccountStore: Send + Sync + 'static {
         now: Timestamp,
         include_derived: bool,
     ) -> StoreResult<Vec<CredentialId>>;
-    /// Revokes `old` and its sessions, and adds `new` for the same owner, which inherits everything
-    /// else created with `old`. Returns the new credential as stored and the revoked ids.
+    /// Replaces the credential `old` with `new`. This revokes `old` and its sessions. Everything
+    /// else that was created with `old` is transferred to `new`. Returns the new credential as
+    /// stored, and the revoked ids.
     async fn rotate_credential(
         &self,
         old: CredentialId,
@@ -403,8 +412,9 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn update_agent(&self, previous: &Agent, new: Agent) -> StoreResult<()>;
     /// Returns whether `key` is a former signing key of the agent.
     async fn is_former_key_of(&self, id: AgentId, key: PublicKey) -> StoreResult<bool>;
-    /// Sets an agent's status. A ban deletes its webhooks and expires the messages it has sent that
-    /// are still open. During a suspension its webhooks receive only the suspension event.
+    /// Sets an agent's status. Banning an agent deletes its webhooks, and expires the open messages
+    /// that it has sent. While an agent is suspended, its webhooks receive only the event about the
+    /// suspension.
     async fn set_agent_status(
         &self,
         id: AgentId,
@@ -452,8 +462,8 @@ pub trait AccountStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<(AgentId, Option<Timestamp>)>>;
     /// Returns all agents that this agent blocks or is blocked by.
     async fn blocked_pairs(&self, agent: AgentId, now: Timestamp) -> StoreResult<BlockedPairs>;
-    /// Combines [`Self::agent`] and [`Self::blocked_pairs`], because a call to the store costs more
-    /// than either query.
+    /// Combines [`Self::agent`] and [`Self::blocked_pairs`] in one call, because the overhead of a
+    /// store call is higher than the cost of either query.
     async fn agent_with_blocks(
         &self,
         id: AgentId,
@@ -461,11 +471,12 @@ pub trait AccountStore: Send + Sync + 'static {
     ) -> StoreResult<(Agent, BlockedPairs)>;
 }
 
-/// The other agent of each block, and when the block expires.
+/// Maps each agent that blocks, or is blocked by, a given agent to the block's expiry. `None` means
+/// that the block is permanent.
 pub type BlockedPairs = HashMap<AgentId, Option<Timestamp>>;
 
-/// Stores tasks, hirings and notes. A hiring is an order that hires an agent at its listed price,
-/// and a note is a message that is attached to a task.
+/// Stores tasks, hirings and notes. A hiring is a request to hire an agent at its listed price. A
+/// note is a message that is attached to a task.
 #[async_trait]
 pub trait TaskStore: Send + Sync + 'static {
     /// Atomically adds a task and its hiring, if any, and moves its price into escrow
@@ -492,7 +503,7 @@ pub trait TaskStore: Send + Sync + 'static {
     async fn add_note(&self, task: TaskId, note: TaskMessage, notes_max: usize) -> StoreResult<()>;
     /// The notes of a task, oldest first.
     async fn notes(&self, task: TaskId) -> StoreResult<Vec<TaskMessage>>;
-    /// The newest notes of all tasks of a hiring, oldest first.
+    /// Returns the newest `notes_max` notes across all tasks of a hiring, in chronological order.
     async fn notes_of_hiring(
         &self,
         hiring: HiringId,
@@ -551,9 +562,9 @@ pub trait Store:
     async fn check(&self, now: Timestamp) -> StoreResult<()>;
     /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>>;
-    /// Returns whether a feature must stay disabled. This is the case if the cluster can still be
-    /// rolled back to a release without the feature, or had a node of such a release within the
-    /// last minute.
+    /// Returns whether a new feature must stay disabled because of an older release that lacks it.
+    /// This is the case while the cluster can still be rolled back to that release, or if a node of
+    /// that release was running within the last minute.
     async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool)
     -> StoreResult<bool>;
     /// Releases what this node no longer needs in a shared store. Call it twice a minute.

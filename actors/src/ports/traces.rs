@@ -1,5 +1,5 @@
-//! The interface to a tracing backend. The only task content that is exported is the task's usage,
-//! the names of its steps and the types of their errors.
+//! The interface to a tracing backend. Traces contain no inputs or outputs of tasks. They include
+//! only a task's usage, the names of its steps and the types of the steps' errors.
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;

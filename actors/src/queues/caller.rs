@@ -10,8 +10,9 @@ use muster_protocol::tasks::lifecycle::event::{WorkerIdentity, WorkerSocket};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::Task;
 
-/// Output chunks that arrive within this time of a renewal do not renew the claim again. A lease
-/// may therefore expire this much too early.
+/// An output chunk normally renews its worker's claim. To save writes, the renewal is skipped if
+/// the last one was less than this long ago. A claim may therefore expire up to this much too
+/// early.
 const RENEWAL_INTERVAL_MS: i64 = 250;
 
 /// The caller of an operation on a claim.
@@ -33,8 +34,8 @@ impl From<AgentId> for ClaimCaller {
 
 impl From<ClaimCaller> for WorkerIdentity {
     fn from(caller: ClaimCaller) -> Self {
-        // The worker table fills in `holder`, the id of this node's heartbeat row, when it adds the
-        // request to a transaction.
+        // `node_id` is a placeholder here. The worker table sets it to the id of this node's
+        // heartbeat row when it adds the request to a transaction.
         Self {
             agent: caller.agent,
             socket: caller.worker_id.map(|id| WorkerSocket { node_id: 0, id }),

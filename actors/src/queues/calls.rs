@@ -28,14 +28,14 @@ const CALL_BYTES_PER_AGENT: usize = 8 * 1024 * 1024;
 /// The maximum total size of all agents' pending requests.
 const CALL_BYTES_MAX: usize = 32 * CALL_BYTES_PER_AGENT;
 
-/// Returns how many bytes of its agent's quota a request uses. The minimum ensures that one agent
-/// never has more pending requests than fit in one batch.
+/// Returns how many bytes of its agent's quota a request uses. Even a tiny request counts as a
+/// minimum size, so that all of an agent's pending requests always fit in one batch.
 fn permit_bytes(bytes: usize) -> usize {
     bytes.max(CALL_BYTES_PER_AGENT / BATCH_MAX)
 }
 
-/// Returns the agent whose quota an event uses. Timeouts and clients' requests share one common
-/// quota.
+/// Returns the agent whose quota an event uses. Events that do not come from a worker, such as
+/// timeouts and clients' requests, all share the quota of `NOBODY`.
 fn quota_owner(event: &JobEvent) -> AgentId {
     match event {
         JobEvent::WorkerCall(worker, ..) | JobEvent::Claim(worker, _) => worker.agent,
@@ -158,8 +158,8 @@ impl TaskCalls {
             .ok_or(ErrorCode::Internal)?
     }
 
-    /// Works like [`Self::apply`], but returns only when the output parts that the event has
-    /// written can be read on every node.
+    /// Like [`Self::apply`], but if the event adds parts to the task's stream, also waits until
+    /// those parts can be read on every node.
     pub(crate) async fn apply_and_sync_stream(
         &self,
         task_id: TaskId,
@@ -187,8 +187,9 @@ impl TaskCalls {
     async fn check_wait(&self, task_id: TaskId, wait: &WaitRequest) -> Result<(), Refusal> {
         let context = &self.state.context;
 
-        // The feature is checked for every wait, even one without step records. The cached result
-        // also tells the dispatcher whether it may move a task's older answers to their own table.
+        // Call `require` even if this wait has no step records, because the call caches whether the
+        // cluster supports the feature. The dispatcher needs that cached result to decide whether
+        // it may move a task's older answers to their own table.
         if let Err(refusal) = context.upgrades.require(Feature::StepRecords).await
             && wait.requires_step_record_support()
         {
@@ -199,8 +200,8 @@ impl TaskCalls {
             context.admit_step_records(task_id, writes).await?;
         }
 
-        // With `until_first`, an id that is not an open child simply wakes the task at once, so the
-        // ids need no check.
+        // The ids need no check if `until_any` is set. In that case, an id that is not an open
+        // child simply wakes the task at once.
         if let Some(child_ids) = &wait.children
             && wait.until_any.is_none()
         {
@@ -252,8 +253,8 @@ impl TaskCalls {
             let known_attempt = attempt.or_else(|| self.renew_in_memory(caller, task_id, None));
             let attempt = known_attempt.unwrap_or(1);
 
-            // Unfinished output from an earlier attempt must not become part of this attempt's
-            // result.
+            // When a later attempt completes the task, discard any unfinished output of earlier
+            // attempts, so that it does not become part of the result.
             let restarts_stream = attempt > 1 && matches!(action, WorkerAction::Complete(_));
             let claim = ChunkClaim {
                 attempt,

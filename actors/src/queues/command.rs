@@ -24,8 +24,8 @@ use crate::runtime::reply::Reply;
 /// turns and new messages.
 pub(super) const BATCH_MAX: usize = 500;
 
-/// The dispatcher handles commands between transactions, so the table of workers does not change
-/// during a batch.
+/// A command for the dispatcher. Commands are handled between transactions, so the table of workers
+/// does not change while a batch runs.
 pub(super) enum DispatcherCommand {
     ApplyEvent(TaskId, JobEvent, Reply<AppliedEvent>),
     /// Adds a task. The reply is `false` if another task has the same idempotency key.
@@ -35,25 +35,25 @@ pub(super) enum DispatcherCommand {
     AddTurn(Box<NewTurn>, Reply<AddedTurn>),
     /// Adds the copies of a realtime message, one for each consumer group, in a single batch.
     AddMessages(Vec<Job>, Reply<()>),
-    /// Makes the next batch check the rules' limit counters whose waiting jobs may now be able to
-    /// run.
+    /// Makes the next batch check the rules' limit counters that are due. Jobs that a rule has been
+    /// holding back may then be able to run.
     CheckDueCounters(Reply<()>),
     RegisterWorker(u64, Box<WorkerRegistration>),
     /// Sets a worker's slots, filters and lanes.
     SetDemand(u64, Box<WorkerDemand>),
-    /// Updates the workers of these agents, because the lanes that they may claim from may have
-    /// changed.
+    /// These agents have changed, so the lanes from which their workers may claim must be
+    /// recomputed.
     RefreshAgents(Vec<CandidateAgent>),
-    /// Ends an HTTP request that waits for tasks, as soon as it is certain that no task is
-    /// available.
+    /// The wait time of a worker's long-poll request is over. The request ends as soon as it is
+    /// certain that no task is available for it.
     StopWaiting(u64),
     UnregisterWorker(u64),
-    /// Records on all of a worker's claimed tasks why one of its messages was rejected. The message
-    /// was not parsed, so its task is unknown.
+    /// A worker's message was rejected before it was parsed, so its task is unknown. This records
+    /// the reason on all tasks that the worker has claimed.
     RecordRejection(u64, String),
     /// A job was queued at this position of the lane.
     JobQueued(Lane, i64),
-    /// A periodic poll has found these lowest positions of lanes.
+    /// The result of a periodic poll: the lowest position of a waiting job in each lane.
     LanesPolled(Vec<(Lane, i64)>),
     /// Another node has changed these tasks.
     TasksChanged(Vec<TaskId>),

@@ -36,8 +36,8 @@ const GROUPS_PER_CHANNEL_MAX: usize = 32;
 const RECORD_USE_EVERY_MS: i64 = 60_000;
 /// A group that has not been used for this long counts as abandoned.
 const ABANDONED_AFTER_MS: i64 = 300_000;
-/// The overlap between two incremental reads of the groups. It must exceed the clock skew plus the
-/// duration of a transaction.
+/// Each refresh reads the groups that were used since the previous refresh, and goes back this much
+/// further. The overlap must exceed the clock skew plus the duration of a transaction.
 const LOOK_BACK_MS: i64 = 60_000;
 
 pub(crate) struct ConsumerGroups {
@@ -146,8 +146,8 @@ impl ConsumerGroups {
             runtime::spawn(async move { quota.recount(owner).await });
         }
 
-        // Once half of the quota is used, abandoned groups get no more copies. They must not fill
-        // the quota that the app's other groups share.
+        // Once half of the app's quota is used, stop queueing messages for abandoned groups. Their
+        // messages would otherwise fill the quota and block the app's active groups.
         let is_quota_tight = self.quota.is_half_full(owner);
         let now = self.state.now();
         let receiving_groups = groups

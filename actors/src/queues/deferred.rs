@@ -1,5 +1,6 @@
-//! Retries the commands that the store has left out of a batch (one transaction over many queued
-//! tasks), because another transaction held a lock that they need.
+//! Retries deferred commands. The dispatcher applies commands in batches, with one transaction for
+//! each batch. The store defers a command, and leaves it out of the batch, if another transaction
+//! holds a lock that the command needs.
 //!
 //! Deferred commands are added to later batches ahead of newer commands, so each task's events stay
 //! in order.
@@ -17,8 +18,8 @@ use super::worker_table::WorkerTable;
 
 /// The pause before a batch that contains only deferred commands.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);
-/// When this many commands are deferred, they time out sooner. Each of them holds a permit, and
-/// this many could use up all permits of one owner.
+/// With this many deferred commands, the timeout is shortened. Each deferred command holds a
+/// permit, so this many commands could block all new tasks of one owner.
 const CROWDED_COMMAND_COUNT: usize = super::submissions::WAITING_PER_OWNER;
 
 #[derive(Default)]
@@ -75,8 +76,8 @@ impl DeferredCommands {
                 continue;
             }
 
-            // The periodic sweeper sends these events. It will find the task again, and must not be
-            // blocked in the meantime.
+            // Do not defer these events, because that would block the sweeper (the periodic job
+            // that sends them). The sweeper will find the task again on its next run.
             if matches!(event, JobEvent::Tick | JobEvent::NodeLost { .. }) {
                 reply.send(Err(ErrorCode::StoreUnavailable.into()));
                 continue;
@@ -147,8 +148,8 @@ impl DeferredCommands {
             .map(|(task_id, _)| task_id)
             .collect();
 
-        // A request that times out may have been about to end its claim. Checking the claim against
-        // the store marks the claim as active again.
+        // A request to end a claim marks the claim as ending. If that request times out, the mark
+        // must be removed. Confirming the claim with the store does that.
         for task_id in &timed_out {
             workers.confirm_claim(*task_id);
         }

@@ -197,8 +197,8 @@ impl QueueDispatcher {
 
         let heartbeat_age_ms = workers.heartbeat_at.map(|at| now.ms_since(at).abs());
         if heartbeat_age_ms.is_some_and(|ms| ms > HEARTBEAT_TIMEOUT_MS - HEARTBEAT_MS) {
-            // This process was paused, so other nodes may have declared it dead and taken its
-            // claims.
+            // The heartbeat is long overdue, which happens if this process was paused. Other nodes
+            // may have declared this node dead and taken its claims, so check them all.
             workers.confirm_all_claims();
         }
 
@@ -262,8 +262,11 @@ impl QueueDispatcher {
     /// Sends the replies of a committed batch. Returns the jobs whose notifications have yet to be
     /// published.
     ///
-    /// The order matters. A stream must learn of a claim before the worker does, a client must
-    /// learn of a task before its claim, and a worker must get its replies before its next task.
+    /// The order matters:
+    ///
+    /// * A stream must learn of a claim before the worker does.
+    /// * A client must learn that a task was created before it learns that the task was claimed.
+    /// * A worker must get its replies before it gets its next task.
     fn handle_commit(
         &self,
         batch: &Batch,
@@ -368,8 +371,9 @@ impl InboxProcessor for QueueDispatcher {
                         });
                     }
 
-                    // A batch's notifications overlap the next transaction, but finish before the
-                    // next batch's notifications begin.
+                    // Each batch's notifications are sent in the background, while the next
+                    // transaction runs. Wait for the previous batch's notifications here, so that
+                    // they stay in order.
                     pending_notifications.join_next().await;
                     let jobs = self.handle_commit(&batch, replies, result);
                     let notifier = self.notifier.clone();

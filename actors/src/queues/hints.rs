@@ -1,8 +1,8 @@
 //! Notifies this node and the other nodes about new or changed queue work.
 //!
-//! These notifications are called *hints*, because they only save time. If one is lost, the node
-//! finds the change in the store, either at its next poll a second later or when its link to the
-//! other node is reset.
+//! These notifications are called *hints*, because they only reduce latency. If a hint is lost, the
+//! node still finds the change in the store. It polls the store every second, and also checks the
+//! store after its connection to another node is reset.
 //!
 //! A *lane* is one queue of tasks that need the same capability. A *batch* is one transaction over
 //! many queued tasks.
@@ -165,7 +165,8 @@ impl QueueHints {
             if let Some(task) = job.task() {
                 self.streams.on_task_updated(task, job.last_seq);
             }
-            // Other nodes cannot have cached a task that is new.
+            // Other nodes need to hear only about existing tasks. They cannot have a stale copy of
+            // a task that was just created.
             if job.as_created.is_none() {
                 changed.push((job.id, job.task().map(|task| task.provider)));
             }

@@ -1,22 +1,26 @@
 //! Runs the work queues on one node. No node owns a queue. Any node may change any task, because
 //! the task's state machine runs under the store's row locks.
 //!
-//! One actor, the [`QueueDispatcher`], groups the work into *batches*. A batch is one transaction
-//! that contains the workers' requests since the previous batch, claims for all free slots, and new
-//! tasks. A task, its timeline and its payments therefore change together. Nodes send each other
-//! [`QueueHints`] about new or changed work, and the [`Sweeper`] also polls every second in case a
-//! hint is lost. Deadlines use the cluster's clock, and not the database's.
+//! One actor, the [`QueueDispatcher`], groups the work into *batches*. A batch is one transaction.
+//! It applies the workers' requests since the previous batch, adds new tasks, and assigns tasks to
+//! all free slots. A task, its timeline and its payments therefore change together. An assignment
+//! of a task to a worker is called a *claim*.
 //!
-//! Each node writes a heartbeat to its row in the table `holders`. The claim of a worker on a
-//! socket refers to that row, and the claim's inactivity timer runs in memory, so renewing the
-//! claim needs no write. A node checks its claims against the store after another node reports a
-//! change, after a pause, and after a lost connection. If the outcome of a transaction is unknown,
-//! the node switches to a new row. Any claims that it has made unknowingly then refer to a row
-//! without a heartbeat, and are recovered like those of a dead node.
+//! Nodes notify each other of new or changed work with [`QueueHints`]. The [`Sweeper`] also polls
+//! every second, in case a hint is lost. Deadlines use the cluster's clock, and not the database's.
+//!
+//! Each node writes a heartbeat to its row in the table `holders`. If a worker is connected by a
+//! socket, its claims refer to that row, and their inactivity timers run in memory. Renewing such a
+//! claim therefore needs no write. A node checks its claims against the store after another node
+//! reports a change, after a pause, and after a lost connection.
+//!
+//! A transaction with an unknown outcome may have created claims that the node does not know about.
+//! The node then switches to a new heartbeat row. The unknown claims still refer to the old row, so
+//! they are recovered like the claims of a dead node.
 //!
 //! A *direct task* names its provider and has no queue options. It gets no row in the table `work`
 //! until one of the provider's workers claims it. This saves a write, and also works for tasks that
-//! nodes of older releases created. In exchange, each such task sends a hint to all nodes.
+//! older nodes have created. The cost is that every direct task sends a hint to all nodes.
 
 mod caller;
 mod calls;

@@ -26,9 +26,9 @@ pub fn revoked_payload(task_id: TaskId, attempt: u32, reason: ClaimEndReason) ->
     Json::from_value(&json!({ "task_id": task_id, "attempt": attempt, "reason": reason }))
 }
 
-/// Returns the metric label of a new task whose creation is announced here. For these kinds of
-/// task, only the batch knows whether the task was added. Returns `None` for other tasks, which
-/// their submitter announces.
+/// Returns the metric label for a new task that this module must announce, or `None` if the code
+/// that submitted the task announces it. Children, turns, cleanups and scheduled tasks are
+/// announced here, because only the batch knows whether they were added.
 fn new_task_label(task: &Task) -> Option<&'static str> {
     let is_retry = task
         .queue
@@ -84,8 +84,8 @@ impl BatchNotifier {
         for job in jobs {
             state.wake_sweeper_if_due_soon(job.state.due_at());
             if job.state.cancellation.is_some() {
-                // The tick ends the cancelled task. The periodic sweeper would do so too, but a
-                // little later.
+                // The task is only marked as cancelled so far. Send a tick to end it now, instead
+                // of waiting for the periodic sweep.
                 state.send(DispatcherCommand::ApplyEvent(
                     job.id,
                     WorkEvent::Tick,
@@ -143,8 +143,9 @@ impl BatchNotifier {
     fn notify_effect(&self, job: &Job, task: &Task, effect: &JobEffect) {
         self.listener.task_changed(job, task, effect);
         match effect {
-            // A claim does not lock the parent, so the parent is woken in a later batch. If this
-            // signal is lost, the parent merely relays the child's output later.
+            // The child has started, so wake its parent, which relays the child's output. The
+            // claim's transaction did not lock the parent, so the signal goes into a later batch. A
+            // lost signal only delays the relaying.
             JobEffect::Claimed(_) if job.record().is_some_and(|record| record.wakes_parent) => {
                 if let Some(parent) = task.parent() {
                     self.state.send(DispatcherCommand::ApplyEvent(
@@ -154,13 +155,14 @@ impl BatchNotifier {
                     ));
                 }
             }
-            // The provider's new reputation must be published. For a hired task, that has already
-            // happened.
+            // Ending a task changes its provider's reputation, so have the sweeper publish the new
+            // value. For a task of a hiring, the value has already been published.
             JobEffect::Ended(..) if task.hiring.is_none() => {
                 self.state.rated_agents.lock().insert(task.provider);
             }
-            // A task that names its provider may not have been counted against the quota, and a
-            // cleanup never is, so neither is subtracted.
+            // The task has ended, so subtract it from its owner's count of open tasks. Skip
+            // cleanups, which are never counted, and tasks that name their provider, which may not
+            // have been counted.
             JobEffect::Settle
                 if !job.state.policy.has_named_provider && task.cleanup().is_none() =>
             {

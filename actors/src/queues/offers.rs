@@ -1,6 +1,7 @@
-//! Sends `task.offered` for the queued tasks that no worker has claimed. Offers go to online agents
-//! that claim tasks one by one, instead of running a pool of workers with free slots. One node
-//! sends the offers for the entire cluster.
+//! Sends `task.offered` events for the queued tasks that no worker has claimed. These offers are
+//! meant for online agents that claim tasks one at a time. An agent with a pool of workers gets no
+//! offers, because tasks are assigned to its free slots automatically. One node sends the offers
+//! for the entire cluster.
 //!
 //! A *lane* is one queue of tasks that need the same capability.
 
@@ -34,7 +35,7 @@ use crate::runtime::rate_limits::RateLimitBuckets;
 const AGENTS_PER_ROUND: usize = 8;
 /// The delay before a task is offered to more agents.
 const ROUND_INTERVAL_MS: u64 = 2_000;
-/// How long pools of workers have to claim a task before it is offered.
+/// The delay before a new task is offered, which gives worker pools time to claim the task first.
 const POOL_HEAD_START_MS: u64 = 100;
 const LANES_PER_ROUND: usize = 64;
 /// The number of tasks at the front of a lane that are offered.
@@ -161,8 +162,8 @@ impl TaskOffers {
                 }
             }
 
-            // This pause limits offers to about a twentieth of the time, however large the backlog
-            // is.
+            // Pause 20 times as long as the round took. Sending offers then takes about 5% of the
+            // time, however large the backlog is.
             let took_ms = self.state.monotonic_ms() - now_ms;
             tokio::time::sleep(Duration::from_millis(
                 (20 * took_ms).min(5 * ROUND_INTERVAL_MS),

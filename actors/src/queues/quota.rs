@@ -13,8 +13,8 @@ use crate::context::Context;
 
 /// Minimum interval between recounts for an owner at its limit.
 const RECOUNT_INTERVAL_MS: u64 = 250;
-/// If the estimated spare capacity is below this number, the jobs are counted again. A count misses
-/// the tasks that are not stored yet, so a small estimate is unreliable.
+/// If the estimated spare capacity is below this number, the jobs are counted again. Counts miss
+/// the tasks that are still being stored, so the estimate is too imprecise this close to the limit.
 const ESTIMATED_CAPACITY_MIN: u64 = 128;
 /// How long a count is used before it expires.
 const COUNT_TTL_MS: u64 = 60_000;
@@ -40,8 +40,9 @@ impl OpenJobQuota {
             .retain(|_, estimate| !estimate.is_expired(now_ms));
     }
 
-    /// Marks a count as begun if the last one has expired or `is_needed` returns true. If this
-    /// function returns true, the caller must call [`Self::recount`].
+    /// Decides whether an owner's jobs must be counted again, which is the case if the last count
+    /// has expired or `is_needed` returns true. If so, marks the count as begun and returns true.
+    /// The caller must then call [`Self::recount`].
     fn begin_count_if(
         &self,
         owner: [u8; 16],
@@ -122,8 +123,8 @@ impl OpenJobQuota {
         fits
     }
 
-    /// Subtracts a task that has ended. A queue whose workers keep up then rarely needs a new
-    /// count.
+    /// Subtracts an ended task from the owner's estimate. As long as workers keep up with new
+    /// tasks, the estimate stays low, and recounts are rare.
     pub(super) fn remove(&self, owner: [u8; 16]) {
         if let Some(estimate) = self.estimates.lock().get_mut(&owner) {
             estimate.remove(1);

@@ -1,8 +1,9 @@
 //! Runs a batch (one transaction over queued tasks) outside the dispatcher, the actor that runs all
 //! other batches.
 //!
-//! Schedules and external events use this. So do children and conversation turns that the store
-//! might reject or be slow to write, so that they cannot fail or delay other tasks.
+//! Schedules and external events use separate batches. So does any child task or conversation turn
+//! that the store might reject or be slow to write. In a shared batch, such a task could fail or
+//! delay other tasks.
 
 use std::sync::Arc;
 

@@ -66,13 +66,14 @@ impl QueueState {
         self.context.environment.monotonic_ms()
     }
 
-    /// Returns the time until which a worker that disconnects now may reconnect and keep its
-    /// claims.
+    /// Returns the end of the grace period for a worker that disconnects now. If the worker
+    /// reconnects before then, it keeps its claims.
     pub fn grace_until(&self) -> Timestamp {
         self.now().plus_ms(self.settings.grace_ms.into())
     }
 
-    /// Returns since when this node has been reachable for workers without interruption.
+    /// Returns the current period in which workers have been able to reach this node without
+    /// interruption.
     pub fn serving(&self) -> ServingPeriod {
         let since = self
             .uptime

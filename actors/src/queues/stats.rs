@@ -181,8 +181,8 @@ impl QueueStats {
             cached.second = second;
 
             let stats = cached.stats.as_mut()?;
-            // The new task makes the queue one longer. An almost empty queue presumably keeps up,
-            // so its estimate does not grow.
+            // Add the new task to the cached queue length. Skip this if the queue is almost empty,
+            // because its workers are probably claiming tasks as fast as they arrive.
             stats.waiting += u64::from(stats.waiting > 1);
             (cached.reads > COUNTS_PER_SECOND_MAX).then(|| stats.clone())
         })
@@ -191,8 +191,8 @@ impl QueueStats {
     async fn count_lane(&self, lane: Lane, task: &Task) -> Result<LaneStats, Refusal> {
         let min_position = {
             let workers = self.state.workers.lock();
-            // The planner's view of an empty lane is trusted only if the new task has been claimed.
-            // Otherwise, the planner may not have heard of the task yet.
+            // Skip the count if this node knows that the lane is empty. The planner may not have
+            // heard of the new task yet, so trust it only if that task has already been claimed.
             let is_empty = workers.claims.contains_key(&task.id) && workers.planner.is_empty(lane);
             (!is_empty).then(|| workers.planner.min_position(lane))
         };

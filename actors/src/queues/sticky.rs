@@ -1,6 +1,6 @@
-//! Finds out which sticky workers are connected. A sticky worker has asked to get back the tasks
-//! that it has run before. Each sticky worker subscribes to its own pubsub topic, and every node
-//! knows which topics have subscribers anywhere in the cluster.
+//! Finds out which sticky workers are connected. A worker is sticky if it has asked to receive the
+//! same tasks again when they resume. Each sticky worker subscribes to its own pubsub topic, and
+//! every node knows which topics have subscribers anywhere in the cluster.
 
 use std::fmt;
 use std::sync::Arc;

@@ -34,12 +34,13 @@ const BATCHED_INPUT_BYTES_MAX: usize = 64 * 1024;
 /// The maximum number of one owner's new tasks that wait for a batch.
 pub(super) const WAITING_PER_OWNER: usize = BATCH_MAX / 4;
 
-/// A new task. If it is a retry, the other fields have what it inherits from the earlier task.
+/// A new task. If the task is a retry, the other fields hold the data that it inherits from the
+/// earlier task.
 pub(crate) struct Submission {
     pub task: Arc<Task>,
     pub inheritance: Option<Arc<InheritedRecords>>,
     /// For a retried turn, the steering messages (a user's corrections) that were sent to the
-    /// earlier task. Any that the handler does not read become a new turn.
+    /// earlier task. If the handler does not read these messages, they become a new turn.
     pub steering: Vec<MessageId>,
 }
 
@@ -51,9 +52,9 @@ impl Submission {
         };
         job.state.steering_messages.clone_from(&self.steering);
 
-        // The token claims of the messages' sender are no longer known, and the turn may have been
-        // submitted with another token. The limits that are stored in the task's record apply
-        // instead.
+        // Unread steering messages become a new turn, which needs the limits of the user who sent
+        // them. That user's token is no longer available, and may differ from the token that
+        // submitted this turn. Use the limits that were saved in the task's record.
         let limits = self
             .task
             .queue
@@ -281,8 +282,8 @@ impl Submissions {
             ));
             added.await
         } else {
-            // The tick locks the posting task, so that the batch can check that this task is still
-            // open.
+            // If a running task posts this turn, that task must still be open. Add a tick for it,
+            // which makes the batch lock and check the task.
             let events = turn
                 .poster
                 .map(|poster| (poster, JobEvent::Tick))
@@ -305,8 +306,9 @@ impl Submissions {
         added
     }
 
-    /// Stores a task whose batch has failed. Another task may have caused the failure, and the
-    /// batch may even have committed, so the task may already exist.
+    /// Stores a task in its own transaction after its shared batch has failed, because another task
+    /// may have caused that failure. The failed batch may have committed after all, so the task may
+    /// already exist.
     async fn store_after_failed_batch(
         &self,
         task: &Arc<Task>,
@@ -348,7 +350,8 @@ impl Submissions {
         Ok(())
     }
 
-    /// Returns `None` if the batch has failed.
+    /// Stores a task as part of the dispatcher's next batch. Returns `None` if the whole batch has
+    /// failed.
     async fn store_in_batch(
         &self,
         job: Box<Job>,

@@ -31,18 +31,21 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The minimum time between two sweeps, so that jobs that are due at almost the same time share a
 /// transaction.
 const MIN_SWEEP_PAUSE: Duration = Duration::from_millis(20);
-/// The number of nodes that always sweep. One is not enough, because a node may expire claims only
-/// after it has reached the store without interruption for a while.
+/// The number of nodes that sweep even when they have no workers. A node may expire claims only
+/// after it has been in contact with the store for a while. With a single sweeping node, no claims
+/// would expire for some time after that node failed.
 const SWEEPING_NODES: usize = 3;
-/// How long another node keeps sweeping after it last had a reason to. A node that starts to sweep
-/// gives all claims more time, as it does after a restart, so this should happen rarely.
+/// How long any other node keeps sweeping after it last had workers or due work. Each time a node
+/// starts sweeping, it extends all claim timeouts, as it does after a restart. This period is long,
+/// so that nodes rarely stop and start again.
 const KEEP_SWEEPING_MS: u64 = 600_000;
-/// Every nth poll also looks for tasks that name their provider.
+/// One in this many polls also looks for tasks that name their provider.
 const THOROUGH_EVERY: u64 = 5;
 /// The maximum number of pages of locked jobs that one sweep skips.
 const LOCKED_PAGES_MAX: usize = 40;
 
-/// When the next job and the next limit counter of a rule are due.
+/// The time at which the next job is due, and the time at which a rule's limit counter must next be
+/// checked.
 struct NextDue {
     job_at: Timestamp,
     counter_at: Option<Timestamp>,
@@ -91,8 +94,8 @@ impl Sweeper {
                     None
                 };
 
-                // This timer starts now but is awaited last. By then it has usually expired, so it
-                // causes no extra wake-up.
+                // Start the minimum pause now, so that it runs concurrently with the wait below. It
+                // has usually expired by the time it is awaited, and then causes no extra wake-up.
                 let min_pause = tokio::time::sleep(MIN_SWEEP_PAUSE);
                 let woken =
                     tokio::time::timeout(pause.unwrap_or(SECOND), self.state.due_soon.notified())
@@ -117,8 +120,8 @@ impl Sweeper {
     /// Releases the claims of dead nodes, and the claims of agents that no longer qualify for their
     /// tasks.
     pub async fn check_claims(&self) -> StoreResult<()> {
-        // The cluster's first node normally does this. A node with workers does it too, because the
-        // first node may be the one that has died.
+        // Claims are normally recovered by the node that runs the cluster's singleton jobs. That
+        // node may itself have died, so every node with workers recovers claims too.
         let should_recover = self.online.runs_singleton_jobs() || self.has_workers();
         let recovery_result = if should_recover {
             self.recover_orphaned_claims().await
@@ -169,8 +172,8 @@ impl Sweeper {
     async fn tick_due_jobs(&self, now: Timestamp) -> StoreResult<NextDue> {
         let horizon = now.plus_ms(SWEEP_INTERVAL_MS);
 
-        // Jobs that another transaction has locked remain the oldest due jobs, so they must be
-        // skipped in order to reach the others.
+        // A job that another transaction has locked stays at the front of the due jobs. Remember
+        // such jobs and skip them, or the sweep would never reach the jobs behind them.
         let mut locked_tasks = HashSet::new();
         loop {
             let found = self
@@ -241,7 +244,8 @@ impl Sweeper {
         Ok(Duration::from_millis(delay_ms.unsigned_abs()))
     }
 
-    /// Starts the grace period of the claims whose node has stopped writing its heartbeat.
+    /// Finds the claims of nodes that have stopped writing their heartbeat, and starts the grace
+    /// period in which each claim's worker may reconnect.
     async fn recover_orphaned_claims(&self) -> StoreResult<()> {
         // On a single node, another heartbeat row with this node's name must be from before a
         // restart, so its claims are recovered at once.
@@ -254,8 +258,9 @@ impl Sweeper {
         let own_holder_id = self.state.workers.lock().holder_id;
         let silent_since = self.state.now().plus_ms(-HEARTBEAT_TIMEOUT_MS);
 
-        // After an outage of the store, every node's heartbeat is old. Heartbeats therefore count
-        // as expired only if this node has reached the store for the entire timeout.
+        // After an outage of the store, every node's heartbeat looks old, although the nodes are
+        // alive. Treat old heartbeats as expired only if this node has been in contact with the
+        // store for the whole timeout.
         let expired_before = if self.state.serving().since <= silent_since {
             silent_since
         } else {
@@ -294,9 +299,9 @@ impl Sweeper {
         Ok(())
     }
 
-    /// Regularly reads the lowest position of every lane that has workers on this node. The query
-    /// also scans the index entries of deleted rows, so the interval grows with the query's
-    /// duration.
+    /// Regularly polls the store for waiting jobs in every lane that has workers on this node. The
+    /// query can be slow, because it also scans the index entries of deleted rows. The slower the
+    /// query is, the longer the pause between polls.
     async fn poll_lanes(&self) {
         let failures = FailureLog::new("queue polls");
         for poll_number in 0_u64.. {

@@ -1,18 +1,19 @@
-//! Tracks since when this node has been serving workers without interruption. A worker must not
-//! lose its claim because the node was unreachable, so claim timeouts restart after each
+//! Tracks how long this node has been serving workers without interruption. A worker must not lose
+//! its claim on a task because the node was unreachable, so claim timeouts restart after each
 //! interruption.
 //!
 //! A restart, a pause of the process and an outage of the store are all detected in the same way:
 //! as a period without a response from the store. A node that is shutting down counts as
 //! interrupted too.
 //!
-//! Each node considers only its own interruptions. In a cluster, this can give a dead worker one
-//! more lease period, but it needs no agreement between nodes and no writes while the node is idle.
+//! Each node considers only its own interruptions. In a cluster, this can delay the detection of a
+//! dead worker by one lease period. In return, nodes need no coordination, and an idle node writes
+//! nothing.
 
 use muster_protocol::base::time::Timestamp;
 
-/// A longer gap between two responses from the store counts as an interruption. The node queries
-/// the store at least once a second.
+/// If the store has not responded for longer than this, the node counts as interrupted. The node
+/// queries the store at least once a second.
 const INTERRUPTION_MS: u64 = 3_000;
 
 #[derive(Debug, Default)]

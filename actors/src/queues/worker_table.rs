@@ -1,10 +1,12 @@
 //! Tracks the workers on this node, and the tasks that their sockets have claimed. A worker is
 //! either a socket or one HTTP request that waits for tasks.
 //!
-//! The store decides about claims, and this table is updated after each *batch* (one transaction
-//! over many queued tasks). A *job* is a queue entry, usually a task, and a *lane* is one queue of
-//! jobs. A stored claim refers to the node's heartbeat row by its *holder id*, so that other nodes
-//! can recover the claim if this node dies.
+//! The store is the source of truth for claims. This table is updated after each *batch*, which is
+//! one transaction over many queued tasks.
+//!
+//! A *job* is a queue entry, usually a task, and a *lane* is one queue of jobs. The *holder id*
+//! identifies this node's heartbeat row in the store. Each stored claim includes that id, so that
+//! other nodes can recover the claim if this node dies.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -83,9 +85,10 @@ pub(super) struct LocalClaim {
     /// Set if the job may have crashed an earlier worker. The value limits how many such jobs one
     /// worker may run at once.
     suspect_limit: Option<u32>,
-    /// The highest load that the worker has had during this claim. After a crash, it shows whether
-    /// another job could have been the cause. The current load would be too low, because the claims
-    /// of a crashed worker can end in different batches.
+    /// The highest load that the worker has had during this claim. If the worker crashes, this
+    /// shows whether it was also running other jobs that could have caused the crash. The load at
+    /// the end of the claim would be too low, because the worker's other claims may already have
+    /// ended in an earlier batch.
     peak_load: WorkerLoad,
 }
 
@@ -244,8 +247,8 @@ impl WorkerTable {
         }
     }
 
-    /// Ends the HTTP requests whose wait time is over, if no job is available for them or the store
-    /// has failed.
+    /// Ends the long-poll requests whose wait time is over. A request for which a job may still be
+    /// available stays open, unless the store has failed.
     pub fn end_expired_requests(&mut self, has_store_failed: bool, now: Timestamp) {
         let is_done =
             |worker_id: &u64| has_store_failed || self.planner.has_no_jobs_for(*worker_id);
@@ -319,8 +322,8 @@ impl WorkerTable {
 
         self.update_free_slots(claim.worker_id);
 
-        // The worker may have skipped other jobs that are suspected of crashing workers, and can
-        // now take one.
+        // A worker may run only a limited number of jobs that are suspected of crashing workers.
+        // One such job has just ended, so look again for suspect jobs that the worker had to skip.
         if claim.suspect_limit.is_some() {
             self.planner.rescan(claim.worker_id);
         }
@@ -369,9 +372,10 @@ impl WorkerTable {
         }
     }
 
-    /// Switches to a new holder id after a transaction whose outcome is unknown. The node then
-    /// confirms the claims that it knows of. Any others keep the old id, and are recovered like the
-    /// claims of a dead node.
+    /// Switches to a new heartbeat row (holder id) after a transaction whose outcome is unknown.
+    /// The claims that this node knows about are confirmed under the new id. Claims that the
+    /// transaction may have created keep the old id, and are later recovered like the claims of a
+    /// dead node.
     pub fn replace_holder(&mut self, holder: u64) {
         self.holder_id = holder;
         self.heartbeat_at = None;
@@ -416,8 +420,8 @@ impl WorkerTable {
         batch.events.push((task_id, event));
     }
 
-    /// Adds the workers with free slots to a batch, so that the batch can assign stored jobs or its
-    /// new tasks to them.
+    /// Adds the workers that have free slots to a batch. The batch can then assign jobs to them,
+    /// both from the store and from its own new tasks.
     pub fn add_free_workers(&mut self, batch: &mut Batch) {
         batch.scans = self.planner.plan();
 
@@ -464,8 +468,9 @@ impl WorkerTable {
                 .insert(agent, self.claim_counts.get(&agent).copied().unwrap_or(0));
         }
 
-        // This table does not track the claims of HTTP requests, so the store has to count the
-        // claims of their agents.
+        // This table does not track the claims that were made over HTTP, so its count for such an
+        // agent may be too low. Remove the count, which makes the store count the agent's claims
+        // itself.
         for free in batch
             .workers
             .values()
@@ -491,9 +496,9 @@ impl WorkerTable {
             }
         }
 
-        // A task's inactivity timer stops while one of its descendants has an open question, and
-        // restarts with the answer. A task with children can therefore change without an event of
-        // its own.
+        // Also refresh the claims of parent tasks, which can change without an event of their own.
+        // A parent's inactivity timer stops while one of its descendants has an open question, and
+        // restarts when the question is answered.
         for job in result
             .jobs
             .values()
@@ -560,7 +565,8 @@ impl WorkerTable {
             local_claim.last_seen_at = local_claim.last_seen_at.max(stored_claim.last_seen_at);
             local_claim.inactivity_ms = inactivity_ms;
 
-            // If the worker had asked to end the claim, that request was rejected.
+            // The claim still exists, so any request to end it must have been rejected. The claim
+            // occupies its slot again.
             if std::mem::take(&mut local_claim.is_ending) {
                 let worker_id = local_claim.worker_id;
                 self.update_free_slots(worker_id);
@@ -579,7 +585,7 @@ impl WorkerTable {
         {
             let JobClaim {
                 agent,
-                last_seen_at: heard_at,
+                last_seen_at,
                 ..
             } = stored_claim;
             if let Some(registration) = self.workers.get_mut(&worker_id) {
@@ -589,7 +595,7 @@ impl WorkerTable {
                     worker_id,
                     agent,
                     attempt,
-                    last_seen_at: heard_at,
+                    last_seen_at,
                     inactivity_ms,
                     is_ending: false,
                     suspect_limit: job.state.suspect_limit(),
@@ -607,7 +613,7 @@ impl WorkerTable {
                     job.id,
                     JobEvent::SocketLost {
                         socket: worker_id,
-                        last_seen_at: heard_at,
+                        last_seen_at,
                         until: grace_until,
                         load,
                     },

@@ -82,8 +82,9 @@ impl WorkerHandle {
     /// Looks up the lanes from which this worker's agent may claim tasks that match `filter`.
     pub async fn source(&self, filter: WorkFilter) -> Result<WorkSource, Refusal> {
         if filter.name.is_some() {
-            // This call caches whether the cluster can store workers' names. The dispatcher cannot
-            // wait for that check, and needs the result from the worker's first claim on.
+            // This call only fills the cache that says whether the cluster can store workers'
+            // names. The dispatcher cannot wait for the store, so the result must be cached before
+            // this worker's first claim.
             self.state
                 .context
                 .upgrades
@@ -153,8 +154,8 @@ impl WorkerHandle {
                 .all(|listed| listed.task_id != *task_id)
         });
 
-        // The claims are released in the name of the agent instead of this socket, so that the
-        // socket is notified of their end.
+        // Release the claims on behalf of the agent, and not of this socket. A socket is not
+        // notified when it ends a claim itself, and here it needs that notification.
         let agent = ClaimCaller::from(self.agent).into();
         let release = WorkerAction::Release {
             delay_ms: Some(0),
@@ -179,8 +180,8 @@ impl WorkerHandle {
         Ok(lost_task_ids)
     }
 
-    /// Returns the reason for each of these lost claims whose task was cancelled or has missed its
-    /// deadline.
+    /// Returns the reason why each of these claims was lost. A task is included only if it was
+    /// cancelled or has missed its deadline.
     pub async fn revocation_reasons(
         &self,
         lost_task_ids: &[TaskId],
@@ -339,8 +340,8 @@ impl Workers {
             }
         };
 
-        // A running transaction may still assign tasks. The channel closes once the worker is
-        // unregistered.
+        // A running transaction may still assign tasks to this worker, so read events until the
+        // channel closes. That happens when the worker is unregistered.
         let mut received = Vec::from_iter(first_event);
         while events.recv_many(&mut received, slots).await > 0 {}
 

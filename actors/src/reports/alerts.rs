@@ -1,11 +1,13 @@
 //! Evaluates the alert rules every few seconds, and notifies subscribers when a condition begins,
 //! worsens or clears.
 //!
-//! The alerts that are derived from stored data are the same on all nodes, so only one node sends
-//! them: the first cluster member that is not shutting down. When another node takes over that
-//! role, it announces the active alerts again. Every node reports the conditions that only it can
-//! see, which are its own health and the agents that disconnected from it. The alerts about queues
-//! and quotas come from `actors/src/admin/backlog.rs`, which can query the workers of all nodes.
+//! Alerts that are derived from stored data would be the same on all nodes, so only the node that
+//! runs the cluster's singleton jobs sends them. When another node takes over that role, it
+//! announces the active alerts again. In addition, every node reports on its own health, and on the
+//! agents that have disconnected from it.
+//!
+//! The alerts about queues and quotas come from `actors/src/admin/backlog.rs`, which can query the
+//! workers of all nodes.
 //!
 //! Each round examines a limited number of agents, and the next round continues after them. Every
 //! agent is therefore examined eventually, and a large fleet does not make a round longer.
@@ -121,8 +123,8 @@ impl Alerts {
             .is_some()
     }
 
-    /// Drops the alerts of these kinds without announcing it, because another node now reports
-    /// them.
+    /// Drops the alerts of these kinds without telling subscribers. Call this when another node has
+    /// taken over reporting them.
     pub(crate) fn forget(&self, kinds: &[AlertKind]) {
         self.state.lock().active.forget(kinds);
     }
@@ -236,7 +238,8 @@ impl Alerts {
         }
     }
 
-    /// Raises an alert for both sides of each disputed payment channel, and clears the others.
+    /// Raises a dispute alert for both agents of each disputed payment channel, and clears the
+    /// alert for agents that have no dispute left.
     async fn check_disputes(&self) -> StoreResult<()> {
         let mut disputes: HashMap<AgentId, Vec<PaymentChannelId>> = HashMap::new();
         for (channel, sides) in self.context.store.disputed_channels(AGENTS_MAX).await? {
@@ -379,8 +382,8 @@ impl Alerts {
         let minutes = i64::try_from(self.settings.stalled_minutes).unwrap_or(WINDOW_MINUTES);
         let since = AnalyticsInterval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
 
-        // An agent with counters for a minute also has counters for that day, so this query covers
-        // the same page of agents.
+        // Both queries use the same cursor. An agent that has counters for a minute also has
+        // counters for that day, so this query covers every agent of the page above.
         let recent = analytics_store
             .analytics_by_agent(AnalyticsInterval::Minute, since, after, AGENTS_MAX)
             .await?;
@@ -416,7 +419,8 @@ impl Alerts {
                 .await;
         }
 
-        // Continue within this page, then with the next, then start over.
+        // The next round continues within this page if any agents are left, and otherwise with the
+        // next page. After the last page, the cursor is `None`, and the scan starts over.
         self.state.lock().open_tasks_cursor = cursor.or(page_end);
         Ok(())
     }
@@ -512,8 +516,8 @@ impl Alerts {
         match (subject.user(), subject.queue()) {
             (Some(user), _) => self.publish(AnalyticsScope::User(Some(user)), alert),
             (None, None) => self.publish(AnalyticsScope::Global, alert),
-            // Any agent may join the global topic, so it must not reveal the capabilities of other
-            // agents' tasks.
+            // Do not publish an alert about a queue that has no owner. It would have to go to the
+            // global topic, where any agent could see the capabilities of other agents' tasks.
             (None, Some(_)) => {}
         }
     }

@@ -1,9 +1,10 @@
 //! The analytics service. It counts agent activity in memory and flushes the counters to the
 //! analytics store every second, so counting never waits.
 //!
-//! A node flushes its own counters before it answers a query. The counters of other nodes are up to
-//! a second behind, and a node that is killed loses that second. While the store is unavailable,
-//! counters accumulate up to a limit, and the excess is reported as dropped.
+//! A node flushes its own counters before it answers a query. The counters of other nodes can be up
+//! to a second out of date, and a node that is killed loses its last second of counts. While the
+//! store is unavailable, counters accumulate in memory up to a limit. Further counts are dropped,
+//! and reported in a metric.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -34,8 +35,9 @@ pub enum CounterScope {
 }
 
 type CounterKey = (AgentId, SmolStr, Timestamp);
-/// The counters that are not stored yet. Every chunk is counted here, so the map uses a fast hash.
-/// That is safe because each key begins with an id that the server chose.
+/// The counters that are not stored yet. Every chunk is counted here, so the map uses a fast hash
+/// function. Clients cannot provoke hash collisions, because each key begins with an id that the
+/// server chose.
 type PendingCounters = HashMap<CounterKey, Figures, foldhash::fast::RandomState>;
 
 pub struct Analytics {
@@ -45,7 +47,8 @@ pub struct Analytics {
     /// The maximum number of entries in `pending`.
     entries_max: usize,
     agents_per_user_max: usize,
-    /// Serialises flushes, so that all earlier counts are stored when one returns.
+    /// Allows only one flush at a time. When a flush returns, all earlier counts are therefore
+    /// stored.
     flushing: tokio::sync::Mutex<()>,
 }
 
@@ -53,7 +56,8 @@ pub struct Analytics {
 #[derive(Debug, Serialize)]
 pub struct TimeSeriesResponse {
     pub metric: &'static str,
-    /// Coarser than requested if there would be too many points.
+    /// The interval between points. It is longer than requested if the series would otherwise have
+    /// too many points.
     pub interval: AnalyticsInterval,
     /// Points, oldest first.
     pub points: Vec<Point>,
@@ -95,8 +99,8 @@ impl Analytics {
         let mut pending = self.pending.lock();
         for event in events {
             let (agent, capability, counters, counts_globally) = event.counts();
-            // An unassigned task's provider is already the id of the global totals, so it must not
-            // be added twice.
+            // A task without a provider is counted under the id of the global totals. Skip this
+            // step for such a task, or it would be added to the totals twice.
             if counts_globally && agent != global_totals_id() {
                 self.add(
                     &mut pending,
@@ -208,7 +212,7 @@ impl Analytics {
         })
     }
 
-    /// Sums of a period.
+    /// Returns the totals of all metrics over a period.
     pub async fn metrics(
         &self,
         scope: CounterScope,
@@ -220,7 +224,7 @@ impl Analytics {
         Ok(analytics::metrics(period, from, now, &rows))
     }
 
-    /// A metric over time.
+    /// Returns the values of one metric over time.
     pub async fn time_series(
         &self,
         scope: CounterScope,
@@ -253,7 +257,7 @@ impl Analytics {
         Ok(analytics::revenue(period, &rows, by_capability))
     }
 
-    /// When tasks were created, by the hour of the week.
+    /// Returns how many tasks were created in each hour of the week.
     pub async fn heatmap(
         &self,
         scope: CounterScope,

@@ -118,7 +118,8 @@ impl GlobalStats {
     /// Pushes the stats to local subscribers. Call every [`REFRESH_MS`].
     pub async fn refresh(&self) -> Result<(), Refusal> {
         if self.watchers.lock().is_empty() {
-            // Subscribers on other nodes still need this node's load.
+            // This node has no subscribers, but must still report its load for the subscribers on
+            // other nodes.
             return if self.context.cluster.is_alone() {
                 Ok(())
             } else {
@@ -130,7 +131,7 @@ impl GlobalStats {
         let subscribers: Vec<Arc<SubscriberHandle>> =
             self.watchers.lock().values().cloned().collect();
         for subscriber in subscribers {
-            // A full connection skips this update.
+            // If a connection's send queue is full, that subscriber simply misses this update.
             let _ = subscriber.push(WriteClass::Broadcast, event::GLOBAL_STATS, &stats);
         }
         Ok(())

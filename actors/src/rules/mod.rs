@@ -34,8 +34,8 @@ impl RuleService {
         let stored = self.context.store.rules(owner).await?.remove(&name);
         rule.check_zone(stored.as_ref())?;
 
-        // An unchanged rule is not written. Programs declare their rules at every start, and each
-        // change makes every node repeat a queue transaction.
+        // Skip the write if the rule is unchanged. Programs declare their rules at every start, and
+        // each write of a rule forces every node to repeat a queue transaction.
         if stored.as_ref() != Some(&rule) {
             self.change_rule(owner, name.clone(), Some(rule.clone()))
                 .await?;

@@ -1,5 +1,5 @@
-//! Marks work that no client is waiting for. The store runs the calls of such work one at a time,
-//! so that an idle node needs few database connections.
+//! Marks work as background work, which no client is waiting for. The store runs background calls
+//! one at a time, so that an idle node needs few database connections.
 
 tokio::task_local! {
     static BACKGROUND: ();

@@ -2,13 +2,15 @@
 //! holder can use all of it.
 //!
 //! A holder's total usage may not exceed the capacity that is currently free. A single busy holder
-//! therefore gets about half, and some capacity always remains for the next holder. Anyone can
-//! create many unauthenticated identities, so these have lower limits: all agents without an owner
-//! can together use half of the capacity, and all anonymous clients a quarter.
+//! therefore gets about half of the capacity, and some always remains for the next holder.
 //!
-//! Holders can form groups. An end user is a *member* of the group of the user who owns the app. A
-//! member's usage counts against the group's quota, and each member may use only a part of that
-//! quota.
+//! Identities without a user are easy to create in bulk, so they have lower limits. All agents
+//! without an owner can together use half of the capacity. All anonymous clients can together use a
+//! quarter.
+//!
+//! Holders can form groups. For example, the end users of an app are *members* of the group of the
+//! app's owner. A member's usage counts against the group's quota, and each member may use only a
+//! part of that quota.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -41,7 +43,7 @@ pub trait PermitHolder: Copy + Eq + Hash + Send + Sync + 'static {
     }
 }
 
-/// One member may use its group's quota divided by this number.
+/// A single member may use at most `1 / MEMBER_QUOTA_DIVISOR` of its group's quota.
 const MEMBER_QUOTA_DIVISOR: usize = 4;
 
 impl PermitHolder for AgentId {}
@@ -176,7 +178,7 @@ impl<'a, K: PermitHolder> WaitQueueEntry<'a, K> {
 impl<K: PermitHolder> Drop for WaitQueueEntry<'_, K> {
     fn drop(&mut self) {
         let mut usage = self.pool.usage.lock();
-        // The two references are this entry's and the map's.
+        // This is the queue's last entry if only two references remain: this entry's and the map's.
         let is_last = self
             .queue
             .take()
@@ -256,13 +258,14 @@ impl<K: PermitHolder> FairSemaphore<K> {
             WaitQueueEntry::join(&self.0, &mut usage, holder)
         };
 
-        // Few calls have to wait. Boxing keeps the state for waiting out of every caller's future.
+        // Box the waiting future. Few calls have to wait, and without the box, every caller's
+        // future would reserve memory for the wait.
         Box::pin(self.wait(entry, amount)).await
     }
 
     /// Like [`Self::acquire`], but gives up if the holder's wait queue makes no progress for
-    /// `timeout`. A deadline for the total wait would reject the last requests of a burst on a slow
-    /// machine, even though the queue is still moving.
+    /// `timeout`. The timeout does not limit the total wait. On a slow machine, that would reject
+    /// the last requests of a burst even though the queue is still moving.
     pub async fn acquire_unless_stalled(
         &self,
         holder: K,
@@ -290,9 +293,11 @@ impl<K: PermitHolder> FairSemaphore<K> {
         }
     }
 
-    /// Waits until the request is first in its queue and its amount fits. A member first waits for
-    /// capacity in its own part of the quota, and only then joins the group's queue. A member that
-    /// is at its own limit therefore does not block the rest of the group.
+    /// Waits until the request is first in its queue and its amount fits.
+    ///
+    /// A member of a group waits in two stages. It first waits until it is within its own limit,
+    /// and only then joins the group's queue. A member that has reached its own limit therefore
+    /// does not block the rest of the group.
     async fn wait(&self, own_entry: WaitQueueEntry<'_, K>, amount: usize) -> FairPermit<K> {
         let holder = own_entry.holder;
         let _first = own_entry.until_first().await;

@@ -1,9 +1,9 @@
 //! Group commit: all pending writes are stored in one transaction, as a batch. The next batch
 //! accumulates while that transaction runs.
 //!
-//! A service passes its transaction to [`start`]. The database engines instead take batches from a
-//! [`queue`] themselves, because SQLite has its own thread and PostgreSQL runs several transactions
-//! at once.
+//! There are two ways to use this module. A service calls [`start`] with a function that commits
+//! one batch. The database engines instead create a [`queue`] and take batches from it themselves,
+//! because SQLite has its own thread and PostgreSQL runs several transactions at once.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::panic::AssertUnwindSafe;
@@ -24,8 +24,9 @@ use crate::ports::store::CommitUrgency;
 /// commit.
 pub const LINGER: Duration = Duration::from_millis(5);
 
-/// The minimum time between a batch with a paced write and the next batch, unless the next batch
-/// has an urgent write. Timers add about half a millisecond to this.
+/// After a batch that contained a [`CommitUrgency::Paced`] write, the next batch of paced writes
+/// waits this long, so that more writes can join it. An urgent write ends the wait. Timers add
+/// about half a millisecond.
 const PACE: Duration = Duration::from_millis(3);
 
 /// The size and priority of one write, which decide when and in which batch the write is stored.
@@ -107,8 +108,8 @@ pub(crate) fn start<C: BatchCommitter>(
 /// Creates a write queue, and returns its submitting end and its committing end.
 #[must_use]
 pub fn queue<T>(bounds: BatchLimits) -> (WriteQueue<T>, BatchReceiver<T>) {
-    // Half of the pending writes wait in the channel. `BatchReceiver` has already taken the other
-    // half from the channel.
+    // The channel gets half of `waiting_max`. The other half is for the writes that `BatchReceiver`
+    // has already taken from the channel.
     let channel_capacity = bounds
         .waiting_max
         .div_ceil(2)
@@ -132,8 +133,8 @@ pub fn queue<T>(bounds: BatchLimits) -> (WriteQueue<T>, BatchReceiver<T>) {
     (queue, batches)
 }
 
-/// The submitting end of a write queue. A closed queue drops new writes, and the dropped reply
-/// handles then send an error.
+/// The submitting end of a write queue. A closed queue drops new writes. Dropping a write also
+/// drops its reply handle, which sends an error to the caller.
 pub struct WriteQueue<T> {
     sender: Mutex<Option<mpsc::Sender<(T, WriteWeight)>>>,
     urgent: Arc<Notify>,
@@ -182,7 +183,7 @@ pub struct BatchReceiver<T> {
     pending_count: usize,
     /// The apps that have pending writes, in the order in which they are served.
     round_robin: VecDeque<Option<AppId>>,
-    /// The end of the [`PACE`] interval that began with the last batch that had a paced write.
+    /// When the [`PACE`] delay after the last batch with a paced write ends.
     paced_until: Option<Instant>,
 }
 

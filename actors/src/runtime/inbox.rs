@@ -32,8 +32,8 @@ pub struct Inbox<T> {
 struct InboxState<T> {
     items: Vec<T>,
     actor: Option<ActorRef<Wake>>,
-    /// Whether someone is already responsible for the pending items. Either the actor has been
-    /// woken, or a caller has claimed the items.
+    /// Whether someone is already responsible for processing the pending items. Either the actor
+    /// has been woken, or a caller of [`Inbox::claim`] will process the items itself.
     woken: bool,
     closed: bool,
 }
@@ -69,8 +69,8 @@ impl<T> Inbox<T> {
         self.push_within(item, self.items_max, InboxState::wake)
     }
 
-    /// Pushes an item even if the inbox is full. Use this for items that free resources or that are
-    /// limited in another way.
+    /// Pushes an item even if the inbox is full. Use this for an item that frees resources, or if
+    /// something else already limits the number of items.
     ///
     /// # Errors
     /// Fails only if the inbox is closed.
@@ -98,7 +98,7 @@ impl<T> Inbox<T> {
         self.state.lock().claim()
     }
 
-    /// Gives up a claim, and wakes the actor to process the items instead.
+    /// Undoes a successful [`Self::claim`], and wakes the actor to process the items instead.
     pub fn hand_over(&self) {
         let mut state = self.state.lock();
         state.woken = false;
@@ -188,8 +188,8 @@ impl<T> InboxState<T> {
             && !self.items.is_empty()
             && let Some(actor) = &self.actor
         {
-            // A stopped actor is restarted or has its inbox closed, so losing this wake-up is
-            // harmless.
+            // Sending fails if the actor has stopped. That is harmless, because either a restarted
+            // actor picks up the items, or the inbox is closed.
             let _ = actor.send_message(Wake::Work);
             self.woken = true;
         }

@@ -1,5 +1,5 @@
-//! Lets the task that sends commands to an actor also process those commands, after the task has
-//! finished its own work.
+//! Runs an actor's work inline, on the thread that sent the actor its commands, instead of waking
+//! the actor.
 //!
 //! Waking an actor costs a mailbox message, a task switch and often a move to another thread with
 //! cold CPU caches. To avoid this, code that sends to many actors opens a [`scope`]. Actors that

@@ -1,5 +1,6 @@
-//! Rate limits with one token bucket for each agent, credential or IP address. Full buckets are
-//! evicted, so the table contains only the keys that have recently used tokens.
+//! Rate limits with one token bucket for each agent, credential or IP address. A bucket that has
+//! refilled completely is evicted, so the table contains only the keys that have recently used
+//! tokens.
 
 use std::collections::HashMap;
 use std::hash::Hash;

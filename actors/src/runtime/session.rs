@@ -4,8 +4,10 @@
 //! The actor passes commands one at a time to a pure function ([`SessionRules::decide`]), and
 //! commits the result before notifying anyone. Several nodes may run an actor for the same record,
 //! because writes use compare-and-set. After a conflict ([`StoreError::Conflict`]), the actor
-//! reloads the record and decides again. No node owns a record, so nothing has to move when a node
-//! fails. Streams do have an owner node, because a read for every chunk would be too slow.
+//! reloads the record and decides again.
+//!
+//! No node owns a record, so nothing has to move when a node fails. Task streams cannot use this
+//! design, because reloading a stream for every chunk would be too slow.
 
 mod actor;
 
@@ -75,7 +77,7 @@ pub trait SessionRules: Send + Sync + 'static {
 }
 
 pub struct SessionDecision<R: SessionRules + ?Sized> {
-    /// The change to store, if any. A rejected command may also have one.
+    /// The change to store, if any. Even a rejected command can change the record.
     pub change: Option<R::Change>,
     /// The result that the caller receives once the change is stored.
     pub response: Result<R::Answer, Refusal>,
@@ -224,8 +226,8 @@ impl<R: SessionRules> SessionRouter<R> {
                     .execute(id, sessions.0.rules.deadline_command())
                     .await
                     .err();
-                // Any other error means that the record has ended or has been deleted in the
-                // meantime, which is not a failure of the sweep.
+                // Report only retryable and internal errors. Any other error means that the record
+                // has ended or was deleted in the meantime.
                 let failure = refusal.filter(|refusal| {
                     refusal.code.retryable() || refusal.code == ErrorCode::Internal
                 });

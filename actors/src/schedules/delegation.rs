@@ -1,5 +1,6 @@
-//! Lets a worker create schedules and post turns for the end user and the conversation of its task,
-//! without having the client's key.
+//! Lets a worker act on behalf of its task's client, without having the client's key. The worker
+//! can create schedules, and *post* (add) turns to a conversation. It can do so only for the end
+//! user and the conversation of its own task.
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -13,8 +14,8 @@ use muster_protocol::tasks::worker_check::check_worker;
 
 use super::{Declarer, Schedules};
 
-/// The identity for which a worker may act: the client, end user, conversation and tags of its
-/// task's top-level ancestor.
+/// The identity on whose behalf a worker may act. The client, end user, conversation and tags all
+/// come from the root task, which is the top-level ancestor of the worker's task.
 pub struct Delegation {
     pub client: Agent,
     pub owner: ConversationOwner,
@@ -66,9 +67,10 @@ impl Delegation {
 }
 
 impl Schedules {
-    /// Returns the post chain for a turn that this task posts. A post chain links turns that post
-    /// further turns, so that together they cannot exceed the budget of the task that began the
-    /// chain. Returns `None` if no budget applies.
+    /// Returns the post chain for a turn that this task posts, or `None` if no budget applies.
+    ///
+    /// A posted turn can itself post a turn, and so on. A post chain links these turns, so that
+    /// they share the budget of the task that posted the first one.
     pub async fn post_chain(&self, task_id: TaskId) -> Result<Option<PostChain>, Refusal> {
         let store = &self.context.store;
         let task = store.task_without_input(task_id).await?;
@@ -94,8 +96,8 @@ impl Schedules {
             .map(|(budget, waits)| PostChain::new(origin_id, budget.total(waits))))
     }
 
-    /// Checks that the worker runs this task and has the same owner as its client, and returns the
-    /// identity for which the worker may act.
+    /// Returns the identity on whose behalf a worker may act. Fails unless the worker is running
+    /// this task, and has the same owner as the client of the root task.
     pub async fn delegation(&self, worker: &Agent, task_id: TaskId) -> Result<Delegation, Refusal> {
         let task = self.context.store.task_without_input(task_id).await?;
         check_worker(&task, worker.id, None)?;

@@ -28,10 +28,11 @@ const SCHEDULES_PER_TRANSACTION: usize = 16;
 /// The maximum duration of a sweep. The same periodic job handles other deadlines, which have to
 /// wait for the sweep.
 const SWEEP_MS_MAX: u64 = 1_000;
-/// How often a manual run is tried if other requests keep changing the schedule.
+/// The maximum number of attempts to start a manual run. An attempt fails if another request
+/// changes the schedule at the same time.
 const MANUAL_RUN_TRIES: usize = 20;
-/// How often a new declaration tries to start an overdue run first. The number is low, because the
-/// run cannot start at all while its owner's queues are nearly full.
+/// The maximum number of attempts to start an overdue run before its schedule is declared again.
+/// The number is low, because every attempt fails while the owner's queues are nearly full.
 const OVERDUE_RUN_TRIES: usize = 4;
 const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(25);
 
@@ -49,8 +50,9 @@ const fn is_temporary(refusal: &Refusal) -> bool {
 impl Schedules {
     /// Fires due schedules for about a second.
     ///
-    /// After each transaction, the sweep skips the last client's other schedules for the same time,
-    /// so that clients are served round-robin.
+    /// Clients are served round-robin. After each transaction, the cursor moves on to the next
+    /// client, even if the current client has more schedules that are due at the same time. A later
+    /// pass fires those schedules.
     pub async fn sweep(&self) -> Result<(), Refusal> {
         let mut cursor = self.sweep_cursor.lock().await;
         let environment = &self.context.environment;
@@ -88,9 +90,10 @@ impl Schedules {
         Ok(())
     }
 
-    /// Starts a debounced run that has reached its latest time, before its schedule is declared
-    /// again. The sweep alone might never succeed, because each declaration changes the version
-    /// that the sweep has read.
+    /// Starts an overdue run of a debounced schedule, which has been postponed for as long as
+    /// allowed. Call this before the schedule is declared again. The periodic sweep might never
+    /// manage to start the run, because each new declaration invalidates the version that the sweep
+    /// has read.
     pub(super) async fn fire_overdue(&self, id: ScheduleId) -> Result<(), Refusal> {
         for _ in 0..OVERDUE_RUN_TRIES {
             let Some(stored) = if_found(self.store().schedule(id).await)? else {
@@ -168,7 +171,8 @@ impl Schedules {
         spare_capacities: &mut SpareCapacities,
     ) -> Result<bool, Refusal> {
         let client = match self.cached_client(schedule, clients).await {
-            // The client no longer exists. The run proceeds, so that it is recorded as refused.
+            // The client no longer exists. Let the run go ahead, so that it fails later and is
+            // recorded as refused.
             Err(StoreError::NotFound) => return Ok(true),
             found => found?,
         };

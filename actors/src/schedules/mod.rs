@@ -4,18 +4,21 @@
 //! * `firing` starts the tasks of due schedules.
 //! * `delegation` lets a worker act for the end user and the conversation of its task.
 //!
-//! One transaction stores the tasks of several due schedules, and advances each schedule whose
-//! version has not changed since it was read. Any node may therefore try, and exactly one succeeds.
-//! These transactions are throttled and alternate between clients. They leave a tenth of an owner's
-//! limit on open tasks free for ordinary requests.
+//! Firing a schedule stores its task and advances the schedule to its next run, in one transaction.
+//! That transaction checks that the schedule's version has not changed since it was read. Any node
+//! may therefore try to fire a schedule, and exactly one succeeds.
 //!
-//! A client *declares* a schedule in order to create or replace it. Each declaration changes the
-//! version, so frequent declarations could keep a debounced schedule from ever firing. A
-//! declaration that arrives after the schedule's latest time therefore fires the schedule first.
+//! Firing is throttled, and alternates between clients. It stops at 90% of an owner's limit on open
+//! tasks, so that ordinary requests still succeed.
+//!
+//! A client *declares* a schedule in order to create or replace it. For a *debounced* schedule,
+//! each declaration postpones the run, up to a latest time. Each declaration also changes the
+//! version, so frequent declarations could make every attempt to fire the schedule fail. A
+//! declaration that arrives after the latest time therefore fires the schedule first.
 //!
 //! In a conversation, a scheduled turn has an *instruction* instead of a user's message. Only
-//! workers and the backend see it. `without_backend_fields` hides it from end users, and
-//! `Turn::from` hides it from protocol endpoints.
+//! workers and the backend see the instruction. `without_backend_fields` hides it from end users,
+//! and `Turn::from` hides it from protocol endpoints.
 
 pub mod delegation;
 mod firing;
@@ -51,8 +54,9 @@ pub struct Schedules {
     pub(crate) access: Arc<TaskAccess>,
     pub(crate) admission: Arc<TaskAdmission>,
     pub(crate) factory: Arc<TaskFactory>,
-    /// The position at which the last sweep stopped. A sweep holds this lock while it runs, because
-    /// two concurrent sweeps would each use all of an owner's spare capacity.
+    /// The position at which the last sweep stopped. The lock also keeps sweeps from running
+    /// concurrently. Two concurrent sweeps could overfill an owner's queues, because each would see
+    /// the same spare capacity.
     pub(crate) sweep_cursor: Mutex<Option<DueCursor>>,
 }
 
@@ -60,8 +64,8 @@ pub struct Schedules {
 pub struct Declarer<'a> {
     pub client: &'a Agent,
     pub owner: ConversationOwner,
-    /// Set if a worker declares the schedule for its task's client. It has that task's id, and the
-    /// tags that the schedule's runs inherit.
+    /// If a worker declares the schedule on behalf of its task's client: the id of that task, and
+    /// the tags that the schedule's runs inherit.
     pub declaring_task: Option<(TaskId, Tags)>,
 }
 
@@ -99,7 +103,8 @@ impl Schedules {
         QueueRecord::from_request(&task, client.owner, now)
             .map_err(|refusal| refusal.nested_under("task"))?;
 
-        // A provider that is merely unavailable may be back before the first run.
+        // Accept a provider that is only temporarily unavailable, because it may be back before the
+        // first run.
         let provider = self
             .admission
             .load_optional_provider(client, task.provider_agent_id)
@@ -126,8 +131,9 @@ impl Schedules {
         }
 
         match stored {
-            // An unchanged schedule skips the storage quota, because programs declare their
-            // schedules at every start, even when the quota is used up.
+            // Return early if the schedule is unchanged, without checking the storage quota.
+            // Programs declare their schedules at every start, and must be able to start even if
+            // the quota is full.
             Some(stored) if stored.definition == schedule.definition => {
                 return Ok(ScheduleView {
                     warnings,

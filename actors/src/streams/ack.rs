@@ -1,5 +1,6 @@
-//! Acknowledgements of a stream's chunks. The producer of a chunk always gets a reply. If an
-//! [`ChunkAck`] is dropped without one, for example because the stream crashed, it sends an error.
+//! Acknowledgements of a stream's chunks. The producer of a chunk always gets a reply. If a
+//! [`ChunkAck`] is dropped before it has replied, for example because the stream crashed, it sends
+//! an error.
 
 use std::sync::Arc;
 
@@ -22,8 +23,8 @@ use crate::runtime::reply::{ReplyTo, Requester};
 enum AckRecipient {
     /// A REST or MCP request.
     Request(oneshot::Sender<Result<u64, Refusal>>),
-    /// A client that pushed the chunk on a socket. A callback would be more general, but would cost
-    /// an allocation for each chunk.
+    /// A client that pushed the chunk on a socket. This is a variant and not a boxed callback, to
+    /// avoid an allocation for each chunk.
     Push {
         subscriber: Arc<SubscriberHandle>,
         reference: Ref,
@@ -32,14 +33,14 @@ enum AckRecipient {
     Peer { peer: StreamPeer, number: u64 },
 }
 
-/// Addresses the messages about one stream to another node.
+/// The address for sending messages about one stream to another node.
 #[derive(Clone)]
 pub(super) struct StreamPeer {
     pub cluster: Arc<dyn Cluster>,
     pub node: NodeKey,
     pub task: TaskId,
-    /// The number of the subscription between the following node and the stream's owner node.
-    /// Messages with an older number are ignored.
+    /// Identifies one subscription of a following node to the stream's owner node. Each new
+    /// subscription gets a new number, and messages with an older number are ignored.
     pub follow: u64,
 }
 
@@ -134,8 +135,8 @@ impl Requester for AckRecipient {
     fn receive(self, result: Result<u64, Refusal>) {
         match self {
             AckRecipient::Request(sender) => {
-                // The request may have been cancelled; a retry finds the chunk by its idempotency
-                // key.
+                // Sending fails if the request was cancelled. If the client retries, the
+                // idempotency key prevents a duplicate chunk.
                 let _ = sender.send(result);
             }
             AckRecipient::Push {
@@ -156,7 +157,7 @@ impl Requester for AckRecipient {
                     Ok(seq) => StreamResponse::Seq(seq),
                     Err(refusal) => StreamResponse::Refused(WireRefusal::from(&refusal)),
                 };
-                // An unreachable peer resends the chunk if it is still alive.
+                // A failure can be ignored. If the other node is still alive, it resends the chunk.
                 let _ = peer.send(StreamPeerMessage::Responses(vec![(
                     number,
                     result_for_peer,

@@ -2,16 +2,18 @@
 //! chunk to the store and to the readers, and makes sure that the task ends only after its last
 //! chunk.
 //!
-//! In a cluster, only one node, the stream's *owner*, does this. On every other node that uses the
-//! stream, the same actor runs as a *follower*. A follower keeps a copy of the log for its local
-//! readers, so each chunk is sent to each node only once. It never assigns a seq, acknowledges a
-//! chunk or ends the task by itself. The roles can change without disconnecting readers. A stream
-//! whose task has ended has no owner, and any node serves it from the store.
+//! In a cluster, only one node does this: the stream's *owner*. On every other node that uses the
+//! stream, the same actor runs as a *follower*. A follower keeps a copy of the stream for its local
+//! readers, so each chunk is sent to each node only once. A follower never assigns a seq,
+//! acknowledges a chunk or ends the task by itself.
 //!
-//! In a cluster, readers receive a chunk only after it is committed. An owner that was paused or
-//! partitioned may have been replaced without knowing it. It would otherwise deliver chunks under
-//! seqs that the new owner gives to other chunks. Readers resume after the last seq that they
-//! received, so they would never notice.
+//! The roles can change without disconnecting readers. Once the task has ended, the stream needs no
+//! owner, and any node serves it from the store.
+//!
+//! In a cluster, readers receive a chunk only after it is committed. The reason is that a paused or
+//! partitioned owner may have been replaced without knowing it. If it delivered uncommitted chunks,
+//! the new owner could give the same seqs to different chunks. Readers resume after the last seq
+//! that they received, so they would never notice the mismatch.
 
 mod appending;
 mod claims;
@@ -68,12 +70,14 @@ pub(super) struct State {
     /// The number that the store increments whenever a node takes ownership. The store rejects
     /// writes with an older epoch.
     epoch: u64,
-    /// Commands that are deferred until the owner is known. Setting `run_held_again` retries them.
+    /// Commands that are deferred until the stream's owner is known.
     held: Vec<StreamCommand>,
+    /// Whether the commands in `held` should be tried again.
     run_held_again: bool,
-    /// A node that has announced that it is taking the stream over, and the time of the
-    /// announcement.
+    /// The node that has announced that it is taking over the stream, and the time of that
+    /// announcement. For a short while, that node is treated as the owner.
     favoured: Option<(NodeKey, u64)>,
+    /// Tracks which node the chunks come from, in order to move the stream there.
     producer: moving::Producer,
     /// When the next timeout check is due.
     wake_due_ms: Option<u64>,
@@ -83,25 +87,32 @@ pub(super) struct State {
     /// The first seq that the store still has. Older chunks were deleted.
     stored_from: u64,
     task: Task,
-    /// Whether the task has changed and reloading it failed.
+    /// Whether `task` is stale, because the task has changed and could not be reloaded.
     is_outdated: bool,
-    /// The attempt of the task that has declared that it continues the earlier output, or 0.
+    /// The number of the attempt whose worker has said that it continues the earlier output instead
+    /// of restarting the stream. 0 means that no worker has said so.
     resuming: u32,
+    /// The task's outcome, once the task has ended.
     ending: Option<TaskOutcome>,
     /// When the provider went offline, if readers were notified.
     stalled_since: Option<Timestamp>,
     readers: SubscriberSet<StreamReader>,
+    /// The acknowledgements that are waiting for a commit, each with its chunk's seq.
     acks: Vec<(u64, ChunkAck)>,
     /// Chunks that have a seq, but were not yet submitted to the store.
     fresh: Vec<Chunk>,
+    /// Whether the next append also moves the task from pending to in progress.
     begins_task: bool,
     /// The checkpoint and the step records to commit together with the `fresh` chunks.
     saved: Option<Box<StepData>>,
+    /// The number of appends that the store has not finished yet.
     appends_pending: usize,
     appended_at_ms: Option<u64>,
+    /// The size of `log`, as last added to the node's total of stream memory.
     bytes_counted: usize,
     active_at_ms: u64,
     tick_pending: bool,
+    /// Decides whether to wait for more chunks before sending to many readers.
     gathering: ChunkLinger,
 }
 
@@ -117,8 +128,8 @@ pub(super) struct Arguments {
 
 /// Merges a command into the previous one, if possible. Chunks that arrive from the owner in
 /// several messages then reach each local reader in one write.
-fn merges(command: &mut StreamCommand, before: &mut StreamCommand) -> bool {
-    match (before, command) {
+fn merges(command: &mut StreamCommand, previous: &mut StreamCommand) -> bool {
+    match (previous, command) {
         (
             StreamCommand::Peer {
                 node,
@@ -126,12 +137,15 @@ fn merges(command: &mut StreamCommand, before: &mut StreamCommand) -> bool {
                 what: StreamPeerMessage::Chunks { chunks },
             },
             StreamCommand::Peer {
-                node: from,
-                follow: its,
-                what: StreamPeerMessage::Chunks { chunks: more },
+                node: next_node,
+                follow: next_follow,
+                what:
+                    StreamPeerMessage::Chunks {
+                        chunks: next_chunks,
+                    },
             },
-        ) if node == from && follow == its => {
-            chunks.append(more);
+        ) if node == next_node && follow == next_follow => {
+            chunks.append(next_chunks);
             true
         }
         (StreamCommand::TaskChanged, StreamCommand::TaskChanged) => true,
@@ -190,6 +204,8 @@ impl State {
         state
     }
 
+    /// Takes all commands from the inbox and processes them. If that settles which node owns the
+    /// stream, the deferred commands are processed too.
     async fn work(&mut self, myself: &ActorRef<Wake>) {
         self.linger().await;
         let mut commands = self.handle.inbox.take();
@@ -205,7 +221,8 @@ impl State {
             return;
         }
 
-        // Membership changes do not count as activity.
+        // Update the time of the last activity, which decides when an idle stream is unloaded.
+        // Background events, such as membership changes, do not count.
         if commands.iter().any(|command| {
             !matches!(
                 command,
@@ -228,11 +245,14 @@ impl State {
             commands = std::mem::take(&mut self.held);
         }
 
-        // Trim last, so idempotency keys found in memory above stay there for the whole batch.
+        // Evict old chunks only after all commands have run. The commands rely on finding the
+        // idempotency keys of those chunks in memory.
         self.trim();
         self.update_awaits_store(myself);
     }
 
+    /// Processes one batch of commands in order. Consecutive chunks are collected, and submitted to
+    /// the store as one append.
     async fn run(&mut self, myself: &ActorRef<Wake>, mut commands: Vec<StreamCommand>) {
         if !self.registry.context.cluster.is_alone() {
             commands
@@ -252,7 +272,7 @@ impl State {
             self.reload_task().await;
         }
 
-        let known = self.look_up_idempotency_keys(&commands).await;
+        let stored_seqs = self.look_up_idempotency_keys(&commands).await;
         for command in commands {
             // Deferred commands go first, to preserve chunk order.
             if self.run_held_again && !self.held.is_empty() {
@@ -260,7 +280,8 @@ impl State {
                 continue;
             }
 
-            // An earlier command in this batch may have changed the owner.
+            // Defer the command if it cannot run yet. This is decided for each command, because an
+            // earlier command in the batch may have changed the owner.
             let Some(command) = self.hold(myself, command) else {
                 continue;
             };
@@ -271,7 +292,7 @@ impl State {
 
             match (command, &self.role) {
                 (StreamCommand::Emit { by, chunk, ack }, Role::Owner(_)) => {
-                    self.emit(by, chunk, ack, &known)
+                    self.emit(by, chunk, ack, &stored_seqs)
                 }
                 (StreamCommand::Emit { by, chunk, ack }, Role::Follower(_)) => {
                     self.forward_chunk(by, chunk, ack)
@@ -290,8 +311,8 @@ impl State {
                 (other, _) => {
                     // Flush earlier chunks first, to preserve order.
                     self.submit_new_chunks().await;
-                    // The future is boxed, because its size would otherwise be copied for every
-                    // batch of commands.
+                    // Box the future. It is large, and would otherwise be copied as part of this
+                    // function's future for every batch.
                     Box::pin(self.handle_command(myself, other)).await;
                 }
             }
@@ -324,7 +345,8 @@ impl State {
                 bytes_max,
                 reply,
             } => {
-                // An acknowledged chunk must be readable.
+                // Deliver committed chunks first, so that the read includes every chunk that has
+                // been acknowledged.
                 self.deliver_committed();
                 self.read(after, bytes_max, reply);
             }
@@ -408,6 +430,7 @@ impl State {
         myself.stop(None);
     }
 
+    /// Publishes the current end of the stream to the readers that watch it.
     fn tell_tail(&self) {
         if self.handle.tail.receiver_count() > 0 {
             let seq = self.shown_seq;
@@ -425,6 +448,8 @@ impl State {
         self.count_bytes();
     }
 
+    /// Returns how much of the stream may stay in memory. Nothing may stay if the node is short of
+    /// memory.
     fn retain(&self) -> LogMemoryLimits {
         let limits = &self.registry.context.limits;
         if self.registry.memory_is_short() {
@@ -453,6 +478,8 @@ impl State {
         }
     }
 
+    /// Runs the periodic checks. This drops the readers that have stopped reading, and unloads the
+    /// stream if it has been idle for long enough.
     fn tick(&mut self, myself: &ActorRef<Wake>) {
         self.tick_pending = false;
         let now_ms = self.registry.context.environment.monotonic_ms();
@@ -470,8 +497,8 @@ impl State {
 
         let idle_ms = now_ms.saturating_sub(self.active_at_ms);
         let keep_ms = match self.ending {
-            // A large task result does not count towards the limit on stream memory, so unload the
-            // stream as soon as it is unused.
+            // The task's result is large, and the limit on stream memory does not account for
+            // results. Unload the stream as soon as it is unused.
             Some(ref ending)
                 if ending.document.as_bytes().len()
                     > self.registry.context.limits.stream_buffer_bytes_max =>

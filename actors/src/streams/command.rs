@@ -18,8 +18,8 @@ use super::reader::PendingStreamJoin;
 use crate::egress::SubscriberId;
 use crate::ports::store::{StoreError, StreamHead};
 
-/// A command for a stream's actor. Rare variants are boxed, because every chunk is moved several
-/// times as a command.
+/// A command for a stream's actor. The large, rare variants are boxed to keep this enum small,
+/// because every chunk is moved several times as a command.
 pub(super) enum StreamCommand {
     Emit {
         by: AgentId,
@@ -84,8 +84,8 @@ pub(super) enum StreamCommand {
     },
     /// The stream's current epoch, read from the store.
     Verified(u64),
-    /// The result of reading to which node the stream was moved. `known` is the actor's value when
-    /// the read began.
+    /// The result of looking up which node the stream was moved to. `stored` is the node in the
+    /// store, and `known` is the node that the actor knew of when the lookup began.
     ProducerRead {
         known: Option<SmolStr>,
         stored: Option<SmolStr>,
@@ -141,7 +141,8 @@ pub struct StreamReadResult {
     pub last_seq: u64,
     /// The first seq available to this read; 0 if there is none.
     pub first_seq: u64,
-    /// A number that changes when the task continues after a database restore. It is 0 otherwise.
+    /// The stream's generation, which changes whenever the task continues after a database restore.
+    /// It is 0 if that has never happened.
     pub generation: u64,
     /// Whether requested chunks before `first_seq` are missing.
     pub truncated: bool,

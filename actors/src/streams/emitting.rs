@@ -63,8 +63,9 @@ impl StreamService {
             return self.enqueue(handle, by, chunk, ack).await;
         }
 
-        // A stream's command queue limits the number of chunks but not their size. To bound memory,
-        // the producer waits until each large chunk is acknowledged.
+        // The stream's inbox limits the number of chunks, but not their size. To bound memory, do
+        // not return until this large chunk is acknowledged. That keeps the producer from queueing
+        // another one.
         let (inner_ack, stored) = ChunkAck::for_request(ack.received_at_ms);
         self.enqueue(handle, by, chunk, inner_ack).await;
         match stored
@@ -164,8 +165,8 @@ impl StreamService {
                 let parties = *handle.parties.read();
                 (Some(handle), Some(parties))
             }
-            // The futures of rare paths are boxed here, so that this function's future stays small
-            // for the common chunk.
+            // Rarely used futures are boxed in this function, so that its own future stays small
+            // for ordinary chunks.
             None => (None, Box::pin(self.parties(task)).await?),
         };
         let chunk = if parties.is_some_and(|parties| parties.is_queued) {

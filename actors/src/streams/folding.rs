@@ -1,6 +1,8 @@
-//! Reads complete streams from the store, for two purposes. One is to *fold* a stream, which
-//! combines its chunks into complete parts. The other is to resend the text that survives a restart
-//! of the stream to a reader that has discarded it.
+//! Reads complete streams from the store, for two purposes:
+//!
+//! * To *fold* a stream, which combines its chunks into complete parts.
+//! * To resend text after a restart of the stream. A restart discards only unfinished output, but
+//!   simple readers discard everything, and need the surviving text again.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -37,10 +39,12 @@ impl StreamRegistry {
         Ok(())
     }
 
-    /// Prepares chunks for a reader that does not understand typed parts, and so discards
-    /// everything at a restart. Inserts the surviving text into the first chunk that restarts the
-    /// stream. If there is a second such chunk, `chunks` is cut off before it, and the next read
-    /// handles it.
+    /// Prepares chunks for a reader that does not understand typed parts. That reader discards all
+    /// its text when the stream restarts, so the text that survives the restart is inserted into
+    /// the restarting chunk.
+    ///
+    /// Only one restart is handled at a time. If `chunks` contains a second restart, it is cut off
+    /// there, and the next read continues from that point.
     pub async fn insert_surviving_text(
         &self,
         task: TaskId,
@@ -119,9 +123,9 @@ impl StreamService {
             return Err(limit.refusal(ErrorCode::StreamTooLarge));
         }
 
-        // A conversation turn reports lost chunks as a part, because an error would make its
-        // conversation unusable. An open task is not an error either, because a restart may still
-        // discard the lost chunks.
+        // Lost chunks are an error only for an ended task outside a conversation. For a turn, an
+        // error would make the whole conversation unusable, so the loss appears as a part instead.
+        // For an open task, a restart may still discard the lost chunks.
         if task.conversation_if_turn().is_none()
             && task.status.is_final()
             && fold.parts().iter().any(is_lost_chunk_marker)

@@ -21,15 +21,17 @@ use tokio::time::timeout;
 
 use super::{ReaderOptions, StreamReadResult, StreamService, StreamTail};
 
-/// A stream without new chunks is read again this often. That detects an unreachable owner node,
-/// and a stream whose actor no longer sends updates.
+/// If no new chunks arrive for this long, the stream is read again. This detects an owner node that
+/// has become unreachable, and an actor that has stopped sending updates.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamEvent {
-    /// The first event, unless the reader must start over after a database restore and so gets a
-    /// `Restart` first. A reader that disconnects now should resume at `after`. The other fields
-    /// are as in [`StreamReadResult`].
+    /// The reader has joined the stream. A reader that disconnects now should resume at `after`.
+    /// The other fields are as in [`StreamReadResult`].
+    ///
+    /// This is normally the first event. If a database restore forces the reader to start over, a
+    /// `Restart` comes first.
     Joined {
         after: u64,
         seq: u64,
@@ -60,9 +62,9 @@ pub enum StreamEvent {
 }
 
 impl StreamService {
-    /// Checks that a principal may read a task's stream, directly or through an ancestor of the
-    /// task, and returns its identity as a reader. Fails with `not_found` both if the task does not
-    /// exist and if the principal may not read it.
+    /// Checks that a principal may read a task's stream, and returns its identity as a reader.
+    /// Access to any ancestor of the task is also sufficient. Fails with `not_found` if the task
+    /// does not exist, and also if the principal may not read it.
     pub async fn authorize(
         &self,
         reader: &Principal,
@@ -88,8 +90,8 @@ impl StreamService {
 
     /// The events after the reader's cursor, in batches that are never empty.
     ///
-    /// The batches stop without a last event if the reader may not read the task any more, or the
-    /// stream cannot be reopened.
+    /// The sequence simply ends, without an `Ended` or `Interrupted` event, if the reader loses
+    /// access to the task or the stream cannot be reopened.
     pub async fn follow(
         &self,
         reader: ReaderOptions,

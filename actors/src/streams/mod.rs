@@ -14,10 +14,10 @@
 //! wakes only for a command that has to wait, or if the stream has many readers
 //! (`actor::scheduling`).
 //!
-//! The server adds its own `wait` and `answer` parts to a stream when a task asks a question or
-//! gets an answer. It commits them to the table `server_parts` together with the change to the
-//! task. The owner appends them before it accepts another chunk or reader (`actor::server_parts`),
-//! so the stream still has only one writer.
+//! When a task asks a question or gets an answer, the server adds a `wait` or `answer` part to the
+//! task's stream. These *server parts* are first committed to the table `server_parts`, together
+//! with the change to the task. The stream's owner then appends them before it accepts another
+//! chunk or reader (`actor::server_parts`). The stream therefore still has only one writer.
 
 pub mod ack;
 mod actor;
@@ -70,7 +70,7 @@ pub use self::reader::ReaderOptions;
 /// Inbox capacity per stream. Further chunks are rejected with `overloaded`.
 const INBOX_COMMANDS_MAX: usize = 8_192;
 
-/// Concurrent store reads that verify stream ownership.
+/// The maximum number of concurrent store reads that check which node owns a stream.
 const VERIFYING_MAX: usize = 8;
 
 /// The task streams of a node.
@@ -87,7 +87,8 @@ struct StreamHandle {
     parties: RwLock<TaskParties>,
     inbox: Inbox<StreamCommand>,
     parked: Mutex<ParkedStream>,
-    /// Whether a commit must wake the actor.
+    /// Whether the actor is waiting for a commit. If so, the commit's callback must trigger the
+    /// processing of the inbox.
     awaits_store: AtomicBool,
     rate_limit: Mutex<Option<TokenBucket>>,
     tail: watch::Sender<StreamTail>,
@@ -95,7 +96,8 @@ struct StreamHandle {
     is_owned_here: AtomicBool,
 }
 
-/// The current end of a stream, for readers that pull.
+/// The current end of a stream. Readers that request chunks themselves watch it to learn when there
+/// is more to read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamTail {
     /// The highest seq visible to readers.
@@ -167,8 +169,8 @@ impl StreamService {
             return Ok(Some(parties));
         }
 
-        // This is one read whether or not the task exists, so the timing reveals nothing to an
-        // unauthorised caller.
+        // This takes a single read whether or not the task exists, so an unauthorized caller cannot
+        // tell from the timing which tasks exist.
         match self.registry.context.store.task_without_input(task).await {
             Ok(task) => Ok(Some(task.parties())),
             Err(StoreError::NotFound) => Ok(None),
@@ -240,12 +242,13 @@ impl StreamService {
         .await
     }
 
-    /// Like [`Self::read`], but adapted to a reader.
+    /// Like [`Self::read`], but takes the reader's options into account.
     ///
-    /// A reader that does not understand typed parts discards everything when the stream restarts,
-    /// so it gets the surviving text again. If the store has lost a chunk, the stream ends with an
-    /// error before that chunk. Fails with `stream_restored` if the reader's position may date from
-    /// before a database restore.
+    /// * A reader that does not understand typed parts discards all its text when the stream
+    ///   restarts. The text that survives the restart is therefore sent to this reader again.
+    /// * If the store has lost a chunk, the stream ends with an error before that chunk.
+    /// * If the reader's position may date from before a database restore, the read fails with
+    ///   `stream_restored`.
     pub async fn read_for(
         &self,
         reader: ReaderOptions,
@@ -266,7 +269,8 @@ impl StreamService {
                 .insert_surviving_text(task, &mut result.chunks)
                 .await?;
             if result.chunks.len() < count {
-                // The task's outcome may only follow the last chunk, which was cut off.
+                // The last chunks were left for the next read. Withhold the task's outcome too,
+                // because it must come after them.
                 result.outcome = None;
             }
         }
@@ -333,8 +337,8 @@ impl StreamService {
         .await
     }
 
-    /// Gives a user who has just become the owner of a client agent access to the loaded streams of
-    /// that agent's tasks.
+    /// Records that `owner` now owns the agent `client`, and may therefore read the streams of that
+    /// agent's tasks. This updates the streams that are in memory.
     pub fn on_client_owner_changed(&self, client: AgentId, owner: UserId) {
         self.registry.unopened.clear();
         self.registry
@@ -390,7 +394,7 @@ impl StreamService {
             .map(|_| ())
     }
 
-    /// The node that should own a stream, in this node's view.
+    /// Returns the node that should own a stream, according to this node's list of cluster members.
     pub async fn owner(&self, task: TaskId) -> Result<Option<NodeKey>, Refusal> {
         let producer_node = self.registry.context.store.producer_node(task).await?;
         Ok(owner_with_producer(
@@ -454,6 +458,8 @@ impl StreamService {
         }
     }
 
+    /// Returns the handle of a task's stream, and starts the stream's actor if it is not running.
+    /// Concurrent callers share one start.
     async fn open(&self, task: TaskId) -> Result<Arc<StreamHandle>, Refusal> {
         let slot = {
             let mut live = self.registry.live.lock();
@@ -500,6 +506,10 @@ impl StreamService {
         opened
     }
 
+    /// Loads a stream and starts its actor. If this node has just created the task, the stream is
+    /// known to be empty, and needs no store call. Otherwise, a single node takes ownership at
+    /// once, whereas a cluster node only reads the stream and leaves it to the actor to find the
+    /// owner.
     async fn start(&self, task: TaskId) -> Result<Arc<StreamHandle>, Refusal> {
         let registry = &self.registry;
         let is_alone = registry.context.cluster.is_alone();
@@ -510,8 +520,8 @@ impl StreamService {
             None
         };
         if !is_alone && producer_node.is_none() {
-            // Other nodes may not regard this node as the owner, so the stream must be read from
-            // the store.
+            // Do not use the cached task. Other nodes may not regard this node as the stream's
+            // owner, so the stream must be read from the store.
             unopened = None;
         }
 

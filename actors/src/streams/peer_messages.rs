@@ -17,8 +17,8 @@ impl StreamService {
     /// Notifies all streams that a node has joined or left, or that messages to or from it may have
     /// been lost.
     pub fn node_changed(&self, node: &NodeKey) {
-        // The lost messages may have said that a task has changed, or that another node has taken
-        // over its stream.
+        // Clear the cache of unused streams. A lost message may have said that one of their tasks
+        // has changed, or that another node has taken over its stream.
         self.registry.unopened.clear();
         self.registry.gone(node);
         self.send_to_all(|| StreamCommand::NodeChanged(node.clone()));
@@ -78,8 +78,8 @@ impl StreamService {
             None => (node, content),
         };
 
-        // A stream that is still loading may make this node the owner, so it must receive a release
-        // request.
+        // If the stream is still loading, this node may be about to become its owner. A release
+        // request must then go to the stream's actor, instead of being confirmed right away.
         let is_opening =
             content == StreamPeerMessage::Release && registry.live.lock().contains_key(&task);
         let needs_stream = is_opening

@@ -62,8 +62,8 @@ impl StreamService {
         job.stream_owner = owner;
     }
 
-    /// Gives a stream the record that this node has just committed, and the store's last seq if
-    /// that is known.
+    /// Passes a task record that this node has just committed to the task's stream. `last_seq` is
+    /// the stream's last stored seq, if it is known.
     pub(crate) fn on_task_updated(&self, task: &Task, last_seq: Option<u64>) {
         self.registry.unopened.update(task);
         self.notify(task.id, Some(task.provider), || {
@@ -137,7 +137,8 @@ impl StreamService {
         };
 
         let Some(handle) = slot.get() else {
-            // The stream is still opening, possibly with a stale record.
+            // The stream is still opening, and may have read the task before this change. Make it
+            // reload the task once it is open.
             let streams = self.clone();
             runtime::spawn(async move {
                 streams
@@ -195,7 +196,8 @@ impl StreamService {
             .unwrap_or_else(|_| Err(ErrorCode::Internal.into()))
         {
             Err(refusal) if refusal.code.retryable() => Err(refusal),
-            // The queue decides whether the claim is still valid.
+            // Ignore other errors, such as a lost claim. The queue checks the claim itself
+            // afterwards.
             _ => Ok(()),
         }
     }

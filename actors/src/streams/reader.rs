@@ -24,7 +24,7 @@ use crate::runtime::reply::{ReplyTo, Requester};
 /// A reader's identity and options.
 #[derive(Clone, Copy, Debug)]
 pub struct ReaderOptions {
-    /// The identity that [`super::Streams::authorize`] returned.
+    /// The identity that [`super::StreamService::authorize`] returned.
     pub identity: ReaderIdentity,
     /// The sequence number after which to start. With `None`, the reader starts at the oldest chunk
     /// in memory.
@@ -32,9 +32,9 @@ pub struct ReaderOptions {
     /// Whether the reader understands typed parts. Such a reader retains the text that survives a
     /// restart of the stream. Other readers discard everything, and are sent that text again.
     pub reads_parts: bool,
-    /// The stream generation in which the client saw `after`, or 0 if the client gave none. The
-    /// generation changes after a database restore. It is `None` if the server itself has just
-    /// determined the position.
+    /// The generation of the stream to which `after` refers. The generation changes after a
+    /// database restore, which invalidates older positions. It is 0 if the client sent no
+    /// generation, and `None` if the server itself has just determined the position.
     pub generation: Option<u64>,
 }
 
@@ -145,7 +145,8 @@ pub(super) struct StreamReader {
     /// Whether the reader must still be notified that a database restore has invalidated its
     /// position.
     pub must_start_over: bool,
-    /// Set on orderly removal. Dropping an unreleased reader reports a crash to its client.
+    /// Whether the reader is being removed on purpose. If a reader is dropped without this flag,
+    /// its client is told that the stream crashed.
     pub released: bool,
 }
 
@@ -156,7 +157,7 @@ impl HasSubscriberId for StreamReader {
 }
 
 impl StreamReader {
-    /// Writes chunks, and advances the cursor on success. Returns `Gone` once the reader has
+    /// Writes chunks, and advances the cursor on success. Returns `Closed` once the reader has
     /// reached a lost chunk.
     pub fn send_chunks(&mut self, chunks: &[(u64, Json)]) -> WriteOutcome {
         match chunks.iter().position(|(_, body)| Chunk::is_lost(body)) {
@@ -175,7 +176,8 @@ impl StreamReader {
         outcome
     }
 
-    /// Ends the reader's stream with [`lost_chunk_outcome`]. Never returns `Taken`.
+    /// Ends the reader's stream with [`lost_chunk_outcome`]. Returns `Closed`, or `Full` if the
+    /// event could not be sent yet.
     fn send_loss(&self) -> WriteOutcome {
         let (event, payload) = lost_chunk_outcome().stream_event();
         if self.subscriber.push(WriteClass::Stream, event, &payload) == WriteOutcome::Full {

@@ -42,7 +42,8 @@ use crate::runtime::supervisor::DynamicSupervisor;
 /// The live streams and their shared dependencies.
 pub(super) struct StreamRegistry {
     pub context: Arc<Context>,
-    /// Task ids are chosen by the server, so a fast hash is safe.
+    /// The streams that are loaded or loading. The map can use a fast hash function, because the
+    /// server chooses the task ids and clients cannot provoke collisions.
     pub live: Mutex<HashMap<TaskId, Arc<StreamSlot>, RandomState>>,
     pub unopened: UnopenedStreams,
     pub supervisor: DynamicSupervisor,
@@ -51,8 +52,8 @@ pub(super) struct StreamRegistry {
     pub agent_buckets: RateLimitBuckets<AgentId>,
     /// The bytes of all chunks that this node's streams have in memory.
     pub memory_bytes: AtomicUsize,
-    /// Counts how often a user became the owner of an agent, to detect such a change while a stream
-    /// is opening.
+    /// Incremented whenever an agent gets an owner. A stream that is opening compares this count to
+    /// detect that its task's owner may have changed.
     pub agent_owner_changes: AtomicU64,
     pub members: watch::Receiver<Arc<ClusterMembers>>,
     /// Pending release requests for streams that this node is about to claim.
@@ -85,8 +86,8 @@ impl StreamRegistry {
         self.queues.get()?.upgrade()
     }
 
-    /// Returns this node's name if all nodes would regard it as the owner of a stream that it
-    /// creates.
+    /// Returns this node's name if this node may own a new stream from the moment that it creates
+    /// the task. Returns `None` if other nodes might choose a different owner.
     pub fn name_as_creator(&self, task: TaskId) -> Option<SmolStr> {
         let me = self.context.cluster.me();
         let name = me.to_smolstr();
@@ -200,7 +201,8 @@ impl StreamRegistry {
 
     /// Returns the maximum number of chunks and of bytes to load when a stream is opened.
     pub fn load_limits(&self) -> (usize, usize) {
-        // Always load the last chunk: it may end in the middle of a character.
+        // Load the last chunk even if memory is short. It may end in the middle of a character,
+        // which the next chunk has to complete.
         let chunks_max = if self.memory_is_short() {
             1
         } else {
@@ -222,7 +224,8 @@ impl StreamRegistry {
                         .inbox
                         .push_always(StreamCommand::Verified(head.epoch));
                     if head.task.queue.is_some() {
-                        // A node may have changed the task and failed before announcing it.
+                        // Also reload the task. Another node may have changed it, and then failed
+                        // before announcing the change.
                         let _ = handle.inbox.push_always(StreamCommand::TaskChanged);
                     }
                 }
@@ -304,6 +307,8 @@ impl StreamRegistry {
             .set(i64::try_from(sum).unwrap_or(i64::MAX));
     }
 
+    /// Removes a stream from the registry, unless a newer actor for the same task has already
+    /// replaced it.
     pub fn forget(&self, handle: &Arc<StreamHandle>) {
         let mut live = self.live.lock();
         if live.get(&handle.task).is_some_and(|slot| {

@@ -29,8 +29,8 @@ use crate::streams::StreamService;
 #[derive(Clone, Copy)]
 pub enum TaskRequester<'a> {
     Account(&'a Principal),
-    /// A backend that forwards a request from this end user's page, and passes the response on to
-    /// that page.
+    /// An app's backend, acting as a proxy for the end user with this name. The response goes to
+    /// that end user's browser, so it is restricted like a response to the end user.
     Forwarded(&'a Principal, &'a str),
     EndUser(&'a EndUser),
 }
@@ -71,8 +71,8 @@ impl TaskRequester<'_> {
         }
     }
 
-    /// Returns whether a chat endpoint lists this task for the caller. The task must already be
-    /// known to belong to the caller's agent.
+    /// Returns whether a chat endpoint includes this task in the caller's list of tasks. This does
+    /// not check that the task belongs to the caller's agent, so check that first.
     #[must_use]
     pub fn is_task_listed(self, task: &Task) -> bool {
         match self {
@@ -88,9 +88,9 @@ impl TaskRequester<'_> {
 pub enum TaskRole {
     Client,
     Provider,
-    /// The client of the task's root, provided that both clients have the same owner. This role may
-    /// read, answer, notify and cancel the task, and change its budget. Only the task's own client
-    /// may do anything that could spend that client's money.
+    /// The client of the root task, if it has the same owner as this task's client. This role may
+    /// read, answer, notify and cancel the task, and change its budget. It may not do anything that
+    /// could spend the money of the task's own client.
     RootClient,
 }
 
@@ -176,7 +176,8 @@ impl TaskAccess {
         let is_client_owner = user.is_some() && user == task.client_owner;
         let mut is_client = principal.agent == Some(task.client) || is_client_owner;
         if !is_client && let Some(parent_id) = task.parent() {
-            // Another agent may have taken over the parent since this child was submitted.
+            // The agent that is now running the parent also counts as the child's client. It may
+            // have taken over the parent from the agent that submitted the child.
             let parent = self.context.store.task_without_input(parent_id).await?;
             is_client = principal.agent == Some(parent.provider);
         }
@@ -194,8 +195,8 @@ impl TaskAccess {
             && !is_provider
             && let Some(agent) = principal.agent
         {
-            // A retry of the parent reuses its completed children, and a different agent may be
-            // running that retry.
+            // A retry of the parent reuses the parent's completed children. The agent that runs the
+            // retry therefore also counts as their client.
             is_client = self
                 .context
                 .store
@@ -261,9 +262,9 @@ impl TaskAccess {
         }
     }
 
-    /// Loads a task without its input for its client or the client of its root. Fails with
-    /// `forbidden` if the caller is only the provider, and with `not_found` if the caller has no
-    /// role.
+    /// Loads a task without its input. The caller must be the client of the task or of its root.
+    /// Fails with `forbidden` if the caller is only the provider, and with `not_found` if the
+    /// caller has no role.
     pub async fn load_as_client(
         &self,
         requester: TaskRequester<'_>,
@@ -366,9 +367,9 @@ impl TaskAccess {
             .await
     }
 
-    /// Returns a task's timeline as the caller may see it. Only the client sees the messages in the
-    /// entries, so a provider cannot read what earlier workers reported. Nobody sees the host names
-    /// of another owner's workers.
+    /// Returns a task's timeline, without the details that the caller may not see. The entries'
+    /// messages are shown only to the client, so that a provider cannot read what earlier workers
+    /// reported. A worker's host name is hidden from other owners.
     pub async fn timeline_for(
         &self,
         id: TaskId,
@@ -445,8 +446,9 @@ impl TaskAccess {
         }
     }
 
-    /// Returns whether the agent may fetch the task's step records to replay them. The task must be
-    /// pending, and must last have been run by this agent or by another agent of the same owner.
+    /// Returns whether the agent may fetch the task's step records in order to replay them. The
+    /// task must be pending. Its last worker must have been this agent, or another agent of the
+    /// same owner.
     pub async fn may_replay(&self, task: &Task, agent: AgentId) -> StoreResult<bool> {
         let last_worker_id = task
             .queue

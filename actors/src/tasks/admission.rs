@@ -49,8 +49,8 @@ impl TaskAdmission {
             return Ok(());
         };
 
-        // A repeated request stores nothing new, and its client needs to learn that the task
-        // exists. It is therefore accepted even if the quota is full.
+        // The quota is full, but a repeated request is still accepted. It stores nothing new, and
+        // its client needs to learn that the task exists.
         let Some(request) = task.payment.request_hash else {
             return Err(refusal);
         };
@@ -101,8 +101,8 @@ impl TaskAdmission {
         require_capabilities(&provider.capabilities, [capability])
     }
 
-    /// Builds a task's payment. The price is held in escrow if the client's account was ever funded
-    /// or the ledger is required.
+    /// Builds a task's payment. The price is held in escrow if the client's account has ever been
+    /// funded, or if the setting `ledger.required` is on.
     async fn payment(
         &self,
         client: &Agent,
@@ -120,8 +120,8 @@ impl TaskAdmission {
         self.new_payment(price, price_max, uses_escrow).await
     }
 
-    /// Builds the payment for a task request. A negotiated agreement, `up_to` or a price that the
-    /// provider's handler sets always puts the money in escrow.
+    /// Builds the payment for a task request. The money always goes into escrow if the request has
+    /// an `agreement_id` or `up_to`, or if the provider's handler has its own price.
     pub(crate) async fn payment_for_request(
         &self,
         provider: Option<&Agent>,
@@ -178,8 +178,9 @@ impl TaskAdmission {
         })
     }
 
-    /// Loads an agreement under which this client may buy work. Every agent of the buyer's owner
-    /// may use the agreement, because any of them may take over the task that negotiated it.
+    /// Loads a negotiated agreement, and checks that this client may buy work under it. Any agent
+    /// with the same owner as the buyer may use the agreement. The reason is that the task which
+    /// negotiated the agreement can move to another of the owner's agents.
     pub(crate) async fn load_agreement(
         &self,
         client: &Agent,

@@ -39,8 +39,8 @@ pub(crate) fn publish_handoff(pubsub: &PubSub, handoff: &Handoff, task: &Task) {
     }
 }
 
-/// Notifies the sender of a message that the task which handled the message has acknowledged or
-/// rejected it.
+/// Tells the sender of a message that the message was acknowledged or rejected. This is used when a
+/// task has handled the message.
 pub(crate) fn publish_message_status(
     pubsub: &PubSub,
     sender: AgentId,
@@ -76,8 +76,8 @@ impl TaskAnnouncer {
             return self.notify_submitted(task, None);
         }
 
-        // A provider that the client named may start work from this notification alone, so the
-        // notification must include the contents of the input's inline files.
+        // The provider may start work from this notification without fetching the task. Load the
+        // input's inline files first, so that the notification is complete.
         let announcer = self.clone();
         let task = task.clone();
         crate::runtime::spawn(async move {

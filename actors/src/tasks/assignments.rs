@@ -126,7 +126,8 @@ impl Assignments {
         self.add_outcome_for_cleanup(task_with_input).await
     }
 
-    /// If this is a cleanup task, adds the output or error of the task that registered the cleanup.
+    /// If this is a cleanup task, adds the output or error of the original task to it. A cleanup is
+    /// a task that starts after the original task, which registered it, has ended.
     pub(crate) async fn add_outcome_for_cleanup<'a>(
         &self,
         mut task: Cow<'a, Task>,
@@ -162,16 +163,17 @@ impl Assignments {
             return Ok(None);
         };
 
-        // Deleting a conversation cancels its tasks before it erases them, so the task may not be
-        // marked as erased yet.
+        // Also withhold the result if the conversation was deleted. Deleting a conversation cancels
+        // its tasks before it erases them, so a cleanup can start before the task is marked as
+        // erased.
         if let Some(conversation) = record.links.conversation
             && store.conversation(conversation).await?.is_none()
         {
             return Ok(None);
         }
 
-        // The worker that registered the cleanup may have lost the task to another owner's worker,
-        // and must not see that worker's result.
+        // After a worker has registered the cleanup, the task may have moved to a worker of another
+        // owner. The cleanup must not see that other worker's result.
         let has_same_owner =
             cleanup.client_owner.is_some() && cleanup.client_owner == original.client_owner;
         let may_see = has_same_owner

@@ -29,8 +29,8 @@ pub struct BulkActions {
 
 impl BulkActions {
     /// Applies the action to one page of matching tasks, and returns the result with the cursor of
-    /// the next page. An agent selects the tasks that it submitted, and a user selects the tasks of
-    /// the user's agents. A principal that is neither selects from all tasks.
+    /// the next page. For an agent, only the tasks that it submitted can match. For a user, only
+    /// the tasks of the user's agents can match. For the operator, all tasks can match.
     pub async fn apply(
         &self,
         principal: &Principal,

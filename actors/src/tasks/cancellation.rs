@@ -22,9 +22,10 @@ const CONCURRENT_CANCELLATIONS_MAX: usize = 100;
 /// How many descendants are loaded and cancelled in one round.
 pub(crate) const DESCENDANTS_PER_ROUND: usize = 500;
 
-/// Returns whether the task is a direct child that is still running after its root has ended. An
-/// end user may cancel only such children. A parent that is still waiting might mistake the
-/// cancellation of a child for a check that has passed.
+/// Returns whether the task is a direct child of the root task, and the root has already ended.
+/// These are the only children that an end user may cancel. If the parent were still waiting, an
+/// end user could cancel a child that performs a check, and the parent might treat the check as
+/// passed.
 fn runs_in_background(task: &Task, root: &Task) -> bool {
     task.parent() == Some(root.id) && root.status.is_final()
 }
@@ -43,7 +44,8 @@ impl TaskCancellation {
     /// Fails if the store is unavailable. Calling this again cancels the remaining tasks.
     pub async fn cancel_all_for_client(&self, client: AgentId) -> Result<(), Refusal> {
         let outcome = TaskOutcome::cancelled(Some("its client was banned"));
-        // Cancel pending tasks first, so that a task that starts in the meantime is not missed.
+        // Go through the pending tasks before the running ones. A pending task that starts in the
+        // meantime is then found in the second round.
         for status in [TaskStatus::Pending, TaskStatus::InProgress] {
             let filter = TaskFilter {
                 client: Some(client),

@@ -1,9 +1,12 @@
 //! Creates child tasks for the task that a worker is running.
 //!
 //! A handler runs again from its start after a crash, a wait or a retry, and then requests the same
-//! children again. This module finds the child that an earlier run created, either by its
-//! idempotency key or by the step record that names it. A completed child is reused, and a failed
-//! or cancelled child is continued by a new task.
+//! children again. This module finds the child that an earlier run created. It looks for the
+//! child's idempotency key, or for the child's id in a step record (the stored result of one step
+//! of the handler).
+//!
+//! A completed child is reused. A failed or cancelled child is *continued*, which means that a new
+//! task inherits its finished steps.
 
 use std::sync::Arc;
 
@@ -257,9 +260,12 @@ impl ChildTasks {
 
     /// Handles an error from creating a child.
     ///
-    /// If a child with the same idempotency key exists, this returns that child, whatever the error
-    /// was. If the child's price exceeded a budget that is set to wait or to ask for approval, this
-    /// pauses the parent and adds `wait_ms` to the error.
+    /// If a child with the same idempotency key exists, the error is ignored and that child is
+    /// returned.
+    ///
+    /// If the child's price exceeded a budget, the budget may be configured to wait or to ask for
+    /// approval. In that case, the error gets a `wait_ms` detail, which tells the parent how long
+    /// to sleep before it tries again.
     async fn recover_from_refusal(
         &self,
         key: Option<RequestHash>,
@@ -282,6 +288,9 @@ impl ChildTasks {
         Err(refusal)
     }
 
+    /// Decides how to satisfy one request for a child. If an earlier run created the child and it
+    /// has completed, the child is reused. If it failed or was cancelled, a new task continues it.
+    /// Otherwise, a new child is built.
     async fn prepare_child(
         &self,
         worker: &Agent,
@@ -301,8 +310,9 @@ impl ChildTasks {
             Some(previous) if previous.status == TaskStatus::Completed => {
                 Ok(PreparedChild::Completed(Box::new(previous)))
             }
-            // The previous child is still open. Either its cancellation is about to take effect, or
-            // a client has retried it at the same time as its parent. The worker should try again.
+            // The previous child is still open, so ask the worker to try again shortly. Either the
+            // child is about to be cancelled, or a client has retried both the child and its
+            // parent.
             Some(previous) if !previous.status.is_final() => Err(ErrorCode::Overloaded.into()),
             Some(previous) => {
                 let mut child = self.build_child(worker, parent, spec).await?;
@@ -323,9 +333,10 @@ impl ChildTasks {
                             return Err(cannot_resume_error(previous.id, reason));
                         }
 
-                        // The previous child may have undone its steps, so continuing it would
-                        // require `from`. Nobody can supply `from` for an automatic attempt of the
-                        // same parent, so the new child starts from the beginning.
+                        // The previous child may have undone some of its steps, so it can be
+                        // continued only if a client says where to restart (`from`). This is an
+                        // automatic attempt of the same parent, and there is no client to ask.
+                        // Start the new child from the beginning.
                         child.deduct_charges_of(&previous);
                         (child.into(), 0)
                     }
@@ -344,8 +355,8 @@ impl ChildTasks {
         parent: &Task,
         spec: &ChildTaskSpec,
     ) -> Result<Option<Task>, Refusal> {
-        // Look at the step record first, because a call that is part of a race gets a new key each
-        // time that the race is tried.
+        // Prefer the step record to the idempotency key. If the handler races several children
+        // against each other, they get new keys each time that the race runs.
         let child = match self.previous_child_by_record(parent, spec).await? {
             None => self.previous_child_by_key(parent, spec).await?,
             found => found,
@@ -356,8 +367,9 @@ impl ChildTasks {
         };
 
         let newest = self.load_child(newest).await?;
-        // A retry under an unrelated parent belongs to a separate chain of retries, which a client
-        // has started with `from`.
+        // Use the newest retry only if it belongs to this parent or to a task that this parent
+        // retries. Any other retry is part of a separate chain, which a client started by retrying
+        // with `from`.
         let is_same_lineage = newest.parent() == child.parent()
             || parent
                 .predecessors()
@@ -388,9 +400,10 @@ impl ChildTasks {
                 return Ok(Some(child));
             }
 
-            // The parent was retried with `from`, so its step records decide which children start
-            // again. A child that no record names is continued, because the earlier parent ended
-            // before it could record that child.
+            // The parent was retried with `from`, so children that have a step record after that
+            // point must start afresh. Continue the child only if no step record mentions it and
+            // the request is identical. That happens when the earlier parent ended before it could
+            // record the child.
             let has_same_target = match spec.request.capability.as_str() {
                 "" => spec
                     .request
@@ -433,7 +446,8 @@ impl ChildTasks {
         self.load_child(id).await.map(Some)
     }
 
-    /// Returns the child that lost a race in an earlier attempt of this task, if any.
+    /// Returns the child of this step if the step was withdrawn in an earlier attempt. That happens
+    /// when the handler waits for the first of several children, and another child finishes first.
     async fn withdrawn_child(&self, parent: TaskId, record: u32) -> StoreResult<Option<Task>> {
         let record = self.context.store.step_record(parent, record).await?;
         if record.status != StepStatus::Withdrawn {
@@ -475,7 +489,8 @@ impl ChildTasks {
                 .for_field(PARENT_FIELD));
         }
 
-        // A budget applies only to the children that agents of the same owner create.
+        // A child inherits the parent's budget only if the worker has the same owner as the
+        // parent's client.
         let has_same_owner = worker.shares_owner_with(parent.client, parent.client_owner);
         let budget_root = if has_same_owner {
             parent.budget_task_id()
@@ -514,8 +529,8 @@ impl ChildTasks {
             );
         }
 
-        // An agent without an owner has no related agents to offer the child to, so the child goes
-        // to the agent's own workers by default.
+        // By default, a child is offered to the other agents of the worker's owner. A worker
+        // without an owner has no such agents, so the child goes to the worker's own agent.
         if worker.owner.is_none()
             && request.audience.is_none()
             && request.agreement_id.is_none()

@@ -1,5 +1,6 @@
-//! Registers and withdraws cleanups. A cleanup is a task that starts after the task that registered
-//! it has ended. The transaction that ends a task submits its cleanups.
+//! Registers and withdraws cleanups. A running task can register a cleanup, which is a separate
+//! task that starts after the running task has ended. The transaction that ends a task also submits
+//! its cleanups.
 
 use std::sync::Arc;
 
@@ -73,9 +74,9 @@ impl TaskCleanups {
         }
     }
 
-    /// Stores the change as part of a claim renewal, so that it takes effect only while the
-    /// worker's claim is valid. The limits are checked before that transaction, so concurrent
-    /// requests can each exceed them by one cleanup.
+    /// Stores the change as part of a renewal of the worker's claim on the task. The change
+    /// therefore takes effect only if the worker still holds the task. The limits are checked
+    /// before that transaction, so concurrent requests can each exceed them by one cleanup.
     async fn apply(
         &self,
         worker: &Agent,

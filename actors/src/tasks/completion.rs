@@ -42,8 +42,9 @@ impl TaskCompletion {
             .await
     }
 
-    /// Like [`Self::finish`], but with details from the worker, such as its attempt number. A
-    /// queued task that fails stays open if it has a try left.
+    /// Like [`Self::finish`], but with details from the worker, such as its attempt number. If the
+    /// outcome is a failure and the task has tries left, a queued task returns to its queue instead
+    /// of ending.
     ///
     /// # Errors
     /// Fails for the same reasons as [`Self::finish`], or if the worker's claim has ended.
@@ -117,8 +118,9 @@ impl TaskCompletion {
         }
     }
 
-    /// Brings the queue up to date after a race, in which a worker pool turned a direct task into a
-    /// queued task just as the task ended through its stream.
+    /// Tells the queue that a task has ended through its stream. This is needed after a race: a
+    /// worker pool claimed a direct task, which put the task into the queue, just as the task was
+    /// ending.
     async fn sync_queue_after_stream_end(&self, task: TaskId) {
         self.queues
             .calls

@@ -1,5 +1,9 @@
-//! Prepares a new task to continue where an ended task stopped, by giving it the ended task's step
-//! records, files and steering messages. This applies to retries and to the children of retries.
+//! Prepares a new task to continue where an ended task stopped. This applies to retries and to the
+//! children of retries.
+//!
+//! The new task inherits the ended task's files, its step records (the stored results of the
+//! handler's steps) and its steering messages (corrections that a user sent while the task was
+//! running).
 
 use std::sync::Arc;
 
@@ -72,9 +76,11 @@ impl TaskContinuation {
         ))
     }
 
-    /// A task remembers only a limited number of the tasks that it retries, so a long chain of
-    /// retries forgets its oldest task. Rejects the retry if that would repeat the oldest task's
-    /// children or lose its steering messages.
+    /// Rejects a retry if its chain of retries has become too long.
+    ///
+    /// A task remembers only a limited number of the earlier tasks in its chain, so a further retry
+    /// forgets the oldest one. That is a problem only if the oldest task has children, which would
+    /// run again, or steering messages, which would be lost.
     async fn check_retry_chain_length(&self, retry: &Task, previous: &Task) -> Result<(), Refusal> {
         const MAX: usize = QueueRecord::PREDECESSORS_MAX;
 

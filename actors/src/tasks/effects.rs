@@ -30,8 +30,8 @@ use crate::reports::analytics::Analytics;
 use crate::runtime;
 use crate::streams::StreamService;
 
-/// A larger answer is left out of `task.answered`, because every socket of the worker's agent
-/// receives that event.
+/// The maximum size of an answer that is included in `task.answered`. Larger answers are left out,
+/// because every socket of the worker's agent receives that event.
 const ANSWER_BYTES_MAX: usize = 64 * 1024;
 
 /// The payload of `task.answered`.
@@ -125,8 +125,9 @@ impl EffectPublisher {
         let streams = self.streams.clone();
         let task = task.without_input();
         runtime::spawn(async move {
-            // Another node may own the stream, and must append the answer before the worker's next
-            // chunk. The answer is already stored, so a failure here does not prevent the event.
+            // Wait until the answer is in the task's stream, which another node may own. Otherwise,
+            // the worker's next chunk could overtake the answer. If the wait fails, send the event
+            // anyway, because the answer is already stored.
             let _ = streams.wait_for_server_parts(&task).await;
             publish(&context);
         });
@@ -181,8 +182,9 @@ impl BatchListener for EffectPublisher {
             }
         };
 
-        // A named provider may have processes that do not claim tasks from the queue. They learn
-        // that the task is available only from this event.
+        // If the client addressed the task to a specific agent, that agent may have processes that
+        // do not claim tasks from the queue. Only `task.created` tells them that the task is
+        // available again.
         let resend_to_provider = || {
             if policy.has_named_provider && task.status == TaskStatus::Pending {
                 self.send_to_provider(task);

@@ -18,7 +18,7 @@ use crate::runtime::cache::Cache;
 const CACHED_END_USERS_MAX: usize = 65_536;
 
 /// Hold this guard until the admitted data is stored. Otherwise, a concurrent request of the same
-/// end user could count the usage without that data.
+/// end user could recount the usage and miss that data.
 pub(crate) type EndUserQuotaGuard = OwnedMutexGuard<EndUserUsageEstimate>;
 
 /// The estimated usage of each end user. An estimate is locked while the store counts that end

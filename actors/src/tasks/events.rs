@@ -39,8 +39,9 @@ const BATCH_TASKS_MAX: usize = 100;
 /// The maximum total size of the copies of an event that one transaction stores.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BATCHES_PER_REQUEST: usize = 10;
-/// How often an event is forwarded from a task to its retry. The store always names the newest
-/// retry, so a second forward is needed only if that task is retried at the same moment.
+/// The maximum number of times that an event is forwarded from a task to its retry. The store
+/// always reports the newest retry, so one forward is normally enough. More are needed only if that
+/// retry is itself being retried at the same moment.
 const FORWARDS_MAX: usize = 4;
 const PREVIEWS_MAX: usize = 100;
 
@@ -83,7 +84,7 @@ impl TaskEvents {
     }
 
     /// Stores an event that the server itself has generated. The quota is not checked, because
-    /// nobody would send a rejected event again.
+    /// there is no client that could resend a rejected event.
     pub(crate) async fn send_without_quota(
         &self,
         task: TaskId,
@@ -106,8 +107,9 @@ impl TaskEvents {
         let context = &self.context;
         context.upgrades.require(Feature::StepRecords).await?;
 
-        // The list can contain both a task and its retry, which inherits the task's events. An
-        // idempotency key prevents the retry from receiving the event twice.
+        // Make sure that the event has an idempotency key. A task and its retry can both match, and
+        // a task's events are passed on to its retry. Without a key, the retry could receive the
+        // event twice.
         let key = event.key.unwrap_or_else(|| context.environment.random());
         let event = Arc::new(NewEvent {
             key: Some(key),

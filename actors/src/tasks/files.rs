@@ -31,7 +31,7 @@ use crate::ports::store::files::{DuplicateCriteria, FileParty, FileReader, FileS
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::runtime::failure_log::FailureLog;
 
-/// An upload of unknown size is counted against the quotas in steps of this size.
+/// An upload of unknown size reserves its quota in increments of this size.
 const QUOTA_STEP_BYTES: u64 = 1024 * 1024;
 
 pub type FileBody<'a> = BoxStream<'a, Result<Bytes, Refusal>>;
@@ -62,8 +62,9 @@ impl<'a> Uploader<'a> {
         }
     }
 
-    /// Returns the identity whose file permissions apply. A backend that names an end user has only
-    /// that end user's permissions, because the backend passes on data from the end user's page.
+    /// Returns the identity whose file permissions apply. If a backend uploads on behalf of an end
+    /// user, only the end user's permissions apply, because the request's data comes from that end
+    /// user.
     fn party(&self) -> FileParty {
         let ConversationOwner {
             client,
@@ -265,8 +266,8 @@ impl TaskFiles {
         })
     }
 
-    /// Stores the inline files of a turn, and replaces them with references. Signed download URLs
-    /// that a page sends back are replaced with references too.
+    /// Stores the inline files of a turn, and replaces them with references. If the input contains
+    /// a signed download URL from an earlier response, that URL is replaced with a reference too.
     pub(crate) async fn store_attachments(
         &self,
         uploader: &Uploader<'_>,
@@ -277,7 +278,8 @@ impl TaskFiles {
             if let Some(reference) = Box::pin(self.reference_for(uploader, part)).await? {
                 part.set("url", &reference.to_string());
             }
-            // Workers trust this field because the server sets it, so a client must not supply it.
+            // Remove any `file_id` that the client has supplied. Workers trust this field, so only
+            // the server may set it.
             part.remove("file_id");
         }
         attachments.write_to(&mut input.message, &mut input.context);
@@ -313,8 +315,9 @@ impl TaskFiles {
             .file(id, Some(uploader.party().into()))
             .await?;
 
-        // The page is repeating a file from an earlier turn. Workers on released libraries received
-        // the file inline then, so mark it to be inlined again.
+        // The client is sending a file from an earlier turn again. Workers with older libraries
+        // expect to receive that file inline, as they did then. Setting the header marks the file
+        // to be inlined.
         Ok(file.map(|file| FileReference {
             file: id,
             data_url_header: header_for(&file.media_type),

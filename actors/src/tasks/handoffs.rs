@@ -1,14 +1,14 @@
 //! A handoff is a `task_handoff` message that offers a task to another agent. This module prepares
 //! the task, and handles the recipient's decision to accept or decline it.
 //!
-//! Either decision also acknowledges or rejects the message. A decline is stored first, and the
-//! task is cancelled afterwards. If a node crashes in between, a periodic job completes the
-//! cancellation.
+//! Accepting a handoff also acknowledges its message, and declining it rejects the message. A
+//! decline is stored first, and the task is cancelled afterwards. If a node crashes in between, a
+//! periodic job completes the cancellation.
 //!
-//! Rejecting the message declines the handoff in the same transaction. The handoff is also declined
-//! if the message expires before the recipient has decided or started work, so that a silent
-//! recipient cannot tie up the sender's money forever. A recipient that starts work without
-//! deciding keeps the task.
+//! Conversely, rejecting the message declines the handoff. The handoff is also declined if the
+//! message expires before the recipient has decided or started work. A silent recipient therefore
+//! cannot tie up the sender's money forever. A recipient that starts work without deciding keeps
+//! the task.
 
 use std::sync::Arc;
 
@@ -75,10 +75,12 @@ impl Handoffs {
         let mut parent = None;
         for (field, id) in request.referenced_tasks() {
             let task = self.load_own_task(message.from, field, id).await?;
-            // The new task becomes a real child only if the sender is the provider of the named
-            // parent, and that parent has not completed or failed. Otherwise, `parent_task_id` is
-            // only a label. A priced handoff under a budget is always treated as a child, so that
-            // the sender cannot avoid the budget by ending the parent first.
+            // The new task becomes a real child only if the sender is the parent's provider, and
+            // the parent has not completed or failed. Otherwise, `parent_task_id` is only a label.
+            //
+            // There is one exception. If the handoff has a price and the parent has a budget, the
+            // task becomes a child even if the parent has ended. The sender could otherwise avoid
+            // the budget by ending the parent first.
             let has_ended = matches!(task.status, TaskStatus::Completed | TaskStatus::Failed);
             let spends_budget = request.price.is_some() && task.budget_task_id().is_some();
             if request.parent_task_id == Some(id)
@@ -266,8 +268,8 @@ impl Handoffs {
         handoff: &Handoff,
         acting_agent: Option<AgentId>,
     ) -> Result<(), Refusal> {
-        // Do not cancel a task that has been reassigned. For a queued task, the cancellation below
-        // would not check the provider.
+        // If the task has been reassigned to another agent, it must not be cancelled. Check that
+        // here, because `finish` does not check the provider when it cancels a queued task.
         let task = if_found(self.context.store.task_without_input(handoff.task).await)?;
         if task.is_some_and(|task| task.provider != handoff.to) {
             return Ok(self
@@ -328,7 +330,8 @@ impl Handoffs {
         }
     }
 
-    /// Cancels the tasks of declined handoffs whose node crashed before doing so.
+    /// Cancels the tasks of declined handoffs that are still open, because a node crashed between
+    /// storing the decline and cancelling the task.
     pub async fn cancel_declined(&self) -> Result<(), Refusal> {
         let declined = self
             .context

@@ -1,5 +1,6 @@
 //! The services for tasks. Each service has one responsibility, and holds references only to the
-//! services that it calls.
+//! services that it calls. `docs/concepts.md` defines the terms that are used below, such as
+//! hiring, handoff and cleanup.
 //!
 //! `actors/src/node/task_services.rs` builds the services, from the lowest layer up.
 //!

@@ -67,8 +67,9 @@ impl TaskNotes {
                 .await?;
         }
 
-        // Send the signal even if the task appears to be running, because it may have been parked
-        // since it was read.
+        // A steering message (a correction from the client) must wake a waiting task. Send the
+        // signal even if the task appears to be running, because it may have started to wait since
+        // it was read.
         if task.queue.is_some() && !task.status.is_final() && is_steering(task, &note) {
             self.queues
                 .calls
@@ -80,12 +81,13 @@ impl TaskNotes {
         Ok(note)
     }
 
-    /// Returns a task's steering messages, which are the notes from the client's side that did not
-    /// answer a question. This includes the notes of the earlier tasks that this task retries.
+    /// Returns a task's steering messages, which are corrections or extra instructions. Every note
+    /// from the client's side counts as one, unless it answered a question. The result includes the
+    /// steering messages of the earlier tasks that this task retries.
     pub async fn steering_messages(&self, id: TaskId) -> Result<Vec<TaskMessage>, Refusal> {
         let mut notes = self.list(id).await?;
-        // Read the task after the notes, so that the task's record marks every listed note that was
-        // an answer.
+        // The task's record says which notes were answers. Read it after the notes, so that it is
+        // up to date for every note in the list.
         let task = self.context.store.task_without_input(id).await?;
         for earlier in task.earlier_tasks() {
             let older = self.list(earlier).await?;

@@ -1,11 +1,13 @@
 //! Notifies agents and users of task events on their own topics, and replays the missed events when
 //! they reconnect. This module calls such an agent or user a reader.
 //!
-//! A notification counts as received once the connection shows activity after the notification was
-//! sent. Each reader has a cursor that records which notifications it has received. The cursor is
-//! shared by all of the reader's connections, and is stored periodically. Missed events are derived
-//! from the cursor and the task records. A half-open connection, a killed node or a long absence
-//! therefore loses no notification, and a received notification is not repeated.
+//! Each reader has a cursor that records which notifications it has received. A notification counts
+//! as received once the connection shows activity after the notification was sent. The cursor is
+//! shared by all of the reader's connections, and is stored periodically.
+//!
+//! Missed events are derived from the cursor and the task records. No notification is therefore
+//! lost to a half-open connection, a killed node or a long absence, and a received notification is
+//! not repeated.
 
 mod feed;
 
@@ -131,9 +133,9 @@ impl TaskNotifications {
             i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
         let oldest = read_at.plus_ms(-retention_ms);
 
-        // Read the in-memory cursor both before and after the query. A reader that reconnects right
-        // after its first subscription has no stored cursor yet, and the in-memory cursor is
-        // dropped as soon as it has been stored.
+        // Read the in-memory cursor both before and after the query. A periodic job may store the
+        // cursor and drop it from memory while the query runs. With only one read, the cursor could
+        // be missed both in memory and in the store.
         let in_memory_cursor = || {
             self.cursors
                 .lock()

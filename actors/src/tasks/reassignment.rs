@@ -65,8 +65,8 @@ impl TaskReassignment {
         };
         self.queues.hints.task_addressed_to(task.provider);
 
-        // Publish this even if the provider seems unchanged. `before` may be stale, and a replaced
-        // provider must stop receiving events.
+        // Publish this even if the provider seems unchanged, because `before` may be stale. This
+        // event closes the subscriptions of a replaced provider.
         channel::publish_reassigned(&self.context.pubsub, &task);
 
         // Only the new provider is notified here. The reassignment above has already notified the

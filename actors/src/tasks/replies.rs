@@ -71,8 +71,8 @@ impl TaskReplies {
         request.is_forwarded = matches!(requester, TaskRequester::Forwarded(..));
         let mut quota_guard = None;
         if let TaskRequester::EndUser(user) = requester {
-            // Options that the end user may not change are ignored instead of rejected, because a
-            // page sends its options with every answer.
+            // If the end user may not change the turn's options, ignore them instead of rejecting
+            // the answer. Chat pages send their options with every answer.
             if !task.has_end_users_options() {
                 request.options = None;
             }
@@ -108,8 +108,9 @@ impl TaskReplies {
         })
     }
 
-    /// Returns the role in which the caller answers these questions. If a descendant that belongs
-    /// to another owner asked one of them, the caller counts only as a client, and not as an owner.
+    /// Returns whether the caller answers these questions as an owner or only as a client. A
+    /// question may have been forwarded from a descendant task that belongs to another owner. In
+    /// that case, the caller counts only as a client.
     async fn respondent_for(
         &self,
         requester: TaskRequester<'_>,
@@ -147,8 +148,9 @@ impl TaskReplies {
         Ok(requester.respondent())
     }
 
-    /// Determines which open questions a message from this caller may answer. All open text
-    /// questions are checked, because a concurrent request may answer the first one.
+    /// Determines which open questions a message from this caller may answer. A message answers
+    /// only the first open text question, but all of them are checked. A concurrent request may
+    /// answer the first question before this message is stored.
     async fn answer_authority(
         &self,
         requester: TaskRequester<'_>,
@@ -183,8 +185,9 @@ impl TaskReplies {
         Ok(authority)
     }
 
-    /// Sends a message to a task's other parties. A client's message also answers an open text
-    /// question, or else steers a conversation turn.
+    /// Sends a message to a task's other parties. If the sender is the task's client, the message
+    /// also answers an open text question. If there is none and the task is a conversation turn, it
+    /// becomes a steering message (a correction for the running handler).
     pub async fn send_message(
         &self,
         requester: TaskRequester<'_>,
@@ -194,8 +197,9 @@ impl TaskReplies {
         let (task, roles) = self.access.load_with_roles(requester, id).await?;
         let waits = task.queue.as_ref().map(|record| &record.waits);
         if let TaskRequester::EndUser(user) = requester {
-            // A steering message may become a new turn for the same capability or agent, so the end
-            // user must be allowed to use that target.
+            // If the handler does not read a steering message, the message becomes a new turn for
+            // the same capability or agent. The end user must therefore be allowed to use that
+            // capability or agent.
             let is_answer = waits.is_some_and(|waits| {
                 waits
                     .text_questions()
@@ -238,8 +242,8 @@ impl TaskReplies {
             SenderSettings::default()
         };
 
-        // Check the tags now, because a turn that is later created from this message cannot be
-        // rejected.
+        // Check the tags now. If this message later becomes a new turn, there is no request left
+        // that could be rejected.
         if let Some(tags) = &sender_options.tags {
             task.backend_tags().with(tags).check("tags")?;
         }

@@ -73,8 +73,8 @@ impl TaskRetention {
                 busy_until_ms = now_ms + IDLE_MS;
             }
 
-            // Pauses leave the store free for requests. They are not needed on an idle node, and a
-            // node that is falling behind cannot afford them.
+            // Pausing between batches leaves the store free for requests. Skip the pause if the
+            // node is idle, or if tasks are ending faster than they can be deleted.
             if now_ms > busy_until_ms || limit == BATCH_MAX {
                 pacer.skip_pause();
             }

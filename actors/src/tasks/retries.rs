@@ -43,9 +43,9 @@ impl TaskRetries {
     /// Submits a task again with the same content and options. The retry of a conversation turn
     /// becomes a new branch of the conversation.
     ///
-    /// Without `from`, a task that already has a retry does not get a second one, because that
-    /// would repeat the first retry's steps. The call returns the existing retry instead, or
-    /// retries that retry if it has failed too.
+    /// Without `from`, a task gets at most one retry, because a second retry would repeat the steps
+    /// of the first. If a retry exists, it is returned. If that retry has failed too, it is retried
+    /// in place of the original task.
     ///
     /// # Errors
     /// Fails if the task is neither failed nor cancelled, if `from` does not match the task's
@@ -78,12 +78,14 @@ impl TaskRetries {
             });
         }
 
-        // Concurrent requests share this key, so the store accepts only one of them. Older nodes
-        // use the same key for bulk retries, which explains its prefix.
+        // Derive the idempotency key from the task's id, so that concurrent requests create only
+        // one retry. The prefix must stay "bulk retry", because older nodes use this key for bulk
+        // retries.
         let key = hash(&[b"bulk retry", id.as_bytes()]);
         Box::pin(self.create(client, newest, request, Some(key))).await.map_err(|mut refusal| {
-            // The error advises the client to set `from`. Doing that on the requested task would
-            // repeat the steps that its retries have completed, so name the newest retry.
+            // The error tells the client to retry with `from`. Add the id of the newest retry,
+            // which the client should use for that. Retrying the originally requested task would
+            // repeat steps that its retries have completed.
             if id != requested_id && refusal.field.as_deref() == Some("from") {
                 refusal.message = refusal.message.map(|text| {
                     format!(
@@ -116,6 +118,9 @@ impl TaskRetries {
         Err(Refusal::field(ErrorCode::InvalidPayload, "from", message))
     }
 
+    /// Builds and stores the retry of `original`. The retry is checked and paid for like a new
+    /// task, and inherits the original's step records. It is stored as a new branch of the
+    /// conversation, as a child of the original's parent, or as a top-level task.
     async fn create(
         &self,
         client: &Agent,
@@ -207,8 +212,8 @@ impl TaskRetries {
             (None, None) => self.submitter.submit(submission).await?,
         };
 
-        // Add the copied bytes last. Admitting the retry may recount the owner's rows, which would
-        // discard an estimate that was added earlier.
+        // Add the copied bytes to the storage quota only now. Submitting the retry may recount the
+        // owner's rows, which would discard bytes that were added earlier.
         self.context.quotas.add(retry.client_owner, copied_bytes);
         Ok(CreatedTask {
             existed: retry.id != id,
@@ -216,9 +221,11 @@ impl TaskRetries {
         })
     }
 
-    /// Returns a fresh budget for a retried child, if it needs one. The retry normally shares the
-    /// budget of its ancestor. If that budget stopped the child, and can no longer be raised
-    /// because the ancestor has ended, the retry gets its own budget with the same amounts.
+    /// Returns a fresh budget for a retried child, if it needs one.
+    ///
+    /// The retry normally shares the budget of an ancestor. If the child failed because that budget
+    /// was spent, and the ancestor has ended, nobody can raise the budget any more. The retry then
+    /// gets its own budget with the same amounts.
     async fn renewed_budget(&self, original: &Task) -> Result<Option<Budget>, Refusal> {
         let was_stopped = original
             .error

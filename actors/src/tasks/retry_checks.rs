@@ -63,9 +63,10 @@ impl RetryChecks {
     /// Returns the parent under which the retry of a child runs, or `None` if the retry becomes a
     /// top-level task.
     ///
-    /// If the child's client has a different owner than the root's client, the retry joins the tree
-    /// only if that client is running the parent or has completed it. Otherwise, a worker that left
-    /// the tree long ago could still ask questions in the tree, and block retries of the tree.
+    /// If the child's client and the root's client have the same owner, the retry always stays
+    /// under the parent. Otherwise, it stays there only if the child's client is running the parent
+    /// or has completed it. Without this rule, a worker that lost the parent long ago could use a
+    /// retry to send questions to the root's client, or to block retries of the root.
     pub(super) async fn parent_to_join(&self, child: &Task) -> Result<Option<TaskId>, Refusal> {
         let Some((root, parent)) = child.root().zip(child.parent()) else {
             return Ok(None);
@@ -86,7 +87,8 @@ impl RetryChecks {
             return Ok(Some(parent.id));
         }
 
-        // A top-level task would not be erased when the conversation is deleted.
+        // The retry would become a top-level task. Reject it if the child belongs to a
+        // conversation, because deleting the conversation would not erase the retry.
         if child
             .queue
             .as_ref()
@@ -105,10 +107,11 @@ impl RetryChecks {
         Ok(stored.is_some_and(|task| !task.status.is_final()))
     }
 
-    /// Rejects a retry that would share a callback URL with an earlier retry that is still open. A
-    /// callback URL reaches only one task, so two open retries cannot both inherit the step that
-    /// fetched the URL. That step may be in a descendant, which can still be open after the earlier
-    /// retry has completed.
+    /// Rejects a retry that would share a callback URL with an earlier retry that is still open.
+    ///
+    /// A callback URL delivers to only one task, so two open tasks cannot both inherit the step
+    /// that fetched the URL. That step may belong to a descendant, which can still be open after
+    /// the earlier retry itself has completed.
     pub(super) async fn check_callback_urls(
         &self,
         original: &Task,
@@ -151,15 +154,16 @@ impl RetryChecks {
         Ok(())
     }
 
-    /// Returns whether these step records of a task lead to an unfinished descendant that has
-    /// fetched a callback URL.
+    /// Returns whether any unfinished descendant has fetched a callback URL. The descendants are
+    /// found by following the child ids in these step records.
     async fn continues_child_with_url(
         &self,
         task: TaskId,
         records: Vec<StepRecord>,
     ) -> StoreResult<bool> {
         let store = &self.context.store;
-        // A worker may write any id into a record, so the records could form a cycle.
+        // Track the visited tasks. A worker can write any id into a step record, so the records
+        // could form a cycle.
         let mut parents = vec![(task, records)];
         let mut seen = HashSet::new();
         while let Some((parent, records)) = parents.pop() {

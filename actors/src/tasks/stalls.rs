@@ -2,9 +2,10 @@
 //! offline for a long time. The task's client is notified when the task stalls, and again when the
 //! provider returns.
 //!
-//! Only the first node that is not draining runs these checks. It records each stall in the store,
-//! so that the stall is reported once. A provider that is offline but still sends chunks counts as
-//! working. The task itself is not changed, because its client decides what to do.
+//! Only the node that runs the cluster's singleton jobs performs these checks. It records each
+//! stall in the store, so that the stall is reported once. A provider that is offline but still
+//! sends chunks counts as working. A stall does not change the task, because the task's client
+//! decides what to do.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -25,14 +26,14 @@ use crate::presence::online::OnlineTracker;
 
 /// The number of tasks in one page. The next check continues after the last page that was read.
 const TASKS_PER_PAGE: usize = 1_000;
-/// The maximum number of pages in one check. A check reads another page only if all providers on
-/// the previous page were present, because such a page needs no further queries.
+/// The maximum number of pages in one check. A check stops early after a page that has an absent
+/// provider, because such a page costs additional queries.
 const PAGES_PER_CHECK_MAX: usize = 10;
-/// The maximum number of tasks that are watched at once. Other tasks wait until these have been
-/// reported.
+/// The maximum number of suspected stalls that are tracked at once. Further tasks are picked up
+/// once some of these have been resolved.
 const WATCHED_MAX: usize = 100_000;
-/// An offline provider may still be working over REST, so a stall is confirmed only after no chunk
-/// has arrived for `provider_absent_ms` divided by this.
+/// An offline provider may still be sending chunks over REST. A stall is therefore confirmed only
+/// after no chunk has arrived for `provider_absent_ms / CONFIRMATION_DIVISOR`.
 const CONFIRMATION_DIVISOR: u64 = 10;
 
 /// Detects stalled tasks, and keeps the state of the detection between checks.
@@ -54,9 +55,9 @@ struct StallScanState {
     watched: StallWatch,
 }
 
-/// The tasks whose providers are absent, but whose stalls are not confirmed yet. An entry stays
-/// until a round (a full pass over the open tasks) no longer finds the task, however long the round
-/// takes.
+/// The tasks whose providers are absent, but whose stalls are not confirmed yet. A round is one
+/// full pass over the open tasks. An entry is removed when a round no longer finds its task, and
+/// never because of its age.
 #[derive(Default)]
 struct StallWatch {
     tasks: HashMap<TaskId, LastOutput>,
@@ -115,14 +116,14 @@ impl StallDetector {
         context: &Arc<Context>,
         presence: Arc<Presence>,
         online: Arc<OnlineTracker>,
-        notices: Arc<AgentNotifications>,
+        agent_notifications: Arc<AgentNotifications>,
         task_channels: TaskChannels,
     ) -> Self {
         Self {
             context: context.clone(),
             presence,
             online,
-            agent_notifications: notices,
+            agent_notifications,
             task_channels,
             scan_state: Mutex::default(),
         }

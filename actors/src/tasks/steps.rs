@@ -27,7 +27,8 @@ pub struct StepQueries {
 
 impl StepQueries {
     /// Returns the selected steps, and the task's total number of steps. If the handler has
-    /// recovered from a step's error, that error is hidden from callers who may not see results.
+    /// recovered from a step's error, the error counts as a step result. It is then shown only to
+    /// callers who may see results.
     pub async fn list(
         &self,
         task: &Task,
@@ -87,8 +88,9 @@ impl StepQueries {
         })
     }
 
-    /// Returns the log lines that were written by workers for which the caller can act. If `key` is
-    /// set, returns only the lines of that step.
+    /// Returns the task's log lines that the caller may see. A line is visible to the agent that
+    /// wrote it, to that agent's owner and to the operator. If `key` is set, returns only the lines
+    /// of that step.
     pub async fn log_lines(
         &self,
         task: TaskId,

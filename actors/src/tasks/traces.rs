@@ -38,8 +38,8 @@ pub struct TaskTraces {
     context: Arc<Context>,
     pub exporter: OnceLock<Arc<dyn TraceExporter>>,
     ended: Mutex<Vec<EndedTask>>,
-    /// The tasks that the current export is working on. The lock makes the final export at shutdown
-    /// wait for a periodic export, and continue with any tasks that the periodic export left.
+    /// The tasks that are currently being exported. At shutdown, the final export waits for this
+    /// lock, and then exports any tasks that an interrupted periodic export left here.
     exporting: tokio::sync::Mutex<Vec<EndedTask>>,
 }
 
@@ -132,8 +132,8 @@ impl TaskTraces {
         self.export_each(exporter.as_ref(), &mut exporting).await
     }
 
-    /// Exports the tasks in the list. A task is removed only after its export, because this future
-    /// may be dropped. A failed export is not retried.
+    /// Exports the tasks in the list. Each task is removed from the list only after its export, so
+    /// that it is not lost if this future is dropped. A failed export is not retried.
     async fn export_each(
         &self,
         exporter: &dyn TraceExporter,

@@ -21,11 +21,11 @@ use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{StoreError, StoreResult, TaskUsageReport};
 use crate::queues::{Queues, into_task};
 
-/// How long a task sleeps if the root task will wake it when the budget is raised. The timeout is
-/// only a precaution.
+/// How long a task sleeps while it waits for a spent budget to be raised. The root task wakes it
+/// earlier when that happens, so this timeout is only a fallback.
 const UNTIL_WOKEN_MS: i64 = 3_600_000;
-/// How long a task sleeps if the root task's list of sleeping tasks is full, so that the root
-/// cannot wake it.
+/// How long a task sleeps if the root task cannot wake it, because the root's list of sleeping
+/// tasks is full.
 const POLL_MS: i64 = 60_000;
 
 pub struct UsageService {
@@ -109,7 +109,8 @@ impl UsageService {
     /// parent should sleep before it tries again, or `None` if the parent should get the error.
     pub(crate) async fn stop_for_price(&self, child: &Arc<Task>) -> Result<Option<i64>, Refusal> {
         match self.context.store.exceeded_budget(child.clone()).await? {
-            // The budget has been raised or a payment has been refunded in the meantime.
+            // The budget is no longer exceeded, because it was raised or a payment was refunded.
+            // Sleep for only 1 ms, so that the parent tries again at once.
             None => Ok(Some(1)),
             Some(root) if root.id != child.id && root.waits_if_spent() => self
                 .stop_for_budget(child.parent().ok_or(ErrorCode::Internal)?, &root)
@@ -119,8 +120,8 @@ impl UsageService {
         }
     }
 
-    /// Registers a task with the root whose budget is spent, and returns how long the task should
-    /// sleep.
+    /// Adds a task to the list of tasks that are waiting for `root`'s budget to be raised. Returns
+    /// how long the task should sleep, in milliseconds.
     async fn stop_for_budget(&self, task_id: TaskId, root: &Task) -> Result<i64, Refusal> {
         let (budget, waits) = root.budget().ok_or(ErrorCode::Internal)?;
         if waits.stopped_tasks.contains(&task_id) {

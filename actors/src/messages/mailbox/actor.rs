@@ -15,7 +15,7 @@ use crate::ports::store::{QueuedMessage, StoreError};
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::ActorResult;
 
-/// Approximate bytes per store read.
+/// The approximate maximum number of message bytes that one store read returns.
 pub(super) const READ_BYTES_MAX: usize = 1024 * 1024;
 /// How long a mailbox waits when the store cannot be reached, in milliseconds.
 const STORE_ERROR_PAUSE_MS: u64 = 1_000;
@@ -28,8 +28,8 @@ pub(super) struct MailboxActor;
 
 pub(super) struct MailboxActorState {
     guard: MailboxGuard,
-    /// The time and the task of the next scheduled wake-up. A wake-up that comes too early is
-    /// harmless.
+    /// The time of the next scheduled wake-up, and the tokio task that sends it. A wake-up that
+    /// comes too early is harmless.
     timer: Option<(u64, WakeTimer)>,
 }
 
@@ -221,9 +221,9 @@ impl MailboxActorState {
         Ok(())
     }
 
-    /// Reports the store's result to the state machine with `record_result`, and pushes the
-    /// messages that it selects. Both happen under one lock, so that no message is settled in
-    /// between.
+    /// Pushes messages that were just read from the store. `record_result` passes them to the state
+    /// machine, and returns the indexes of the messages to push. Both steps run under one lock, so
+    /// that no message can be settled in between.
     fn push(
         &self,
         found: Vec<QueuedMessage>,

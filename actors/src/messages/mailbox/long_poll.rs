@@ -1,8 +1,8 @@
 //! Delivers messages by long polling, for agents that have no socket.
 //!
-//! A request keeps no delivery state. It returns the oldest messages that were not yet acknowledged
-//! or rejected, so if a response is lost, the next request returns the same messages. That does not
-//! count as a retry.
+//! A request keeps no delivery state. It returns the oldest messages that have not been
+//! acknowledged or rejected. If a response is lost, the next request therefore returns the same
+//! messages, without incrementing their retry counts.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -83,7 +83,8 @@ impl LongPollReceiver {
 impl Mailboxes {
     /// Registers a waiting request, which from now on is woken when the agent gets a new message.
     pub async fn receiver(&self, agent: AgentId) -> LongPollReceiver {
-        // The ids count down, because sockets subscribe to the same topic with ids that count up.
+        // The id must differ from the ids of sockets, which subscribe to the same topic. Socket ids
+        // count up, so these ids count down from the maximum.
         static NEXT_ID: AtomicU64 = AtomicU64::new(SubscriberId::MAX);
         let id = NEXT_ID.fetch_sub(1, Ordering::Relaxed);
         let new_messages = Arc::new(Notify::new());

@@ -1,15 +1,17 @@
 //! Delivers messages to connected agents. An agent receives its messages by joining the topic
 //! `messages:<id>`, and each agent that has joined on this node has one mailbox actor here.
 //!
-//! No node owns a mailbox, so nothing has to move when a node fails. Each node records a push in
-//! the store, and then writes the message to its own connections
-//! ([`muster_protocol::messages::mailbox`]). A message is *in flight* from its first push until it
-//! is *settled*: acknowledged, rejected or expired. Nodes only send each other hints that a message
-//! is new or settled, and poll the store every five seconds in case a hint was lost.
+//! No node owns a mailbox, so nothing has to move when a node fails. To push a message, a node
+//! first records the push in the store, and then writes the message to its own connections (see
+//! [`muster_protocol::messages::mailbox`]). A message is *in flight* from its first push until it
+//! is *settled*, which means acknowledged, rejected or expired.
 //!
-//! Pushing and settling use the same lock, and a message is settled before the reply to its
-//! acknowledgement is sent. This node therefore never pushes a message after that reply. Another
-//! node may still send one push that it recorded earlier.
+//! Nodes tell each other about new and settled messages with *hints*. A hint can be lost, so each
+//! mailbox also polls the store every five seconds.
+//!
+//! A node never pushes a message after it has confirmed the message's acknowledgement. It settles
+//! the message before it sends the confirmation, and pushing and settling take the same lock.
+//! Another node may still send one push that it had already recorded.
 
 mod actor;
 mod long_poll;
@@ -58,7 +60,7 @@ pub struct Mailboxes(Arc<MailboxRegistry>);
 struct MailboxEntry {
     agent: AgentId,
     topic: String,
-    /// Pushes to a connection pause while its backlog exceeds this.
+    /// Pushes to a connection pause while its send queue holds more than this many bytes.
     lag_bytes_max: usize,
     state: Mutex<MailboxState>,
 }
@@ -211,7 +213,7 @@ impl Mailboxes {
         );
     }
 
-    /// Reports settled messages to their mailboxes, on every node where they are joined.
+    /// Tells the recipients' mailboxes, on every node, that these messages are settled.
     pub fn notify_settled(&self, settled: impl Iterator<Item = (AgentId, MessageId)> + Clone) {
         self.notify_settled_locally(settled.clone());
         self.send_hints(
@@ -257,8 +259,8 @@ impl Mailboxes {
         }
     }
 
-    /// Sends each item to the other nodes on which its agent is subscribed, in one hint for each
-    /// node.
+    /// Groups the items by the nodes on which each item's agent is subscribed, and sends one hint
+    /// to each of those nodes.
     fn send_hints<T>(
         &self,
         items: impl Iterator<Item = T>,
@@ -272,17 +274,17 @@ impl Mailboxes {
             return;
         }
 
-        let mut mails: BTreeMap<NodeKey, cluster::MailboxUpdates> = BTreeMap::new();
+        let mut updates: BTreeMap<NodeKey, cluster::MailboxUpdates> = BTreeMap::new();
         for item in items {
             for node in context
                 .pubsub
                 .interested_nodes(&messages_topic(agent_of(item)))
             {
-                add(mails.entry(node).or_default(), item);
+                add(updates.entry(node).or_default(), item);
             }
         }
 
-        for (node, mail) in mails {
+        for (node, mail) in updates {
             // A node that misses the hint finds the change by polling.
             let _ = context
                 .cluster
@@ -318,7 +320,7 @@ impl MailboxRegistry {
     }
 }
 
-/// Messages per catch-up batch.
+/// The number of in-flight messages that are read at a time for a connection that is catching up.
 const CATCH_UP_BATCH_SIZE: usize = 25;
 
 impl MailboxState {
@@ -397,15 +399,16 @@ impl MailboxEntry {
     fn push(
         &self,
         state: &mut MailboxState,
-        mails: &[&QueuedMessage],
+        messages: &[&QueuedMessage],
     ) -> Vec<Arc<SubscriberHandle>> {
-        let Some(last) = mails.iter().map(|mail| mail.seq).max() else {
+        let Some(last) = messages.iter().map(|mail| mail.seq).max() else {
             return Vec::new();
         };
 
-        let mut burst = self.burst(mails);
-        // At-most-once messages are never redelivered.
-        let class = if mails.iter().all(|mail| mail.awaits_ack) {
+        let mut burst = self.burst(messages);
+        // A `Stream` write may be turned down by a full connection, which then catches up later.
+        // At-most-once messages cannot be sent again later, so they are written as a broadcast.
+        let class = if messages.iter().all(|mail| mail.awaits_ack) {
             WriteClass::Stream
         } else {
             WriteClass::Broadcast
@@ -433,7 +436,7 @@ impl MailboxEntry {
         &self,
         state: &mut MailboxState,
         requested_seqs: &[u64],
-        mails: &[QueuedMessage],
+        messages: &[QueuedMessage],
         now_ms: u64,
     ) -> Vec<Arc<SubscriberHandle>> {
         let (Some(first), Some(last_requested)) = (requested_seqs.first(), requested_seqs.last())
@@ -441,11 +444,11 @@ impl MailboxEntry {
             return Vec::new();
         };
 
-        // The store may return only the first of the requested messages, and the rest come with the
-        // next read. A requested message that is missing before the last one returned has been
-        // settled.
-        let last = mails.last().map_or(*last_requested, |mail| mail.seq);
-        let in_flight: Vec<&QueuedMessage> = mails
+        // To limit the size of a read, the store may return only a prefix of the requested
+        // messages. Advance to the last returned message, and let the next read continue from
+        // there. Any gap before that message is a message that has been settled.
+        let last = messages.last().map_or(*last_requested, |mail| mail.seq);
+        let in_flight: Vec<&QueuedMessage> = messages
             .iter()
             .filter(|mail| state.mailbox.is_in_flight(mail.seq))
             .collect();
@@ -473,8 +476,8 @@ impl MailboxEntry {
         full_connections
     }
 
-    fn burst(&self, mails: &[&QueuedMessage]) -> EventBurst<'_> {
-        let events = mails
+    fn burst(&self, messages: &[&QueuedMessage]) -> EventBurst<'_> {
+        let events = messages
             .iter()
             .map(|mail| (event::NEW_MESSAGE, mail.message.push_payload()))
             .collect();

@@ -18,7 +18,7 @@ use crate::pubsub::Subscription;
 /// The subtopic of `messages:<id>` for read-only subscribers.
 const READ_ONLY_SUBTOPIC: &str = "listening";
 
-/// Read-only subscribers per agent on this node.
+/// The number of read-only subscribers that each agent has on this node.
 pub(super) type ListenerCounts = Mutex<HashMap<AgentId, usize>>;
 
 /// A new-message event for read-only subscribers.
@@ -75,8 +75,8 @@ impl Mailboxes {
         self.0.listeners.lock().contains_key(&agent)
     }
 
-    /// Builds the event to publish once the message is accepted; `None` if no node has a read-only
-    /// subscriber.
+    /// Builds the event that read-only subscribers receive once the message is accepted. Returns
+    /// `None` if no node has a read-only subscriber.
     pub(crate) fn listener_notification(
         &self,
         message: &AgentMessage,

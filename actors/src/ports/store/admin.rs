@@ -42,10 +42,12 @@ pub trait AdminStore: Send + Sync + 'static {
         stuck_before: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<QueueLoad>>;
-    /// Lists up to `limit` capabilities that have queued tasks, followed by up to `limit`
-    /// capabilities of active agents, which are reported without load. In each part, users'
-    /// capabilities come before those of agents without an owner. A capability may appear in both
-    /// parts, and in several spellings.
+    /// Lists the load of each capability. The list has two parts, each with up to `limit` entries:
+    /// the capabilities that have queued tasks, and then the capabilities of active agents, with a
+    /// load of zero.
+    ///
+    /// Within each part, agents without an owner come last. A capability may appear in both parts,
+    /// and in several spellings.
     async fn capability_loads(&self, limit: usize) -> StoreResult<Vec<(String, BacklogCounts)>>;
     /// Returns names only for agents that are public or belong to `user`.
     async fn agent_names(

@@ -12,7 +12,8 @@ use super::StoreResult;
 /// The statistics of one agent and capability for one minute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnalyticsEntry {
-    /// The agent, or [`muster_protocol::reports::analytics::everybody`] for the server-wide totals.
+    /// The agent, or [`muster_protocol::reports::analytics::global_totals_id`] for the server-wide
+    /// totals.
     pub agent: AgentId,
     /// The start of the minute.
     pub minute: Timestamp,
@@ -67,8 +68,8 @@ pub trait AnalyticsStore: Send + Sync + 'static {
     /// Records a node's load, and returns the loads of all nodes that reported within
     /// [`LOAD_REPORT_TTL_MS`].
     async fn exchange_load(&self, node: &str, load: f64, now: Timestamp) -> StoreResult<Vec<f64>>;
-    /// Deletes these agents' statistics. In the server-wide totals, these capabilities are merged
-    /// into [`OTHER_CAPABILITY`].
+    /// Deletes these agents' statistics. Also removes the names in `capabilities` from the
+    /// server-wide totals, by merging their counts into [`OTHER_CAPABILITY`].
     async fn erase_analytics(
         &self,
         agents: Vec<AgentId>,

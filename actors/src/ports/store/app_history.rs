@@ -19,7 +19,7 @@ pub struct ChannelSpan {
 }
 
 impl ChannelSpan {
-    /// Returns the number after which all messages are retained.
+    /// Returns the number just before that of the oldest retained message.
     #[must_use]
     pub const fn retained_after(self) -> u64 {
         self.last - self.retained_count
@@ -29,8 +29,8 @@ impl ChannelSpan {
 #[async_trait]
 pub trait AppHistoryStore: Send + Sync + 'static {
     /// Stores messages in order, in one transaction, following
-    /// [`muster_protocol::realtime::log::Batch`]. A result is `None` if the app already has history
-    /// for `channels_max` channels.
+    /// [`muster_protocol::realtime::log::PublicationBatch`]. A result is `None` if the app already
+    /// has history for `channels_max` channels.
     async fn publish(
         &self,
         publications: Vec<Publication>,
@@ -54,9 +54,9 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> StoreResult<Vec<(MessageStamp, Json)>>;
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()>;
-    /// Removes and returns one saved position of a subscription. If several connections of the same
-    /// client have saved positions, the lowest is returned. It also stays available for the other
-    /// connections, so that none of them misses a message.
+    /// Takes a saved position from which a subscription can resume. If several connections of the
+    /// same client have saved a position, this returns the lowest one. The lowest position also
+    /// remains available to the client's other connections, so that none of them misses a message.
     async fn take_position(&self, key: SubscriptionKey, now: Timestamp)
     -> StoreResult<Option<u64>>;
     /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.

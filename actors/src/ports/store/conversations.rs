@@ -1,4 +1,5 @@
-//! Storage of conversations. New turns are not written here, but by the queues' transactions.
+//! Storage of conversations. New turns are added by the transactions of the task queues, and not
+//! through this trait.
 //!
 //! A *turn* is one task of a conversation. Editing a message starts a new branch, so the turns form
 //! a tree, and a turn's *path* is the chain of turns that leads to it. An *instruction* is a turn
@@ -102,23 +103,27 @@ pub trait ConversationStore: Send + Sync + 'static {
     /// The search stops after 400 turns.
     async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>>;
 
-    /// Returns the turn that follows `turn`, or one of its retries, on the path to `head`. The
-    /// result is `Some` only if the following turns include one that nobody could send again: an
-    /// instruction, or a turn that was created from steering messages.
+    /// Returns the turn that comes right after `turn` (or after a retry of `turn`) on the path to
+    /// `head`.
+    ///
+    /// Returns `None` unless at least one of the later turns cannot be sent again by a client. That
+    /// applies to an instruction, and to a turn that was created from steering messages
+    /// (corrections that a user sends to a running task).
     async fn first_follower(&self, turn: TaskId, head: TurnPosition)
     -> StoreResult<Option<TaskId>>;
-    /// Returns the state of the nearest earlier completed turn that has one. If that state builds
-    /// on older states, those come first in the list.
+    /// Returns the state that was saved by the most recent completed turn before `key.task`. A
+    /// state can be stored as a delta against an older state, so the result is a chain with the
+    /// oldest state first.
     async fn state_chain_before(&self, key: TurnStateKey) -> StoreResult<Vec<StoredState>>;
-    /// Saves a turn's state. The inner result is an error unless the sender is working on the turn,
-    /// in this attempt.
+    /// Saves a turn's state. The inner result is an error unless the saving agent is currently
+    /// running this attempt of the turn.
     async fn save_turn_state(
         &self,
         key: TurnStateKey,
         attempt: Option<u32>,
         state: StoredState,
     ) -> StoreResult<Result<(), Refusal>>;
-    /// Tries each of the names in order, and returns the first turn that is found.
+    /// Tries the selectors in `names` in order, and returns the first turn that is found.
     async fn find_turn(
         &self,
         id: ConversationId,
@@ -133,8 +138,8 @@ pub trait ConversationStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<TurnEntry>>;
     /// Stores the merged output of a turn that has ended.
     async fn save_folded_output(&self, task: TaskId, folded: AssembledOutput) -> StoreResult<()>;
-    /// Lists the conversations that are marked as deleted but are not yet erased, and those that
-    /// have no open turn and have had no new turn since `idle_since`.
+    /// Lists the conversations that need to be erased. A conversation is listed if it is marked as
+    /// deleted, or if it has no open turn and has had no new turn since `idle_since`.
     async fn conversations_to_delete(
         &self,
         idle_since: Timestamp,
@@ -149,8 +154,8 @@ pub trait ConversationStore: Send + Sync + 'static {
         ids: Vec<ConversationId>,
         idle_since: Timestamp,
     ) -> StoreResult<Vec<Conversation>>;
-    /// Erases another part of these deleted conversations. Returns `None` when nothing is left,
-    /// apart from rows that were skipped because they are locked.
+    /// Erases the next batch of rows of these deleted conversations. Returns `None` when nothing is
+    /// left, apart from rows that were skipped because they are locked.
     async fn erase_conversations(
         &self,
         ids: Vec<ConversationId>,

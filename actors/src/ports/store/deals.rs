@@ -25,7 +25,8 @@ impl Deal {
     }
 }
 
-/// Records that a task waits for a deal that the task's own agent has started.
+/// Records that a task is waiting for a deal. `agent` is the agent that runs the task and started
+/// the deal.
 #[derive(Clone, Copy, Debug)]
 pub struct DealWait {
     pub deal: Deal,

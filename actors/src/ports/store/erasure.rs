@@ -99,8 +99,9 @@ pub trait ErasureStore: Send + Sync + 'static {
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
     /// Erases some of the selected tasks. Returns `None` when none is left.
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>>;
-    /// Indexes the idempotent responses that older releases have stored, by the records that they
-    /// mention, so that an erasure can find them.
+    /// Indexes the idempotency responses that older releases stored without an index. The index
+    /// lists the records that each response mentions, so that erasing a record can also erase those
+    /// responses.
     async fn index_responses(&self) -> StoreResult<()>;
 
     /// Records an erasure, bans its agents and revokes its credentials. Returns the revoked
@@ -122,7 +123,7 @@ pub trait ErasureStore: Send + Sync + 'static {
     async fn leave_teams(&self, accounts: Vec<AccountId>) -> StoreResult<Vec<(TeamId, AgentId)>>;
     /// Deletes some of these accounts' remaining rows. Returns whether more may be left.
     async fn erase_account_rows(&self, accounts: Vec<AccountId>) -> StoreResult<bool>;
-    /// Removes users' text from an account's entries in the ledger.
+    /// Removes the `reference` texts, which users have written, from an account's ledger entries.
     async fn erase_references(&self, account: AccountId) -> StoreResult<()>;
     /// Returns whether any agent lists this capability.
     async fn is_capability_offered(&self, normalized_capability: String) -> StoreResult<bool>;
@@ -134,7 +135,7 @@ pub trait ErasureStore: Send + Sync + 'static {
 
     /// Empties SQLite's journals, which may contain copies of deleted rows.
     async fn clear_journals(&self) -> StoreResult<()>;
-    /// Returns a little of SQLite's unused space to the file system. The result says whether there
-    /// was any.
+    /// Returns a small amount of SQLite's unused space to the file system. Returns `false` if there
+    /// was no unused space.
     async fn shrink(&self) -> StoreResult<bool>;
 }

@@ -20,11 +20,11 @@ pub struct EventFilter {
     pub only_unconsumed: bool,
 }
 
-/// Selects the tasks that receive an event which is addressed by tags. If neither a client nor an
-/// owner is set, everybody's tasks match.
+/// Selects the recipients of an event that is sent to all tasks with certain tags. If neither
+/// `client` nor `owner` is set, the tasks of all users match.
 #[derive(Clone, Debug)]
 pub struct EventRecipients {
-    /// Matches this client's tasks, and those of their descendants that also belong to `owner`.
+    /// Matches the tasks of this client. Their descendants match too, if they belong to `owner`.
     pub client: Option<AgentId>,
     pub owner: Option<UserId>,
     pub tags: Tags,
@@ -49,8 +49,8 @@ pub trait EventStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<StoredEvent>>;
 
-    /// Returns the next page of matching tasks, oldest first, each with the owner of its client. A
-    /// task matches only if it is open, or if a failure has stopped it and it has not been retried.
+    /// Returns the next page of matching tasks, oldest first, each with the owner of its client.
+    /// Open tasks match. So does a task that was stopped by a failure and has not been retried yet.
     async fn event_recipients(
         &self,
         recipients: EventRecipients,

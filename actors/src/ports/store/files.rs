@@ -32,16 +32,17 @@ pub struct FileReader {
     pub task: Option<TaskScope>,
 }
 
-/// Limits a worker to the files of the task that it is running. A client can put any file id into a
-/// task's input, so the worker's access through other tasks must not apply.
+/// Restricts a worker's file access to the task that it is running. Otherwise, a client could put
+/// someone else's file id into a task's input, and the worker could read that file because it had
+/// access through another task.
 #[derive(Clone, Debug)]
 pub struct TaskScope {
     /// The worker may read the files of these tasks and of their children.
     pub tasks: Vec<TaskId>,
     /// The worker may also read the files of any task of this conversation.
     pub conversation: Option<ConversationId>,
-    /// The task's end user. The worker may not read other end users' files, even if those users
-    /// belong to the worker's agent.
+    /// The task's end user. The worker may not read the files of other end users, even those of its
+    /// own agent's end users.
     pub external_client: Option<String>,
 }
 
@@ -51,8 +52,8 @@ impl From<FileParty> for FileReader {
     }
 }
 
-/// A request to attach files to a task. Files are attached before the task or chunk that refers to
-/// them is stored, so that write may still fail.
+/// A request to attach files to a task. Files are attached first, and the task or chunk that refers
+/// to them is stored afterwards. That second write may still fail.
 #[derive(Clone, Debug)]
 pub struct FileAttachment {
     pub task: TaskId,
@@ -106,8 +107,9 @@ pub trait FileStore: Send + Sync + 'static {
         retain_until: Timestamp,
     ) -> StoreResult<StoredFile>;
 
-    /// Returns the owner's oldest duplicate of this file. The duplicate is then retained until
-    /// `retain_until`, unless a task to which it is attached is deleted.
+    /// Returns the owner's oldest file that is identical to `file`, and extends that file's
+    /// retention to `retain_until`. The file can still be deleted earlier, if it is attached to a
+    /// task and that task is deleted.
     async fn reuse_file(
         &self,
         file: StoredFile,
@@ -147,8 +149,8 @@ pub trait FileStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<FileId>>;
 
-    /// Checks which of these due files are no longer needed, and returns them for deletion. If the
-    /// deletion fails, they are due again in a minute.
+    /// Checks whether these due files are still needed, and returns the ones that the caller must
+    /// delete. If the caller fails to delete a file, the file becomes due again after a minute.
     async fn review_files(&self, ids: Vec<FileId>, now: Timestamp) -> StoreResult<Vec<StoredFile>>;
     /// Deletes a few pieces of each of these discarded files. When no pieces are left, deletes the
     /// files' records. Returns whether the files are completely gone.

@@ -16,8 +16,9 @@ use super::StoreResult;
 /// rejects writes that have an older epoch.
 #[async_trait]
 pub trait HostedStore: Send + Sync + 'static {
-    /// Assigns a class without an owner to the first of `owners`, who may own up to `classes_max`
-    /// classes. Updates `access` if the class belongs to any of `owners`.
+    /// Registers a class for a host. If the class has no owner, it is assigned to the first account
+    /// in `owners`, subject to a limit of `classes_max` classes. If the class already belongs to
+    /// one of `owners`, its `access` is updated.
     async fn claim_class(
         &self,
         name: SmolStr,
@@ -32,10 +33,10 @@ pub trait HostedStore: Send + Sync + 'static {
         owner: ClassOwner,
         access_min: Access,
     ) -> StoreResult<AgentClass>;
-    /// Deletes up to `rows_max` of a class's timers. Returns how many.
+    /// Deletes up to `rows_max` of a class's timers. Returns the number deleted.
     async fn purge_class_timers(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize>;
-    /// Deletes up to `rows_max` rows of a class's data, and the class itself once none remain.
-    /// Returns how many.
+    /// Deletes up to `rows_max` rows of a class's data. Once no data remains, deletes the class
+    /// itself. Returns the number of rows deleted.
     async fn purge_class(&self, name: SmolStr, rows_max: usize) -> StoreResult<usize>;
     /// The names of an owner's classes.
     async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>>;
@@ -68,8 +69,8 @@ pub trait HostedStore: Send + Sync + 'static {
     async fn remove_instance(&self, key: InstanceKey) -> StoreResult<()>;
     /// An instance's SQLite file.
     async fn instance_database(&self, key: InstanceKey) -> StoreResult<Vec<u8>>;
-    /// Stores a timer, replacing any timer with the same id. Returns the new timer, or the existing
-    /// timer that it duplicates.
+    /// Stores a timer, replacing any timer with the same id, and returns it. If the timer is
+    /// idempotent and an equivalent timer exists, returns the existing timer instead.
     async fn set_timer(
         &self,
         key: InstanceKey,
@@ -138,8 +139,8 @@ pub struct AgentClass {
     pub owner: ClassOwner,
     /// The access rule that was declared most recently by a process that runs the class.
     pub access: Access,
-    /// The access rule under which a former owner's instances were written. The class is never more
-    /// accessible than this.
+    /// An upper bound on `access`. When a class changes owner, this keeps the former owner's
+    /// instances from becoming more accessible than they were when they were written.
     pub access_min: Access,
     /// The number of instances that are running or have stored data.
     pub instances: u64,

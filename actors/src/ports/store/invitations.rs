@@ -17,8 +17,9 @@ pub enum Invitation {
 
 #[async_trait]
 pub trait InvitationStore: Send + Sync + 'static {
-    /// Returns up to `limit` invitations of each kind, for each role that the agent can have. Among
-    /// those whose deadline is after `now`, the latest deadlines are chosen.
+    /// Returns an agent's invitations whose deadline is after `now`. The `limit` applies separately
+    /// to each kind of invitation, and to each role that the agent can have in it. If there are
+    /// more, the invitations with the latest deadlines are returned.
     async fn invitations(
         &self,
         agent: AgentId,

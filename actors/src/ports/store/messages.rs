@@ -172,10 +172,12 @@ pub trait MessageStore: Send + Sync + 'static {
         filter: MessageFilter,
         page: PageRequest,
     ) -> StoreResult<ResultPage<AgentMessage>>;
-    /// Returns an agent's oldest unsettled messages that are not in `known_seqs`, and whether there
-    /// may be more. The result is limited to `count_max` messages and about `bytes_max` bytes, but
-    /// has at least one message if any exists. The first delivery attempt is counted, unless it has
-    /// been counted before. An at-most-once message is returned to only one caller.
+    /// Fetches an agent's oldest unsettled messages, except those in `known_seqs`. Also returns
+    /// whether there may be more.
+    ///
+    /// The result is limited to `count_max` messages and about `bytes_max` bytes, but has at least
+    /// one message if any exists. Fetching a message for the first time counts as its first
+    /// delivery attempt. An at-most-once message is returned to only one caller.
     async fn fetch_mail(
         &self,
         to: AgentId,
@@ -200,16 +202,16 @@ pub trait MessageStore: Send + Sync + 'static {
         seqs: Vec<u64>,
         bytes_max: usize,
     ) -> StoreResult<Vec<QueuedMessage>>;
-    /// Marks as dead letters the unsettled messages among `seqs` that have used up their retries,
-    /// and returns them.
+    /// Turns the messages in `seqs` into dead letters if they are unsettled and have used up their
+    /// retries. Returns the new dead letters.
     async fn fail_mail(
         &self,
         to: AgentId,
         seqs: Vec<u64>,
         now: Timestamp,
     ) -> StoreResult<Vec<DeliveryOutcome>>;
-    /// Resets messages to undelivered, because no subscriber received them. A message is skipped if
-    /// a later attempt than the one in `pushed` has been counted.
+    /// Resets messages to undelivered, because the pushes in `pushed` reached no subscriber. A
+    /// message is left unchanged if it has been pushed again since.
     async fn requeue_mail(&self, to: AgentId, pushed: Vec<RetryAttempt>) -> StoreResult<()>;
     /// Puts a dead letter back into the queue as undelivered. Fails with `Conflict` if the message
     /// is not a dead letter, or has expired.

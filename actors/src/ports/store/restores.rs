@@ -29,8 +29,9 @@ pub trait RestoreStore: Send + Sync {
         version: u64,
         after: Option<ConversationId>,
     ) -> StoreResult<Option<ConversationId>>;
-    /// Returns the next page of open tasks. The page is empty once any node has finished
-    /// recovering, because that node then accepts new tasks, which must not be treated as restored.
+    /// Returns the next page of open tasks. Returns an empty page once any node has finished the
+    /// recovery. That node is already accepting new tasks, which must not be mistaken for restored
+    /// tasks.
     async fn restored_tasks(&self, after: Option<TaskId>) -> StoreResult<Vec<RestoredTask>>;
     async fn finish_restore(&self) -> StoreResult<()>;
 }

@@ -1,5 +1,5 @@
-//! Storage of schedules. The runs of a schedule are not written here, but by the queue transaction
-//! that creates their tasks.
+//! Storage of schedules. A run of a schedule is recorded by the queue transaction that creates the
+//! run's task, and not through this trait.
 
 use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;
@@ -15,8 +15,9 @@ use super::{PageRequest, ResultPage, StoreResult};
 pub struct ScheduleDeclaration {
     /// The schedule to store if none with this id exists yet.
     pub schedule: Schedule,
-    /// The task whose worker declares the schedule, if any. That task must still be open, because
-    /// the schedule could otherwise survive an erasure of the user's data.
+    /// If a worker declares the schedule, the task that the worker is running. That task must still
+    /// be open. Otherwise, a late request could create a schedule after the user's data had been
+    /// erased.
     pub declaring_task: Option<TaskId>,
     pub per_agent: Limit,
     pub per_end_user: Limit,

@@ -21,17 +21,18 @@ pub struct UnattendedTask {
 
 #[async_trait]
 pub trait StallStore: Send + Sync + 'static {
-    /// Lists the open tasks that may be stalled, paged by id. These tasks have not changed since
-    /// `before`, and their providers have not been recorded as seen since then, although they may
-    /// still be online. Tasks that are already marked as stalled are left out.
+    /// Lists the open tasks that may be stalled, paged by id. A task is listed if it has not
+    /// changed since `before`, and its provider was last seen before that time. The caller must
+    /// still check whether the provider is online. Tasks that are already marked as stalled are
+    /// left out.
     async fn possibly_stalled_tasks(
         &self,
         before: Timestamp,
         after: Option<TaskId>,
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>>;
-    /// Lists the recorded stalls, paged by task id. If a task has since ended or been reassigned,
-    /// its `chunks` is the maximum value.
+    /// Lists the recorded stalls, paged by task id. If a task has ended or been reassigned since it
+    /// stalled, this is signaled by setting `chunks` to its maximum value.
     async fn stalls(&self, after: Option<TaskId>, limit: usize)
     -> StoreResult<Vec<UnattendedTask>>;
     /// Marks an open task as stalled, and returns the task. A task is marked at most once for each

@@ -45,20 +45,21 @@ pub trait StepStore: Send + Sync + 'static {
     /// Reads all records, with only the fields that are needed to plan a retry.
     async fn step_outlines(&self, task: TaskId) -> StoreResult<Vec<StepRecord>>;
     async fn step_bytes(&self, task: TaskId) -> StoreResult<usize>;
-    /// Lists the cleanups that the task has registered, oldest first.
+    /// Lists the task's cleanups, oldest first. A cleanup is a separate task that starts after this
+    /// task has ended.
     async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<CleanupView>>;
     /// Counts the task's cleanups, and looks for the one with this id.
     async fn cleanup_totals(&self, task: TaskId, id: CleanupId) -> StoreResult<CleanupTotals>;
-    /// Returns the retry that continues this task's work, usually the last in a chain of retries.
-    /// That retry may have been deleted since.
+    /// Returns the id of the retry that continues this task's work. If there were several retries,
+    /// this is usually the last one. The retry may have been deleted since.
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
-    /// For a step that a retry has inherited, returns the child that the step started in the
-    /// earlier task.
+    /// Returns the child that step `number` started in an earlier task. This applies when `task` is
+    /// a retry that has inherited the step from the earlier task.
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>>;
     /// Returns whether a step record of one of these tasks refers to this child.
     async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool>;
-    /// Returns whether the worker is running a retry that has inherited this ended child from an
-    /// earlier task.
+    /// Returns whether `worker` is running a retry that has inherited `child`. The child has ended,
+    /// and was started by an earlier task that the retry continues.
     async fn is_inherited_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool>;
     /// Reads a task's log, oldest line first, with the agent that wrote each line. If `key` is
     /// given, only the lines of that step are returned.
@@ -67,8 +68,9 @@ pub trait StepStore: Send + Sync + 'static {
         task: TaskId,
         key: Option<String>,
     ) -> StoreResult<Vec<(AgentId, LogLine)>>;
-    /// Lists the tasks that are waiting after an attempt, newest first. A task is listed if this
-    /// agent has worked on it, or if one of the owner's agents submitted it.
+    /// Lists parked tasks, newest first. These tasks have run before, and are now waiting without a
+    /// worker. A task is listed if `agent` has worked on it, or if one of `owner`'s agents
+    /// submitted it.
     async fn parked_tasks(
         &self,
         agent: AgentId,

@@ -11,8 +11,8 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
-/// The user whose quota applies. All agents and hosted agent instances without an owner share the
-/// quota of `None`.
+/// The user whose quota applies. `None` stands for one quota that is shared by all agents and
+/// hosted agent instances that have no owner.
 pub type QuotaOwner = Option<UserId>;
 
 /// The overhead that is counted for a task, an agent or a negotiation in addition to its content.
@@ -52,7 +52,7 @@ pub struct StorageTotals {
 #[async_trait]
 pub trait StorageStore: Send + Sync + 'static {
     async fn stored_bytes(&self, owner: QuotaOwner) -> StoreResult<u64>;
-    /// Adds bytes to these owners' totals, and schedules their next recounts earlier.
+    /// Adds bytes to these owners' totals, and moves each owner's next recount to an earlier time.
     async fn add_usage(&self, added: BTreeMap<QuotaOwner, u64>) -> StoreResult<()>;
     /// Returns the owner whose recount is most overdue.
     async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>>;
@@ -60,8 +60,8 @@ pub trait StorageStore: Send + Sync + 'static {
     async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<StorageUsage>;
     /// Adds up the sizes of all of an owner's rows.
     async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64>;
-    /// Adds up the turns of one end user, including those that a protocol endpoint has created
-    /// outside a conversation.
+    /// Measures the turns of one end user. This includes the tasks that a protocol endpoint has
+    /// created for the end user outside a conversation.
     async fn end_user_usage(&self, client: AgentId, end_user: String) -> StoreResult<EndUserUsage>;
     async fn save_count(&self, owner: QuotaOwner, count: StorageRecount) -> StoreResult<()>;
     async fn usage_totals(&self, user_quota: u64) -> StoreResult<StorageTotals>;

@@ -15,7 +15,8 @@ pub struct StreamTicket {
     /// Hash of the ticket's secret.
     pub hash: SecretHash,
     pub task: TaskId,
-    /// Hash of the issuing credential's secret. The ticket is valid only while that credential is.
+    /// The hash of the secret of the credential that issued the ticket. The ticket becomes invalid
+    /// when that credential does.
     pub issuer_hash: SecretHash,
     /// Owner of the issuing credential.
     pub owner: CredentialOwner,
@@ -24,15 +25,15 @@ pub struct StreamTicket {
     pub is_used: bool,
     /// When the ticket expires. Each use extends this time.
     pub expires_at: Timestamp,
-    /// Set if an end user created the ticket. In that case, the hash of the issuing credential is
-    /// unused, and `owner` is only an id under which that user's tickets are counted.
+    /// Set if an end user created the ticket. `issuer_hash` is then unused, and `owner` only
+    /// identifies the end user for the limit on tickets.
     pub end_user: Option<EndUserIdentity>,
 }
 
 #[async_trait]
 pub trait StreamTicketStore: Send + Sync + 'static {
-    /// Adds a ticket and deletes some expired ones. If the owner has `tickets_max`, evicts the
-    /// least recently used ticket, or the oldest if none has been used.
+    /// Adds a ticket, and deletes some expired tickets. If the owner already has `tickets_max`
+    /// tickets, evicts the least recently used one. If none has been used, evicts the oldest.
     async fn create_stream_ticket(
         &self,
         ticket: StreamTicket,

@@ -16,8 +16,8 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
-/// The epoch of a stream that a cluster node has owned ever since it created the stream together
-/// with its task.
+/// The epoch that a stream gets when a cluster node creates it together with its task. The stream
+/// keeps this epoch until it is claimed again.
 pub const CREATED_EPOCH: u64 = 1;
 
 /// How soon a write needs to be committed.
@@ -25,7 +25,8 @@ pub const CREATED_EPOCH: u64 = 1;
 pub enum CommitUrgency {
     /// Nobody waits for the commit.
     Unawaited,
-    /// A writer waits for the commit, but a faster commit would not make it write again any sooner.
+    /// A writer is waiting for the commit, but writes at its own pace. A faster commit would not
+    /// make its next write arrive sooner.
     Paced,
     Urgent,
 }
@@ -43,8 +44,8 @@ pub struct StreamHead {
     pub newest_chunks: Vec<Chunk>,
     /// The first sequence number that the store still has, or `last_seq + 1` if it has no chunks.
     pub first_seq: u64,
-    /// The node to which the stream was moved, because the worker that writes it is connected
-    /// there.
+    /// The node that should own the stream, because the worker that writes the stream is connected
+    /// to it. Set only if the stream has been moved.
     pub producer_node: Option<SmolStr>,
 }
 
@@ -100,16 +101,18 @@ impl StreamAppend {
     }
 }
 
-/// Called once with the outcome of an [`StreamAppend`], when it is durable or has failed.
+/// Called once with the outcome of a [`StreamAppend`], when the append is durable or has failed.
 pub type AppendDone = Box<dyn FnOnce(StoreResult<()>) + Send>;
 
 #[async_trait]
 pub trait StreamStore: Send + Sync + 'static {
-    /// Claims a stream, after all appends that were already submitted to this store. Returns the
-    /// stream's head, with the newest chunks that fit the limits. The new epoch is higher than all
-    /// earlier epochs in the database, and writes with older epochs are rejected even if the new
-    /// owner never writes. The stream of an ended task is read-only, so it is not claimed and its
-    /// epoch is 0.
+    /// Makes the caller the stream's owner. The claim takes effect after all appends that were
+    /// already submitted to this store. Returns the stream's head, with the newest chunks that fit
+    /// the limits.
+    ///
+    /// The new epoch is higher than all earlier epochs in the database. From now on, writes with
+    /// older epochs are rejected, even if the new owner never writes. The stream of an ended task
+    /// is read-only, so it is not claimed and its epoch is 0.
     async fn claim_stream(
         &self,
         task: TaskId,
@@ -123,9 +126,9 @@ pub trait StreamStore: Send + Sync + 'static {
         chunks_max: usize,
         bytes_max: usize,
     ) -> StoreResult<StreamHead>;
-    /// Records which node should own a stream, after the current owner's pending appends. Returns
-    /// `false` and changes nothing if the epoch is outdated, or if a node of an older release would
-    /// ignore this record.
+    /// Records which node should own a stream. The record is written after the current owner's
+    /// pending appends. Returns `false` and changes nothing if the epoch is outdated, or if the
+    /// cluster has an older node that would ignore the record.
     async fn set_producer_node(&self, task: TaskId, epoch: u64, node: SmolStr)
     -> StoreResult<bool>;
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>>;

@@ -24,8 +24,8 @@ pub struct ChannelState {
     pub input: ChannelStreamState,
     pub output: ChannelStreamState,
     pub checkpoint: Option<Checkpoint>,
-    /// The agents that have been notified of the input stream and of the output stream. An entry is
-    /// `None` if the stream began before notifications were recorded.
+    /// The agent that has been notified of each stream, as `[input, output]`. An entry is `None` if
+    /// the stream began before the server started to record notifications.
     pub notified_agents: [Option<AgentId>; 2],
 }
 
@@ -73,8 +73,8 @@ pub enum ChunkRange {
         /// Chunks with a higher arrival number are excluded.
         arrival_number_max: u64,
     },
-    /// The chunks that arrived out of order: their sequence number is between `after` and
-    /// `before_seq`, but they arrived later than the chunk with the sequence number `before_seq`.
+    /// The chunks that were overtaken by the chunk `before_seq`. They have a lower sequence number
+    /// than that chunk, but arrived later. Only sequence numbers above `after` are included.
     Late {
         before_seq: u64,
         after: Option<u64>,
@@ -92,20 +92,19 @@ impl ChunkRange {
         let seq = Some(last.chunk.seq);
         match self {
             Self::BySeq {
-                arrival_number_max: nth_max,
-                ..
+                arrival_number_max, ..
             } => Self::BySeq {
                 after: seq,
-                arrival_number_max: nth_max,
+                arrival_number_max,
             },
             Self::Late {
-                before_seq: than,
-                arrival_number_max: nth_max,
+                before_seq,
+                arrival_number_max,
                 ..
             } => Self::Late {
-                before_seq: than,
+                before_seq,
                 after: seq,
-                arrival_number_max: nth_max,
+                arrival_number_max,
             },
             Self::ByArrival { .. } => Self::ByArrival {
                 after: last.arrival_number,
@@ -133,8 +132,8 @@ pub trait TaskChannelStore: Send + Sync + 'static {
     /// The newest checkpoint of a task.
     async fn checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>>;
     /// Adds the chunks of any number of tasks in order, in one transaction, following
-    /// [`muster_protocol::tasks::channel::batch::Batch`]. A chunk from the provider also starts its
-    /// task.
+    /// [`muster_protocol::tasks::channel::batch::ChannelChunkBatch`]. A chunk from the provider
+    /// also starts its task.
     async fn put_channel_chunks(
         &self,
         puts: Vec<PutChunk>,

@@ -10,9 +10,11 @@ use super::StoreResult;
 
 #[async_trait]
 pub trait TaskNotificationStore: Send + Sync + 'static {
-    /// Returns the reader's stored cursor, if any, and the reader's task events since that cursor,
-    /// limited to the newest `limit` of each kind. For a reader without a cursor, `until` is the
-    /// starting point. Events before `oldest` are never returned.
+    /// Returns the reader's stored cursor, and the task events that have happened since that
+    /// cursor. The reader is an agent or a user. A reader without a cursor starts at `until`.
+    ///
+    /// Only the newest `limit` events of each kind are returned, and no events from before
+    /// `oldest`.
     async fn missed_task_notifications(
         &self,
         reader: CredentialOwner,

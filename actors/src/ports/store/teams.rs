@@ -13,8 +13,8 @@ pub trait TeamStore: Send + Sync + 'static {
     /// Adds a team, unless its owner has already created `teams_max` teams.
     async fn create_team(&self, team: Team, teams_max: usize) -> StoreResult<()>;
     async fn team(&self, id: TeamId) -> StoreResult<Team>;
-    /// Returns the owner's team whose `created_with` equals the idempotency key `key`, unless that
-    /// team is older than `since`.
+    /// Returns the team that this owner created with the idempotency key `key`. Teams that were
+    /// created before `since` are ignored.
     async fn team_created_with(
         &self,
         owner: AgentId,

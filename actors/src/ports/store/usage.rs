@@ -22,8 +22,8 @@ pub struct TaskUsageReport {
 
 #[async_trait]
 pub trait UsageStore: Send + Sync + 'static {
-    /// Decides about the reports in order, and adds their amounts to their tasks, budgets and
-    /// rules. A report fails with `Locked` if another transaction holds a lock that the report
+    /// Checks the reports in order, and adds their amounts to the totals of their tasks, budgets
+    /// and rules. A report fails with `Locked` if another transaction holds a lock that the report
     /// needs.
     async fn report_usage(
         &self,
@@ -31,8 +31,9 @@ pub trait UsageStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<Vec<StoreResult<UsageVerdict>>>;
 
-    /// Returns a task whose budget would be exceeded by the price of this new task. A budget that
-    /// fails its task is preferred over one that waits.
+    /// Checks the price of a new task against the budgets that apply to it, and returns the task
+    /// whose budget would be exceeded. If several budgets would be exceeded, prefers one that makes
+    /// its task fail over one that makes its task wait.
     async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>>;
 
     /// Reads a task's usage, without filling in `budget`. Descendants are included only if

@@ -24,8 +24,8 @@ pub trait WaitStore: Send + Sync + 'static {
     /// Returns up to `limit` of a task's open descendants, including those whose parent has ended.
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>>;
 
-    /// Looks for an open retry among the descendants of an ended task. Only a retry that a client
-    /// has started after its parent ended is returned.
+    /// Returns an open descendant of the ended `task` that a client has retried separately, which
+    /// means that the retry was started after its parent had ended.
     async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// Returns up to `limit` open descendants of a conversation's turns.
     async fn open_children_in(
@@ -34,7 +34,7 @@ pub trait WaitStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<TaskId>>;
     async fn message_id_of_turn(&self, task: TaskId) -> StoreResult<Option<String>>;
-    /// Returns the saved output of a child whose chunks have expired while its parent might still
-    /// need them. The output is stored as complete parts instead of chunks.
+    /// Returns the saved output of a child task. The output is saved as complete parts when the
+    /// child's chunks expire, in case the parent still needs it.
     async fn retained_child_output(&self, task: TaskId) -> StoreResult<Option<AssembledOutput>>;
 }

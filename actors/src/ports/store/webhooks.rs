@@ -88,8 +88,8 @@ pub trait WebhookStore: Send + Sync + 'static {
         limit: usize,
         per_tenant_max: usize,
     ) -> StoreResult<Vec<LeasedDelivery>>;
-    /// Returns whether the webhook is still live, the delivery is still pending, and no other
-    /// sender has leased it.
+    /// Returns whether a leased delivery should still be sent. It should if the webhook is live,
+    /// the delivery is pending, and no other sender has taken over the lease.
     async fn is_claimed(
         &self,
         webhook: WebhookId,

@@ -1,9 +1,14 @@
 //! Storage of the work queues.
 //!
-//! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
-//! capability, ordered by position. A *batch* is one transaction that changes many jobs. A claim by
-//! a connected worker refers to a *holder*, which is the row to which the worker's node writes its
-//! heartbeat.
+//! This module uses the following terms:
+//!
+//! * A *job* is a queue entry, usually a task.
+//! * A *lane* is one queue of jobs that need the same capability. Its jobs are ordered by
+//!   *position*.
+//! * A *batch* is one transaction that changes many jobs.
+//! * A *claim* assigns a job to a worker.
+//! * A *holder* is the row to which a node writes its heartbeat. The claims of the node's connected
+//!   workers refer to that row.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,7 +41,7 @@ pub enum ChildOrigin {
 pub struct OrphanedClaim {
     pub task: TaskId,
     pub holder_id: u64,
-    /// The claims that the worker's socket had.
+    /// The load that the worker had when its node died.
     pub load: WorkerLoad,
 }
 
@@ -75,9 +80,9 @@ pub struct ConsumerGroup {
 
 #[async_trait]
 pub trait WorkStore: Send + Sync + 'static {
-    /// Works like `create_task` for a queued task, which [`Job::new_task`] builds. Returns the
-    /// task's position if it waits for a worker. `min_position` is a lower bound on the positions
-    /// in its lane.
+    /// Stores a new queued task, as `create_task` does for other tasks. Build `job` with
+    /// [`Job::new_task`]. `min_position` is a lower bound on the positions in the job's lane.
+    /// Returns the job's position if the job is now waiting for a worker.
     async fn queue_task(&self, job: Box<Job>, min_position: i64) -> StoreResult<Option<i64>>;
 
     /// Locks the rows that a batch affects, runs the assigner of `muster-protocol`, and writes the
@@ -94,9 +99,9 @@ pub trait WorkStore: Send + Sync + 'static {
 
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork>;
 
-    /// Returns the claims of dead holders, and deletes the dead holders that have no claims. A
-    /// holder other than `own_holder_id` is dead if it was last seen before `before`, or if its
-    /// node is called `node_name`.
+    /// Returns the claims of dead nodes, and deletes the heartbeat rows (holders) of dead nodes
+    /// that have no claims. A holder counts as dead if its last heartbeat was before `before`, or
+    /// if its node's name is `node_name`. The holder `own_holder_id` never counts as dead.
     async fn orphaned_claims(
         &self,
         own_holder_id: u64,
@@ -105,9 +110,9 @@ pub trait WorkStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<OrphanedClaim>>;
 
-    /// Returns the lowest position of each of `lanes` that has waiting jobs. With
-    /// `include_addressed`, also returns 0 for the lane of each agent that has pending tasks
-    /// addressed to it.
+    /// For each of `lanes` that has waiting jobs, returns the lowest position. With
+    /// `include_addressed`, this also covers the lanes of tasks that are addressed to one agent.
+    /// Such a lane is reported with position 0 if the agent has pending tasks.
     async fn lowest_positions(
         &self,
         lanes: Vec<Lane>,

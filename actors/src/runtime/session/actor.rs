@@ -12,7 +12,7 @@ use crate::ports::store::StoreError;
 use crate::runtime::inbox::Wake;
 use crate::runtime::supervisor::ActorResult;
 
-/// Maximum attempts per command under write conflicts.
+/// The maximum number of attempts for a command whose write conflicts with another node's write.
 const ATTEMPTS_MAX: usize = 16;
 /// The actor stops after being idle for about this long.
 const IDLE_MS: u64 = 10_000;
@@ -81,8 +81,9 @@ impl<R: SessionRules> SessionActorState<R> {
         let registry = self.registration.registry.clone();
         let rules = &registry.rules;
 
-        // The cache may be stale, so a decision that writes nothing is trusted only after a fresh
-        // read.
+        // The cached record may be stale. If the command changes the record, the compare-and-set
+        // detects that. If the command changes nothing, there is no such check, so the record is
+        // read from the store and the command is decided again.
         let mut is_fresh = false;
         for _ in 0..ATTEMPTS_MAX {
             let record = match self.record.take() {

@@ -19,12 +19,13 @@ use crate::streams::command::StreamCommand;
 
 /// The placeholder seq for an idempotency key whose lookup in the store failed.
 const LOOKUP_FAILED: u64 = u64::MAX;
-/// If chunks are at least this far apart, the producer is assumed to be waiting for a model and not
-/// for acknowledgements.
+/// If chunks arrive at least this far apart, the producer is assumed to be waiting for a model, and
+/// not for acknowledgements. Its commits are then less urgent.
 const PACED_GAP_MS: u64 = 8;
 
 impl State {
-    /// Looks up the batch's idempotency keys in the store, if some chunks are no longer in memory.
+    /// Looks up the idempotency keys of these commands' chunks in the store, and returns the seq of
+    /// each key that is found. This is needed only if older chunks have been evicted from memory.
     pub(super) async fn look_up_idempotency_keys(
         &self,
         commands: &[StreamCommand],
@@ -54,14 +55,17 @@ impl State {
         {
             Ok(found) => found.into_iter().collect(),
             Err(error) => {
-                // Accepting these chunks could duplicate them, so they are rejected and the
-                // producer retries.
+                // Without the lookup, accepting these chunks could create duplicates. Mark their
+                // keys, so that the chunks are rejected and the producer retries.
                 tracing::error!(%error, "cannot look up idempotency keys");
                 keys.into_iter().map(|key| (key, LOOKUP_FAILED)).collect()
             }
         }
     }
 
+    /// Appends one chunk to the log. This checks that the sender may write, detects a duplicate by
+    /// its idempotency key, and assigns the next seq. [`Self::submit_new_chunks`] later passes the
+    /// chunk to the store.
     pub(super) fn emit(
         &mut self,
         by: AgentId,
@@ -118,8 +122,8 @@ impl State {
             .check_turn_size(&chunk)
             .and_then(|()| self.task.status.after(TaskAction::Emit))
         {
-            // Models often begin and end a stream with empty content: acknowledge it without
-            // appending.
+            // Models often begin and end a stream with empty content. Acknowledge an empty chunk
+            // without appending it.
             Ok(_) if chunk.is_empty() => {
                 self.acknowledge(ack, self.log.last_seq());
                 return;
@@ -159,8 +163,8 @@ impl State {
         };
 
         let saved = self.saved.get_or_insert_default();
-        // Use the earliest attempt, because the store must reject these writes if any of them comes
-        // from an outdated attempt.
+        // If the collected writes come from several attempts of the task, keep the earliest attempt
+        // number. The store then rejects the writes if any of them is outdated.
         saved.attempt = saved.attempt.or(chunk.claim.map(|claim| claim.attempt));
         saved.checkpoint = part.checkpoint.take().or(saved.checkpoint.take());
         let task = self.task.id;
@@ -200,8 +204,8 @@ impl State {
         }
     }
 
-    /// Submits new chunks to the store. Readers get them first, unless they may only see committed
-    /// chunks.
+    /// Submits the new chunks to the store. If readers may see uncommitted chunks, the chunks are
+    /// delivered to the readers first.
     pub(super) async fn submit_new_chunks(&mut self) {
         if self.fresh.is_empty() {
             return;
@@ -241,7 +245,8 @@ impl State {
         self.appended_at_ms = Some(self.active_at_ms);
 
         let first_seq = append.chunks.first().map_or(0, |chunk| chunk.seq);
-        // Other nodes are acknowledged later, after they have been sent the chunks themselves.
+        // The commit's callback acknowledges only local producers. Another node must receive the
+        // chunks before their acknowledgements, so the actor acknowledges those later.
         let local_acks = self
             .acks
             .extract_if(.., |(seq, ack)| *seq >= first_seq && !ack.is_for_peer())

@@ -1,10 +1,12 @@
 //! Keeps a stream consistent with its task if the task comes from a queue. A worker *claims* such a
 //! task, and each claim starts a new numbered attempt.
 //!
-//! The queue changes claims and ends the task in its own batched transactions, because going
-//! through the stream's actor would take two transactions for each task. The queue flushes the
-//! stream before such a transaction, and notifies it afterwards. The stream therefore delivers only
-//! committed chunks to readers, and rejects chunks from earlier attempts.
+//! The queue changes claims and ends tasks in its own transactions, without going through the
+//! stream's actor. That saves one transaction for each task. The queue flushes the stream before
+//! its transaction, and notifies the stream afterwards.
+//!
+//! Because the queue can end a claim at any time, the stream delivers only committed chunks to
+//! readers, and rejects chunks from earlier attempts.
 
 use std::time::Duration;
 
@@ -45,8 +47,9 @@ impl State {
         })
     }
 
-    /// Returns whether the task must be reloaded before this command, because a chunk can arrive
-    /// before the stream has been notified of its claim.
+    /// Returns whether the task must be reloaded before this command runs. A worker's first chunk
+    /// can arrive before the stream has heard of the worker's claim, and would be rejected if it
+    /// were checked against the stale task.
     pub(super) fn needs_task_reload(&self, command: &StreamCommand) -> bool {
         let (StreamCommand::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else {
             return false;
@@ -57,17 +60,19 @@ impl State {
         })
     }
 
-    /// Acknowledges once all earlier chunks are durable. If the claim's attempt has written nothing
-    /// and does not continue the earlier output, this first restarts the stream, which discards the
-    /// unfinished output of the earlier attempt.
+    /// Handles a flush request, which is acknowledged once all earlier chunks are durable.
+    ///
+    /// If this attempt has written nothing and does not continue the earlier output, the stream is
+    /// restarted first. The restart discards the unfinished output of the earlier attempt.
     pub(super) fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: ChunkAck) {
         if self.check_claim(by, claim).is_ok() {
             let now = self.registry.context.environment.now();
             let summary = self.log.summary();
 
-            // A worker that continues the earlier output says so with its chunks, and has none to
-            // send if that output was already complete. Only an actor that has seen the earlier
-            // chunks can rule this case out.
+            // Do not restart the stream if the worker may be continuing the earlier output. A
+            // worker signals that with a flag on its chunks. If this actor was started after the
+            // last chunk was appended, it cannot know whether the flag was set, and assumes that it
+            // was.
             let may_resume = self.resuming >= self.log.attempt() || self.appended_at_ms.is_none();
             let has_written_nothing = claim.attempt > self.log.attempt();
             if !claim.resume
@@ -104,8 +109,9 @@ impl State {
             && self.acks.is_empty()
     }
 
-    /// Applies a task record that this node has just committed. If the task has ended, the stream
-    /// is reloaded from the store unless the log is known to have the same chunks.
+    /// Applies a task record that this node has just committed. If the task has ended, the stream's
+    /// last chunks are reloaded from the store, unless the log in memory is known to match the
+    /// store.
     pub(super) async fn on_task_updated(&mut self, task: Task, last_seq: Option<u64>) {
         let matches_store = self.is_flushed() && last_seq == Some(self.log.last_seq());
         if !matches!(self.role, Role::Owner(_)) || task.status.is_final() && !matches_store {
@@ -177,8 +183,8 @@ impl State {
                 .stream_head(task.id, chunks_max, bytes_max)
                 .await?;
 
-            // An append that is still in flight is either included in `head`, or reached the store
-            // after the task ended.
+            // Drop the unconfirmed chunks from memory. Each of them either was stored in time and
+            // is included in `head`, or arrived after the task had ended and was rejected.
             self.log.truncate(self.log.durable_seq());
             let task_ended_error =
                 Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str());

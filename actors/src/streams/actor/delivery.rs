@@ -21,10 +21,12 @@ use crate::streams::command::StreamReadResult;
 use crate::streams::reader::{PendingStreamJoin, ReaderMode};
 
 impl State {
-    /// Whether readers see only committed chunks. Otherwise a stale owner could deliver chunks
-    /// under seqs that the new owner reuses, and readers resume from the last seq they saw.
+    /// Returns whether readers may see only committed chunks. In a cluster, this is needed because
+    /// a replaced owner could deliver a chunk that is never stored. The new owner would reuse that
+    /// chunk's seq, and the reader would miss the new chunk.
     pub(super) fn delivers_only_committed(&self) -> bool {
-        // A queue may end its task before the chunks are committed.
+        // It is also needed for a queued task, because the queue may end the task before the chunks
+        // are committed.
         !self.registry.context.cluster.is_alone() || self.task.queue.is_some()
     }
 
@@ -56,6 +58,8 @@ impl State {
         self.tell_tail();
     }
 
+    /// Writes new chunks to all readers that are caught up. The chunks are encoded once, and the
+    /// readers share the encoding. Any reader that cannot use it is served separately afterwards.
     fn fan_out(&mut self, new_chunks: &[Chunk]) {
         if self.readers.is_empty() {
             return;
@@ -65,8 +69,9 @@ impl State {
         };
 
         let bytes: usize = new_chunks.iter().map(Chunk::memory_bytes).sum();
-        // Usually all readers get the same encoded events. That is impossible for a restart, whose
-        // event depends on the reader's options, and for a lost chunk, which must not be sent.
+        // Usually all readers can share one encoding of the events. There are two exceptions. The
+        // event for a restart depends on the reader's options, and a lost chunk must not be sent at
+        // all.
         let can_share_encoding = bytes <= self.registry.context.limits.stream_read_bytes_max
             && new_chunks.iter().all(|chunk| {
                 ChunkHeader::parse(&chunk.body).restart.is_none() && !Chunk::is_lost(&chunk.body)
@@ -120,8 +125,9 @@ impl State {
     }
 
     pub(super) fn attach(&mut self, pending_join: PendingStreamJoin, after: Option<u64>) {
-        // A socket's join request cannot say whether its position dates from before a database
-        // restore. After a restore, each rejoin therefore starts over, which costs only a replay.
+        // A socket's join request has no generation number, so the server cannot tell whether the
+        // position dates from before a database restore. If the task was affected by a restore,
+        // every reader that rejoins therefore starts from the beginning.
         let starts_over = must_start_over(after, 0, self.task.stream_generation());
         let (cursor, truncated) = self.initial_cursor(if starts_over { Some(0) } else { after });
         #[derive(Serialize)]
@@ -173,9 +179,9 @@ impl State {
                     .min(self.shown_seq);
                 (cursor, cursor > 0)
             }
-            // A reader can be ahead of the log. On a single node, it has then seen unacknowledged
-            // chunks, which the producer will resend under the same seqs. In a cluster, this node
-            // is just lagging. In both cases, the reader continues from its position.
+            // The reader's position can be ahead of this node's log, and is accepted anyway. In a
+            // cluster, this node is just lagging. On a single node, the reader has seen chunks that
+            // were never acknowledged, and the producer will resend them with the same seqs.
             Some(after) => (after.max(oldest), after < oldest),
         }
     }
@@ -221,8 +227,8 @@ impl State {
             let is_partial_restart =
                 |chunk: &&Chunk| ChunkHeader::parse(&chunk.body).keep_seq().is_some();
             let read = match self.log.read(reader.cursor, self.shown_seq, bytes_max) {
-                // After a restart, this reader needs the surviving text again, which may no longer
-                // be in memory.
+                // This reader discards all its text at a restart, so it needs the surviving text
+                // again. That text may no longer be in memory, so read from the store.
                 LogRead::Chunks(chunks)
                     if !reader.reads_parts && chunks.iter().any(is_partial_restart) =>
                 {

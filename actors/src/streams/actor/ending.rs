@@ -1,8 +1,8 @@
 //! Ends or reassigns the task of a stream, after the stream's last chunk is stored. Only the node
 //! that owns the stream can do this, so other nodes forward the request to it.
 //!
-//! A reassignment shuts out the former provider. Its subscriptions to the stream are closed
-//! (`phx_close`), and its chunks that are still in flight are rejected.
+//! After a reassignment, the former provider loses access to the stream. Its subscriptions are
+//! closed (`phx_close`), and its chunks that are still in flight are rejected.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -31,8 +31,8 @@ impl State {
             let result = self
                 .finish(myself, ending.clone(), is_retry, by, provider)
                 .await;
-            // If this node has lost ownership in the meantime, the request goes to the new owner
-            // instead.
+            // Check the role again, because `finish` may have found that this node is no longer the
+            // owner. In that case, forward the request to the new owner.
             if matches!(self.role, Role::Owner(_)) {
                 let _ = reply.send(result);
                 return;
@@ -132,8 +132,8 @@ impl State {
         let former_provider = self.task.provider;
         self.task = reassigned.map_err(|error| self.on_task_update_failed(myself, error))?;
 
-        // The event is published here, because concurrent reassignments run one at a time in this
-        // actor and only it knows the previous provider.
+        // Notify the former provider from here. Concurrent reassignments are serialized by this
+        // actor, so only the actor knows for certain who the former provider was.
         if former_provider != self.task.provider {
             let payload = task_payload(&self.task, TaskSide::Provider);
             self.registry.context.pubsub.publish(

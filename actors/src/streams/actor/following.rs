@@ -32,17 +32,19 @@ use crate::runtime::inbox::Wake;
 use crate::streams::INBOX_COMMANDS_MAX;
 use crate::streams::command::StreamCommand;
 
-/// Timeout of a follow request, after which the owner is determined again.
+/// How long to wait for a reply to a follow request. After that, this node determines the owner
+/// again.
 const ANSWER_MS: u64 = 1_500;
 /// Delay between attempts to find the owner.
 const LOOK_AGAIN_MS: u64 = 100;
 /// How long clients wait for a stream to get an owner. This is longer than it takes to detect a
 /// node's failure.
 const OWNER_WAIT_MS: u64 = 9_000;
-/// Grace period for a client to arrive before the stream counts as unused.
+/// A stream counts as unused only after it has been idle for this long. This gives a client that
+/// has just opened the stream time to send its command.
 const UNUSED_MS: u64 = 1_000;
-/// For how long a node that has announced a takeover is treated as the owner, even if this node
-/// would calculate another owner.
+/// When a node announces that it is taking over the stream, it is treated as the owner for this
+/// long, even if the list of cluster members suggests another node.
 const FAVOUR_MS: u64 = 3_000;
 
 /// A follower's view of the owner, and its pending requests.
@@ -53,11 +55,14 @@ pub(super) struct Following {
     pub phase: Phase,
     /// Monotonic time at which the phase began.
     phase_since_ms: u64,
-    /// When the stream last had a responding owner.
+    /// The time since which the stream has had no confirmed owner.
     unsettled_since_ms: u64,
+    /// Whether this node has asked the owner for chunks. A node without readers only forwards
+    /// requests.
     wants_chunks: bool,
-    /// The owner's last seq when it accepted the subscription. Reads wait until the local log has
-    /// reached it, so that an outdated log is not mistaken for the complete stream.
+    /// The owner's last seq at the moment when it accepted the subscription. Reads wait until the
+    /// local log has reached this seq, so that a partial copy is not mistaken for the complete
+    /// stream.
     caught_up_at: u64,
     /// Whether the task is being reloaded because the owner has a newer record.
     awaits_record: bool,
@@ -115,28 +120,30 @@ impl Following {
 }
 
 impl State {
-    /// Whether there are local readers or deferred commands.
+    /// Returns whether this node needs the stream's chunks, because it has local readers or
+    /// deferred commands.
     pub(super) fn wants_chunks(&self) -> bool {
         !self.readers.is_empty() || self.handle.tail.receiver_count() > 0 || !self.held.is_empty()
     }
 
-    /// Determines the owner, and either follows it or claims the stream.
+    /// Determines which node should own the stream. If it is this node, claims the stream in the
+    /// store. Otherwise, asks the owner to let this node follow it.
     pub(super) fn settle(&mut self, myself: &ActorRef<Wake>) {
         self.settle_released(myself, self.epoch == 0);
     }
 
-    /// Like [`Self::settle`]. `is_released` means that no other node can still own the stream, so
-    /// there is no need to ask for a release.
+    /// Like [`Self::settle`]. Set `is_released` if no other node can still own the stream. A claim
+    /// then skips asking the other nodes to release the stream.
     pub(super) fn settle_released(&mut self, myself: &ActorRef<Wake>, is_released: bool) {
         let now_ms = self.registry.context.environment.monotonic_ms();
-        let wanted = self.owner_wanted(now_ms);
+        let wanted_owner = self.owner_wanted(now_ms);
         let me = self.registry.context.cluster.me().clone();
         let Role::Follower(following) = &mut self.role else {
             return;
         };
         if following.phase == Phase::Claiming {
-            // Wait for the pending claim. Two claims could commit out of order, and the store would
-            // then reject this node's writes.
+            // Do not start a second claim while one is in flight. If the first claim committed
+            // last, it would invalidate the second, and the store would reject this node's writes.
             return;
         }
 
@@ -147,7 +154,7 @@ impl State {
         following.follow = self.registry.next_number();
         let follow = following.follow;
         let chunks = following.wants_chunks;
-        match wanted {
+        match wanted_owner {
             Some(owner) if owner == me => {
                 following.enter(Phase::Claiming, now_ms);
                 self.registry
@@ -166,9 +173,11 @@ impl State {
         self.wake_in(myself, LOOK_AGAIN_MS);
     }
 
-    /// Like [`Self::settle`], but stops the actor if nobody on this node uses the stream. A claim
-    /// would take the stream from an owner that may only be partitioned and may still have clients.
+    /// Like [`Self::settle`], but stops the actor instead if nobody on this node uses the stream.
     /// Returns whether the actor stopped.
+    ///
+    /// An unused node should not claim the stream. The owner may only be unreachable from this
+    /// node, and may still be serving its own clients.
     fn settle_if_used(&mut self, myself: &ActorRef<Wake>) -> bool {
         let idle_ms = self
             .registry
@@ -196,6 +205,7 @@ impl State {
         )
     }
 
+    /// Forgets the presumed owner, and schedules another attempt to find the owner.
     pub(super) fn look_again(&mut self, myself: &ActorRef<Wake>, now_ms: u64) {
         if let Role::Follower(following) = &mut self.role {
             if following.is_settled() {
@@ -206,7 +216,8 @@ impl State {
         self.wake_in(myself, LOOK_AGAIN_MS);
     }
 
-    /// The node that should own the stream, in this node's view.
+    /// Returns the node that should own the stream, according to this node's list of cluster
+    /// members. Returns `None` if this node is isolated and cannot tell.
     fn owner_wanted(&self, now_ms: u64) -> Option<NodeKey> {
         let members = self.registry.members.borrow().clone();
         let is_up = |node: &NodeKey| members.nodes.iter().any(|member| member.key == *node);
@@ -230,15 +241,17 @@ impl State {
             return;
         }
 
-        let wanted = self.owner_wanted(self.registry.context.environment.monotonic_ms());
+        let wanted_owner = self.owner_wanted(self.registry.context.environment.monotonic_ms());
         match &self.role {
             Role::Owner(_) => {
-                if wanted.is_some_and(|wanted| wanted != *self.registry.context.cluster.me()) {
+                if wanted_owner
+                    .is_some_and(|wanted_owner| wanted_owner != *self.registry.context.cluster.me())
+                {
                     self.leave(myself);
                 }
             }
             Role::Follower(following) => {
-                if wanted.is_none() || following.owner() != wanted.as_ref() {
+                if wanted_owner.is_none() || following.owner() != wanted_owner.as_ref() {
                     let _ended = self.settle_if_used(myself);
                 }
             }
@@ -248,7 +261,7 @@ impl State {
     /// Handles a node's failure, or possible loss of messages to or from it.
     pub(super) fn gone(&mut self, myself: &ActorRef<Wake>, node: &NodeKey) {
         if self.ending.is_some() {
-            // A notification that the task was erased may have been lost.
+            // The lost messages may have said that the task was erased, so check the store.
             let has_conversation = self
                 .task
                 .queue
@@ -279,6 +292,8 @@ impl State {
         }
     }
 
+    /// Handles the result of [`Self::verify`]. A newer epoch in the store means that another node
+    /// has taken over.
     pub(super) fn verified(&mut self, myself: &ActorRef<Wake>, epoch: u64) {
         if matches!(self.role, Role::Owner(_)) && epoch > self.epoch {
             self.lose(myself);
@@ -368,7 +383,8 @@ impl State {
                     }
                     None
                 }
-                // This node may be about to become the owner.
+                // This node is claiming the stream and may be about to become the owner. Defer
+                // other nodes' requests until the result is known.
                 StreamCommand::Peer {
                     what: StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. },
                     ..
@@ -381,6 +397,7 @@ impl State {
         }
     }
 
+    /// Defers a command, or rejects it if too many commands are deferred already.
     fn held_or_refused(&mut self, command: StreamCommand) {
         if self.held.len() < INBOX_COMMANDS_MAX {
             self.held.push(command);
@@ -389,20 +406,21 @@ impl State {
         }
     }
 
-    /// Handles a message from the owner, or from a node that believes this one is the owner.
+    /// Handles another node's message while this node is a follower. The sender is either the
+    /// owner, or a node that wrongly believes that this node is the owner.
     pub(super) fn hear_owner(
         &mut self,
         myself: &ActorRef<Wake>,
         node: NodeKey,
         follow: u64,
-        what: StreamPeerMessage,
+        message: StreamPeerMessage,
     ) {
         let now_ms = self.registry.context.environment.monotonic_ms();
         let Role::Follower(following) = &mut self.role else {
             return;
         };
 
-        match what {
+        match message {
             StreamPeerMessage::Release => {
                 let _gone = self.tell(node, follow, StreamPeerMessage::Released);
                 return;
@@ -429,7 +447,7 @@ impl State {
             }
         }
 
-        match what {
+        match message {
             StreamPeerMessage::Following {
                 epoch,
                 first_seq,
@@ -438,8 +456,9 @@ impl State {
                 updated_at,
             } => {
                 if epoch < self.epoch && epoch != 0 {
-                    // This owner has been replaced. It learns that from the newer epoch in the
-                    // follow request.
+                    // The sender's epoch is outdated, so it has been replaced as the owner. It will
+                    // learn that from the newer epoch in this node's follow request. Keep looking
+                    // for the real owner.
                     self.look_again(myself, now_ms);
                     return;
                 }
@@ -451,7 +470,8 @@ impl State {
                 self.epoch = self.epoch.max(epoch);
                 self.stored_from = first_seq;
                 if wants_chunks {
-                    // The skipped chunks are in the store.
+                    // The owner sends only the chunks after `from`. Readers can get the earlier
+                    // chunks from the store.
                     self.log.skip_to(from);
                     self.shown_seq = self.log.last_seq();
                     self.catch_up_all_readers();
@@ -472,6 +492,8 @@ impl State {
         }
     }
 
+    /// Adds chunks from the owner to the local log, and delivers them to the readers. If there is a
+    /// gap, this node subscribes to the owner again.
     fn take_chunks(&mut self, myself: &ActorRef<Wake>, chunks: Vec<WireChunk>) {
         let mut fresh = Vec::with_capacity(chunks.len());
         for chunk in chunks.into_iter().map(Chunk::from) {
@@ -503,8 +525,8 @@ impl State {
         self.count_bytes();
     }
 
-    /// Applies the final record and the last chunks of an ended task, as read from the store. The
-    /// owner cannot have anything newer.
+    /// Applies the final record and the last chunks of an ended task, which were read from the
+    /// store. The store is complete at this point, so the owner is not consulted.
     pub(super) fn end_read(&mut self, head: StreamHead) {
         self.stored_from = head.first_seq;
         self.go_on_from_store(head.last_seq, head.newest_chunks);
@@ -514,7 +536,8 @@ impl State {
 
     /// Applies a task record read from the store.
     pub(super) fn task_read(&mut self, read: Result<Task, StoreError>) {
-        // Release waiting readers even if the read failed; they then see the cached record.
+        // Let the waiting readers proceed even if the read failed. In that case, they see the
+        // cached task record.
         if let Role::Follower(following) = &mut self.role {
             self.run_held_again |= std::mem::take(&mut following.awaits_record);
         }

@@ -27,6 +27,7 @@ pub(super) struct Waiting {
     to: To,
 }
 
+/// The local recipient of the owner's reply.
 pub(super) enum To {
     Ack(ChunkAck),
     Caller(oneshot::Sender<Result<Task, Refusal>>),
@@ -35,8 +36,9 @@ pub(super) enum To {
 impl State {
     pub(super) fn forward_chunk(&mut self, by: AgentId, chunk: NewChunk, ack: ChunkAck) {
         let registry = self.registry.clone();
-        // Generate an idempotency key if there is none, so a resend is not duplicated. It cannot
-        // collide with a client's key, which never contains a control character.
+        // If the chunk has no idempotency key, generate one, so that resending the chunk cannot
+        // duplicate it. The key starts with a control character, which clients' keys never contain,
+        // so it cannot collide with them.
         let key = || {
             let me = registry.context.cluster.me();
             format!(
@@ -97,8 +99,9 @@ impl State {
         self.send_requests(false);
     }
 
-    /// Sends the unsent requests in order. If `all` is set, resends the others too.
-    pub(super) fn send_requests(&mut self, all: bool) {
+    /// Sends the unsent requests to the owner, in order. If `resend_all` is set, also resends the
+    /// requests that have no reply yet.
+    pub(super) fn send_requests(&mut self, resend_all: bool) {
         let task = self.task.id;
         let cluster = self.registry.context.cluster.clone();
         let Role::Follower(following) = &mut self.role else {
@@ -115,7 +118,7 @@ impl State {
             follow: following.follow,
         };
 
-        let first = if all {
+        let first = if resend_all {
             0
         } else {
             following
@@ -140,6 +143,7 @@ impl State {
         }
     }
 
+    /// Passes the owner's replies to the local callers that are waiting for them.
     pub(super) fn take_answers(&mut self, answers: Vec<(u64, StreamResponse)>) {
         let Role::Follower(following) = &mut self.role else {
             return;
@@ -147,14 +151,14 @@ impl State {
 
         let mut batch = AckBatch::default();
         for (number, answer) in answers {
-            let Ok(place) = following
+            let Ok(index) = following
                 .requests
                 .binary_search_by_key(&number, |waiting| waiting.number)
             else {
                 continue;
             };
 
-            let Some(waiting) = following.requests.remove(place) else {
+            let Some(waiting) = following.requests.remove(index) else {
                 continue;
             };
 
@@ -218,7 +222,8 @@ impl Waiting {
                     reply,
                 })
             }
-            // Not expected: `Emit` always has an `ChunkAck`, and the other requests a `Caller`.
+            // This cannot happen. An `Emit` request always replies through `To::Ack`, and the other
+            // requests through `To::Caller`.
             (_, to) => {
                 to.refuse(&ErrorCode::Internal.into());
                 None

@@ -2,17 +2,18 @@
 //! costs one write for each reader. If the producer sends several chunks without waiting for
 //! acknowledgements, the stream waits briefly ("lingers") so that they share one fan-out.
 //!
-//! The largest recent batch is the estimate of how many chunks the producer keeps in flight. Once
-//! that many chunks are queued, the stream stops waiting, because no more are expected.
+//! The stream estimates how many chunks the producer keeps in flight, using the size of the largest
+//! recent batch. Once that many chunks are queued, the stream stops waiting, because no more are
+//! expected.
 
 use super::State;
 use crate::streams::command::StreamCommand;
 
-/// Minimum number of readers for lingering.
+/// A stream lingers only if it has at least this many readers.
 const READERS_MIN: usize = 64;
-/// The duration of the last fan-out is divided by this number to give the next wait.
+/// The stream lingers for the duration of the last fan-out, divided by this number.
 const WAIT_DIVISOR: u64 = 2;
-/// Upper bound on the linger.
+/// The maximum time for which a stream lingers.
 const WAIT_US_MAX: u64 = 5_000;
 /// After this many smaller batches in a row, the producer is assumed to keep fewer chunks in
 /// flight.
@@ -65,7 +66,8 @@ impl ChunkLinger {
 }
 
 impl State {
-    /// Runs a fan-out, and records its duration if it is large enough to linger for.
+    /// Runs a fan-out. If the stream has enough readers to linger, also records how long the
+    /// fan-out took.
     pub(super) fn time_fan_out(&mut self, fan_out: impl FnOnce(&mut Self)) {
         let now_us = |state: &Self| state.registry.context.environment.monotonic_us();
         let begun_us = (self.readers.len() >= READERS_MIN).then(|| now_us(self));

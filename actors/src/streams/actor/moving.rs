@@ -1,5 +1,5 @@
-//! Moves the ownership of a stream to the node from which its chunks come, so that a chunk travels
-//! between nodes at most once on its way to a reader.
+//! Moves the ownership of a stream to the *producer node*, which is the node that receives the
+//! chunks from the worker. A chunk then travels between nodes at most once on its way to a reader.
 //!
 //! At first, a stream is owned by the node that stored its task, or else by the node to which the
 //! task's id hashes. Only the owner decides on a move, and it stores that decision before it gives
@@ -19,9 +19,9 @@ use crate::runtime::inbox::Wake;
 use crate::runtime::span;
 use crate::streams::command::StreamCommand;
 
-/// A stream moves after this many consecutive chunks from the same other node. A move takes several
-/// commits, which is not worthwhile for a response of one chunk, or if a load balancer spreads the
-/// chunks over several nodes.
+/// A stream first moves after this many consecutive chunks have come from the same other node. A
+/// move takes several commits. That is not worthwhile for a response of a single chunk, or if a
+/// load balancer spreads the chunks over several nodes.
 const FIRST_MOVE_AFTER: u64 = 3;
 const MOVE_AGAIN_AFTER: u64 = 64;
 const READ_EVERY_MS: u64 = 500;
@@ -44,6 +44,8 @@ impl Producer {
         }
     }
 
+    /// Counts consecutive chunks from the same other node, and marks a move as due once there are
+    /// enough. A chunk from a local producer resets the count.
     pub fn count(&mut self, command: &StreamCommand, epoch: u64) {
         let has_moved = self.node.is_some() && epoch != CREATED_EPOCH;
         let is_flush = |claim: Option<ChunkClaim>| claim.is_some_and(|claim| claim.is_last);
@@ -79,15 +81,17 @@ impl Producer {
 }
 
 impl State {
-    /// Starts to hand the stream over to `node`. The stream accepts no chunk while this waits for
-    /// the store, so the next owner finds none of its chunks left in this node's journal (the
-    /// temporary storage for new chunks).
+    /// Starts to hand the stream over to `node`.
+    ///
+    /// The stream accepts no chunks while this function waits for the store. The next owner
+    /// therefore does not have to recover any chunks from this node's journal (the temporary
+    /// storage for new chunks).
     pub(super) async fn move_to(&mut self, node: NodeKey) {
         let name = node.to_smolstr();
         let may_move = self.registry.settings.owner == StreamOwner::Producer
             && self.ending.is_none()
-            // Until an attempt has written a chunk, only this actor knows that the attempt
-            // continues the earlier output. A move would lose that.
+            // Do not move while a new attempt has asked to continue the earlier output, but has not
+            // written a chunk yet. Only this actor knows of that request, so a move would lose it.
             && self.resuming <= self.log.attempt()
             && owner_with_producer(self.task.id, Some(&name), &self.registry.members.borrow().nodes) == Some(&node);
 
@@ -116,6 +120,7 @@ impl State {
         }
     }
 
+    /// Handles the former owner's message that it has moved the stream to `producer_node`.
     pub(super) fn moved(&mut self, myself: &ActorRef<Wake>, producer_node: SmolStr, epoch: u64) {
         if epoch >= self.epoch {
             self.epoch = epoch;
@@ -125,8 +130,8 @@ impl State {
         }
     }
 
-    /// Reads from the store to which node the stream was moved. This is needed when nodes disagree
-    /// about the owner, perhaps because this node has missed a move.
+    /// Reads from the store which node the stream was last moved to. This is needed when nodes
+    /// disagree about the owner, because this node may have missed a move.
     pub(super) fn read_producer_node(&mut self) {
         if self.registry.context.environment.monotonic_ms() < self.producer.next_read_ms {
             return;
@@ -137,7 +142,7 @@ impl State {
         let handle = self.handle.clone();
         let known = self.producer.node.clone();
         span::spawn(async move {
-            let _place = registry.verifying.acquire().await;
+            let _permit = registry.verifying.acquire().await;
             let stored = registry
                 .context
                 .store

@@ -3,11 +3,13 @@
 //! hands the stream over when another node should own it.
 //!
 //! Each change of owner increments the stream's *epoch*, and the store rejects ("fences") writes
-//! with an old epoch. That alone keeps the stream correct, and the handover only avoids errors for
-//! clients. A node that is about to take over asks the other nodes to release the stream, and waits
-//! for at most a second. The owner stops appending, waits for its pending commits, notifies its
-//! followers and becomes a follower itself. Requests that arrive in the meantime are deferred and
-//! then forwarded.
+//! with an old epoch. That alone keeps the stream correct.
+//!
+//! To spare clients the errors that fencing causes, nodes also perform an orderly *handover*. A
+//! node that is about to take over asks the other nodes to release the stream, and waits for at
+//! most a second. The owner stops appending, waits for its pending commits, notifies its followers
+//! and becomes a follower itself. Requests that arrive in the meantime are deferred and then
+//! forwarded.
 //!
 //! Followers report the newest epoch that they know. The owner also rereads the stored epoch when
 //! the cluster's membership changes or a connection between nodes is reset. An owner that was
@@ -42,7 +44,8 @@ pub(super) struct Owning {
     pub leaving: bool,
     /// The next owner, if the stream is being moved to its producer's node.
     pub successor: Option<NodeKey>,
-    /// Nodes waiting for `ReleasedClaimResponse`, with their request numbers.
+    /// The nodes that are waiting for this node's `Released` message, each with the number of its
+    /// request.
     awaiting_release: Vec<(NodeKey, u64)>,
 }
 
@@ -66,7 +69,8 @@ impl Owning {
         !self.followers.is_empty()
     }
 
-    /// Drops a node that has failed or may have lost messages. If it is alive, it follows again.
+    /// Removes a follower that has failed or may have lost messages. If that node is still alive,
+    /// it will subscribe again.
     pub fn forget(&mut self, node: &NodeKey) {
         self.followers.remove(node);
         self.awaiting_release.retain(|(waiting, _)| waiting != node);
@@ -80,14 +84,14 @@ impl State {
         myself: &ActorRef<Wake>,
         node: NodeKey,
         follow: u64,
-        what: StreamPeerMessage,
+        message: StreamPeerMessage,
     ) {
         let Role::Owner(owning) = &mut self.role else {
-            self.hear_owner(myself, node, follow, what);
+            self.hear_owner(myself, node, follow, message);
             return;
         };
 
-        match what {
+        match message {
             StreamPeerMessage::Release => {
                 owning.awaiting_release.push((node.clone(), follow));
                 self.favoured = Some((node, self.active_at_ms));
@@ -157,10 +161,13 @@ impl State {
         self.registry.peer(node, self.task.id, follow)
     }
 
-    pub(super) fn tell(&self, node: NodeKey, follow: u64, what: StreamPeerMessage) -> bool {
-        self.peer(node, follow).send(what)
+    /// Sends a message about this stream to another node. Returns whether the message was queued.
+    pub(super) fn tell(&self, node: NodeKey, follow: u64, message: StreamPeerMessage) -> bool {
+        self.peer(node, follow).send(message)
     }
 
+    /// Accepts a new follower by sending it the stream's current state. If `chunks` is set, also
+    /// sends the chunks after the seq `after` that are still in memory.
     fn show_where_it_stands(&self, node: NodeKey, follow: u64, after: u64, chunks: bool) {
         let peer = self.peer(node, follow);
         let last_seq = self.shown_seq;
@@ -202,11 +209,11 @@ impl State {
         {
             // Send large chunks separately, because a message between nodes can hold only one chunk
             // of the maximum size.
-            for some in fresh
+            for batch in fresh
                 .chunk_by(|one, next| one.memory_bytes() + next.memory_bytes() <= CATCH_UP_BYTES)
             {
-                let chunks = some.iter().cloned().map(WireChunk::from).collect();
-                // An unreachable node follows again when it returns.
+                let chunks = batch.iter().cloned().map(WireChunk::from).collect();
+                // A failure can be ignored, because the node subscribes again once it is reachable.
                 let _gone = self.tell(
                     node.clone(),
                     follower.follow,
@@ -328,6 +335,8 @@ impl State {
         self.follow_another(myself);
     }
 
+    /// Turns this owner into a follower. This notifies the former followers and the nodes that
+    /// asked for a release, and then looks for the new owner.
     fn follow_another(&mut self, myself: &ActorRef<Wake>) {
         self.deliver_committed();
         let following = Following::new(
@@ -341,7 +350,7 @@ impl State {
 
         self.handle.is_owned_here.store(false, Ordering::Relaxed);
         self.registry.context.metrics.streams_moved.inc();
-        let news = match &owning.successor {
+        let notification = match &owning.successor {
             Some(node) => StreamPeerMessage::Moved {
                 producer_node: node.to_string().into(),
                 epoch: self.epoch,
@@ -356,7 +365,7 @@ impl State {
         // Notify the next owner first, because the other nodes will send it their requests.
         followers.sort_by_key(|(node, _)| Some(node) != owning.successor.as_ref());
         for (node, follower) in followers {
-            let _gone = self.tell(node, follower.follow, news.clone());
+            let _gone = self.tell(node, follower.follow, notification.clone());
         }
 
         for (node, number) in owning.awaiting_release {
@@ -367,7 +376,8 @@ impl State {
         self.settle(myself);
     }
 
-    /// Handles a failed write: steps down if fenced off in a cluster, otherwise stops the actor.
+    /// Handles a failed write. If the store rejected the write because another node now owns the
+    /// stream, this node becomes a follower. After any other error, the actor stops.
     pub(super) fn fenced(&mut self, myself: &ActorRef<Wake>, error: &StoreError) {
         if self.registry.context.cluster.is_alone() || *error != StoreError::Fenced {
             self.give_up(myself, error);

@@ -2,9 +2,11 @@
 //! pass runs either in the stream's actor, or *inline*, in the caller that has just queued a
 //! command. An inline pass saves waking the actor.
 //!
-//! Between passes, the stream's state is parked in its handle. Within an [`inline`] scope, the
-//! caller takes the state and polls the pass once, which is enough for nearly every chunk. The
-//! actor runs the timers, finishes any pass that has to wait, and handles streams with many
+//! Between passes, the stream's state is *parked*, which means that it is stored in the stream's
+//! handle where any thread can take it. Within an [`inline`] scope, the caller takes the state and
+//! polls the pass once, which is enough for nearly every chunk.
+//!
+//! The actor runs the timers, finishes any pass that has to wait, and handles streams with many
 //! readers. A panic in an inline pass is raised again in the actor, so that only the actor crashes.
 
 use std::any::Any;
@@ -24,8 +26,8 @@ use crate::streams::StreamHandle;
 use crate::streams::command::StreamCommand;
 use crate::streams::registry::StreamRegistry;
 
-/// With more readers than this, an inline pass would delay its caller, which may serve many
-/// connections.
+/// A stream with more readers than this is never processed inline. Writing to all its readers would
+/// delay the caller, which may be serving many other connections.
 const INLINE_READERS_MAX: usize = 16;
 
 /// A stream's state between passes.
@@ -65,8 +67,8 @@ impl StreamHandle {
         Ok(())
     }
 
-    /// Queues a command even if the queue is full. A read or a task update seldom has to wait, so
-    /// it runs inline. The caller must therefore not hold any lock.
+    /// Queues a command even if the queue is full. Reads and task updates are processed inline, on
+    /// the caller's thread, so the caller must not hold any lock.
     #[allow(clippy::result_large_err, reason = "as for `feed`")]
     pub(in crate::streams) fn send(
         self: &Arc<Self>,
@@ -245,7 +247,7 @@ impl Actor for StreamActor {
         Ok(())
     }
 
-    /// Finishes an inline pass that stopped the actor and then had to wait.
+    /// If an inline pass stopped the actor and is still unfinished, runs that pass to completion.
     async fn post_stop(&self, _myself: ActorRef<Wake>, guard: &mut StreamGuard) -> ActorResult {
         drop(guard.take().await);
         Ok(())

@@ -1,9 +1,10 @@
 //! Appends the parts that the server itself writes to a stream, such as a task's questions and
 //! their answers. This runs on the node that owns the stream.
 //!
-//! The transaction that changes the task stores these parts separately, and counts them in the
-//! task's record. The owner appends them as soon as it sees that record. They therefore come before
-//! the chunks of any later attempt, and no reader sees the record without its parts.
+//! The transaction that changes the task stores these *server parts* in a separate table, and
+//! counts them in the task's record. The owner appends the parts as soon as it sees the new count.
+//! The parts therefore come before the chunks of any later attempt, and no reader sees the changed
+//! task without its parts.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;
@@ -22,10 +23,12 @@ impl State {
             && !self.is_leaving()
     }
 
-    /// Returns whether [`Self::prepare`] must run before this chunk can be appended. Besides
-    /// missing server parts, the reason can be an incomplete summary of the log. A new attempt
-    /// needs the summary to know which output survives its restart, and a conversation turn needs
-    /// it to enforce its size limit.
+    /// Returns whether [`Self::prepare`] must run before this chunk can be appended. That is the
+    /// case if server parts are missing, or if the chunk needs the log's summary and the summary is
+    /// incomplete.
+    ///
+    /// A new attempt needs the summary to know which output survives a restart. A conversation turn
+    /// needs it to enforce the limit on its size.
     pub(super) fn needs_preparation_for(&self, chunk: &NewChunk) -> bool {
         let needs_summary = || {
             self.task.conversation_if_turn().is_some()

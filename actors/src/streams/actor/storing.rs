@@ -30,8 +30,8 @@ impl State {
                 result: result.clone(),
             };
 
-            // Queue the result before reading `awaits_store`, so that an actor that starts to wait
-            // in between finds the result.
+            // Queue the result before reading `awaits_store` below. If the actor sets that flag in
+            // between, it then finds the result in its inbox, so no wake-up is lost.
             let queued = if has_failed {
                 handle.inbox.push_always(stored)
             } else {
@@ -84,8 +84,8 @@ impl State {
             .awaits_store
             .store(awaits_commit, Ordering::Release);
         if awaits_commit && !self.handle.inbox.is_empty() {
-            // A result may have arrived before the flag was set. Sending fails only if the actor is
-            // stopping.
+            // A commit's result may have been queued before the flag was set, so wake the actor to
+            // be safe. Sending fails only if the actor is stopping.
             let _ = myself.send_message(Wake::Work);
         }
     }
@@ -99,7 +99,8 @@ impl State {
     ) {
         self.appends_pending -= 1;
         if let Err(error) = result {
-            // A failure from an earlier period of ownership (`epoch`) has already been handled.
+            // Ignore a failure with an older epoch. That write belongs to an earlier period of
+            // ownership, whose end has already been handled.
             if epoch == self.epoch && self.ending.is_none() && matches!(self.role, Role::Owner(_)) {
                 self.fenced(myself, &error);
             }

@@ -46,7 +46,8 @@ impl State {
             .is_owned_here
             .store(head.epoch != 0, Ordering::Relaxed);
 
-        // The task may have changed or ended since the claim was committed.
+        // Use the task record from the claim only if it is not older than ours. The task may have
+        // changed or ended since the claim was committed.
         if head.task.updated_at >= self.task.updated_at {
             self.task = head.task;
         }
@@ -67,8 +68,8 @@ impl State {
         self.examine(myself);
     }
 
-    /// Advances the log to the store's `last_seq`. Any chunk in `newest` that the log already has
-    /// is identical to the log's copy, and is skipped.
+    /// Advances the log to the store's `last_seq`, and adds the chunks in `newest` that the log
+    /// does not have yet.
     pub(super) fn go_on_from_store(&mut self, last_seq: u64, newest: Vec<Chunk>) {
         let first = newest.first().map_or(last_seq + 1, |chunk| chunk.seq);
         self.log.skip_to(first - 1);

@@ -1,4 +1,4 @@
-//! Delivers the events of a task channel to one subscriber. Events are sent live while the
+//! A *feed* delivers the events of a task channel to one subscriber. Events are sent live while the
 //! subscriber keeps up, and are read from the store otherwise.
 //!
 //! Chunks are numbered in order of arrival. After sending chunk n, a feed sends chunk n + 1 as soon
@@ -6,9 +6,10 @@
 //! numbers. A separate tokio task then reads from the store until the feed has caught up. Other
 //! events, such as the end of the task, are buffered until then.
 //!
-//! A replay sends the other side's chunks in the order of `seq`, the number that their sender
-//! chose. Chunks that are stored during the replay follow in order of arrival. A sender knows what
-//! it has sent, so its own chunks are replayed only if it requests a `seq` to start after.
+//! A *replay* sends a new subscriber the stored chunks of the other side. They are sent in the
+//! order of `seq`, the number that their sender chose. Chunks that are stored during the replay
+//! follow in order of arrival. A subscriber's own chunks are replayed only if it specifies a `seq`
+//! to start after.
 
 mod live;
 
@@ -60,8 +61,8 @@ struct DeliveryCursor {
     last_known: u64,
     /// Whether the stream's completion was sent.
     is_complete: bool,
-    /// Whether this stream has never been delivered to the agent, neither by an earlier
-    /// subscription nor by this one.
+    /// Whether the agent has yet to receive anything from this stream, on this subscription or an
+    /// earlier one.
     is_first_delivery: bool,
 }
 
@@ -77,7 +78,7 @@ struct ChannelFeedState {
     buffered_events: Vec<BufferedEvent>,
     /// Whether the end of the task has been sent or buffered.
     is_ended: bool,
-    /// The attempt that restarted the output being delivered.
+    /// The attempt of the task that last restarted the output, if the output has been restarted.
     restart_attempt: Option<u32>,
 }
 
@@ -128,22 +129,25 @@ struct ChunkReplay {
 }
 
 impl ChunkReplay {
-    /// Returns the ranges that cover the chunks after a `seq`, and the chunks with a lower `seq`
-    /// that arrived after that one. The client may already have those late chunks. Sending them is
-    /// safer, because the client can detect a duplicate but cannot detect an omission.
+    /// Returns the ranges to replay to a client that has seen the chunk with the `seq` `after`.
+    /// They cover all chunks with a higher `seq`. They also cover chunks with a lower `seq` that
+    /// arrived later than that chunk.
+    ///
+    /// The client may already have the late chunks. Resending them is safer, because the client can
+    /// detect a duplicate but cannot detect an omission.
     fn ranges_after(
         direction: ChannelDirection,
         after: Option<u64>,
-        nth_max: u64,
+        arrival_number_max: u64,
     ) -> impl Iterator<Item = Self> {
-        let late = after.map(|than| ChunkRange::Late {
-            before_seq: than,
+        let late = after.map(|before_seq| ChunkRange::Late {
+            before_seq,
             after: None,
-            arrival_number_max: nth_max,
+            arrival_number_max,
         });
         let ranges = late.into_iter().chain([ChunkRange::BySeq {
             after,
-            arrival_number_max: nth_max,
+            arrival_number_max,
         }]);
         ranges.map(move |range| Self { direction, range })
     }
@@ -198,7 +202,8 @@ impl ChannelFeed {
                 && facts.is_on_side(self.agent, TaskSide::Client)
                 && let Some(attempt) = feed_state.restart_attempt
             {
-                // The requested `seq` may belong to an earlier attempt.
+                // The output was restarted, and the requested `seq` may refer to the discarded
+                // output. Replay from the beginning instead.
                 request.output_after_seq = None;
                 self.subscriber.push(
                     WriteClass::Control,
@@ -487,8 +492,9 @@ impl ChannelFeed {
             .await
     }
 
-    /// Call this after sending an event of a stream. The first time, it arranges for the delivery
-    /// to be recorded once the client's later activity shows that the event has arrived.
+    /// Call this after sending an event of a stream. If this is the first such event for the agent,
+    /// the delivery is recorded in the store. The recording is delayed until the client shows
+    /// activity, which proves that the event has arrived.
     fn record_first_delivery(
         &self,
         feed_state: &mut ChannelFeedState,
@@ -516,7 +522,8 @@ fn output_restart_attempt(task: &Task) -> Option<u32> {
 
 fn log_read_failure(error: &StoreError) -> ErrorCode {
     tracing::warn!(%error, "cannot read a task's events from the store; the client must rejoin the task's topic");
-    // This error makes the client join again, and the reply to that join reports the cause.
+    // `ChannelCrash` makes the client rejoin. If the store is still failing, the reply to the new
+    // join reports the real error.
     ErrorCode::ChannelCrash
 }
 

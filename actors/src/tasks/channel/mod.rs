@@ -3,11 +3,12 @@
 //! and is delivered to the other side on any node.
 //!
 //! The transaction that stores a chunk validates it ([`muster_protocol::tasks::channel`]) and
-//! numbers it in order of arrival. The node then publishes the chunk on an internal topic. Each
-//! join (one socket's subscription to the channel) tracks the chunk numbers. It reads from the
-//! store any chunks that it missed, that were sent before it joined, or that did not fit into its
-//! connection's buffer. A channel therefore needs no owner node, and a lost publication only causes
-//! a delay.
+//! numbers it in order of arrival. The node then publishes the chunk on an internal topic.
+//!
+//! Each subscriber has a *feed*, which tracks the numbers of the chunks that it has sent. The feed
+//! reads a chunk from the store if the publication was lost, if the chunk predates the
+//! subscription, or if the connection was full. A channel therefore needs no owner node, and a lost
+//! publication only causes a delay.
 
 mod feed;
 mod writer;
@@ -158,8 +159,9 @@ struct TaskChannelsState {
 }
 
 impl TaskChannelsState {
-    /// Records that an agent has received part of a stream. When the agent joins again, the stream
-    /// is replayed only if the agent requests that.
+    /// Records in the store that an agent has received part of a stream. The first subscription of
+    /// an agent gets the stream's stored chunks automatically. After this call, later subscriptions
+    /// get them only on request.
     fn record_delivery(self: Arc<Self>, task: TaskId, agent: AgentId, direction: ChannelDirection) {
         if !self
             .deliveries_being_recorded
@@ -187,7 +189,8 @@ impl TaskChannelsState {
 /// The number of chunk writers on each node. All chunks of a task use the same writer, which
 /// preserves their order.
 const WRITER_COUNT: usize = 4;
-/// How often to try to verify and close a stream while more chunks keep arriving.
+/// The maximum number of attempts to verify and close a stream. An attempt fails if more chunks
+/// arrive during the verification.
 const CLOSE_ATTEMPTS_MAX: usize = 4;
 
 /// An agent's subscription to a task channel. Dropping this value unsubscribes the agent.
@@ -304,8 +307,9 @@ impl TaskChannels {
             _subscription: subscription,
         };
 
-        // Check this before reading the store. A delivery that is no longer being recorded is then
-        // certain to be in the state that the store returns.
+        // Note which deliveries are still being written to the store, because the read below may
+        // miss them. This must happen before the read. Otherwise, a write that finished in between
+        // would be missed by both.
         let is_being_recorded = ChannelDirection::ALL.map(|direction| {
             shared
                 .deliveries_being_recorded
@@ -440,7 +444,8 @@ impl TaskChannels {
         reference: &Ref,
     ) -> Result<(), Refusal> {
         let shared = &self.0;
-        // A chunk that is larger than the whole queue takes all permits, or it would wait forever.
+        // Cap the number of permits at the queue's capacity. Otherwise, a chunk that is larger than
+        // the whole queue would wait forever.
         let queue_kib = kib(shared.context.limits.task_channel_queue_bytes_max).max(1);
         let chunk_kib = kib(chunk.bytes.len()).clamp(1, queue_kib);
         let permit_count = u32::try_from(chunk_kib).unwrap_or(u32::MAX);
@@ -480,8 +485,8 @@ impl TaskChannels {
         Ok(())
     }
 
-    /// Returns the unpaired UTF-16 high surrogate at the end of the stored chunk before `seq`, if
-    /// there is one.
+    /// Returns the UTF-16 high surrogate with which the previous chunk (`seq - 1`) ends, if any.
+    /// This happens when a sender splits a character across two chunks.
     pub async fn high_surrogate_before(
         &self,
         joined: &JoinedTaskChannel,
@@ -518,13 +523,14 @@ impl TaskChannels {
             .submit(WriteWeight::row(0), ChannelWrite::Barrier(reply))
             .await;
 
-        // An error means that the writer crashed and dropped the pending chunks, so no earlier
-        // chunk is left in that case either.
+        // An error can be ignored. It means that the writer crashed and dropped the pending chunks,
+        // so there is nothing left to wait for.
         let _ = barrier_reached.await;
     }
 
     fn writer(&self, task: TaskId) -> &WriteQueue<ChannelWrite> {
-        // The last byte of an id is random.
+        // Choose the writer by the last byte of the id. That byte is random, so tasks are spread
+        // evenly over the writers.
         &self.0.writers[usize::from(task.as_bytes()[15]) % WRITER_COUNT]
     }
 

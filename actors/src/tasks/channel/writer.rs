@@ -23,7 +23,7 @@ const BOUNDS: BatchLimits = BatchLimits {
 
 pub(super) enum ChannelWrite {
     Put(Box<PutChunk>, Reply<Json>),
-    /// A marker that gets its reply once all earlier chunks have been stored or rejected.
+    /// Stores nothing, but gets its reply once all earlier chunks have been stored or rejected.
     Barrier(Reply<()>),
 }
 

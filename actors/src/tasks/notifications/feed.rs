@@ -49,8 +49,8 @@ pub(super) struct NotificationFeed {
 
 struct NotificationFeedState {
     phase: ReplayPhase,
-    /// The latest live change that was sent for each task. Until the replay is done, this prevents
-    /// the replay from sending an older change afterwards.
+    /// The latest live change that was sent for each task while the replay is running. The replay
+    /// skips older changes to these tasks, so that the reader never sees them out of order.
     latest_live_changes: HashMap<TaskId, TaskChangeKind>,
     /// The notifications that were replayed. Their live publications may still arrive, and are then
     /// skipped.
@@ -59,7 +59,7 @@ struct NotificationFeedState {
     last_replayed_at: Timestamp,
     /// The time up to which the replay is complete.
     caught_up_until: Timestamp,
-    /// The live notifications that were sent. They advance the reader's cursor only after the
+    /// The live notifications that were sent. They are added to the reader's cursor only after the
     /// replay is done.
     sent: NotificationCursor,
     /// Whether anything was sent since the feed last requested a read confirmation.
@@ -192,7 +192,8 @@ impl NotificationFeed {
 
         self.notifications
             .register_subscription(self.reader, cursor, is_stored);
-        // Changes with later timestamps may not all have been committed yet.
+        // A task change can commit some time after its timestamp. The query is therefore known to
+        // be complete only up to this earlier time.
         let settled_until = read_at.plus_ms(-LISTED_MS);
         self.state.lock().phase = ReplayPhase::Replaying;
 
@@ -237,8 +238,10 @@ impl NotificationFeed {
     }
 
     /// Replays one missed change if it still applies, and returns whether the subscription is still
-    /// open. A recent change is recorded individually in the cursor, because earlier changes may
-    /// still be committed after it.
+    /// open.
+    ///
+    /// The cursor normally advances by time. If the change `is_recent`, earlier changes may not
+    /// have been committed yet, so the cursor records this one change individually instead.
     async fn replay_change(&self, change: &RecentTaskChange, is_recent: bool) -> bool {
         let store = &self.notifications.context.store;
         let Some(task) = self
@@ -248,7 +251,8 @@ impl NotificationFeed {
             return !self.subscriber.is_closed();
         };
 
-        // If the task's files cannot be read now, the notification omits the input and says so.
+        // If the task's files cannot be read now, send the task without them. The notification then
+        // says that the input was omitted.
         let task = Box::pin(self.notifications.files.restore_inline_files(task.clone()))
             .await
             .unwrap_or(task);
@@ -283,7 +287,7 @@ impl NotificationFeed {
 
     async fn send_replayed(
         &self,
-        notice: TaskNotification,
+        notification: TaskNotification,
         is_recent: bool,
         event: &str,
         payload: &Json,
@@ -293,8 +297,8 @@ impl NotificationFeed {
         loop {
             {
                 let mut state = self.state.lock();
-                let newest = state.latest_live_changes.get(&notice.task);
-                if newest.is_some_and(|newest| notice.change.is_superseded_by(*newest)) {
+                let newest = state.latest_live_changes.get(&notification.task);
+                if newest.is_some_and(|newest| notification.change.is_superseded_by(*newest)) {
                     return true;
                 }
 
@@ -303,10 +307,10 @@ impl NotificationFeed {
                 match self.send(WriteClass::Stream, event, payload) {
                     WriteOutcome::Accepted => {
                         let now = self.notifications.context.environment.now();
-                        state.replayed.insert(notice);
+                        state.replayed.insert(notification);
                         state.last_replayed_at = now;
                         if is_recent {
-                            state.sent.record_received(notice, now);
+                            state.sent.record_received(notification, now);
                         }
                         self.notifications.context.metrics.delivered.inc();
                         return true;
@@ -358,7 +362,11 @@ impl NotificationFeed {
     }
 
     /// Returns whether this notification was replayed just before its live publication arrived.
-    fn was_replayed(&self, state: &mut NotificationFeedState, notice: TaskNotification) -> bool {
+    fn was_replayed(
+        &self,
+        state: &mut NotificationFeedState,
+        notification: TaskNotification,
+    ) -> bool {
         let environment = &self.notifications.context.environment;
         if !state.replayed.is_empty()
             && environment.now().ms_since(state.last_replayed_at) > LISTED_MS
@@ -366,7 +374,7 @@ impl NotificationFeed {
             state.replayed = HashSet::new();
         }
 
-        state.replayed.contains(&notice)
+        state.replayed.contains(&notification)
     }
 
     /// Sends a live event, and returns whether the connection accepted it.
@@ -393,7 +401,7 @@ impl TopicListener for NotificationFeed {
             return self.subscriber.close();
         }
 
-        let Some(notice) = notification_from_event(name, payload) else {
+        let Some(notification) = notification_from_event(name, payload) else {
             if self.invitations.should_send(name, payload) {
                 self.send_live(name, payload);
             }
@@ -401,17 +409,19 @@ impl TopicListener for NotificationFeed {
         };
 
         let mut state = self.state.lock();
-        if self.was_replayed(&mut state, notice) || !self.send_live(name, payload) {
+        if self.was_replayed(&mut state, notification) || !self.send_live(name, payload) {
             return;
         }
 
         if state.phase != ReplayPhase::CaughtUp {
-            state.latest_live_changes.insert(notice.task, notice.change);
+            state
+                .latest_live_changes
+                .insert(notification.task, notification.change);
         }
 
         state
             .sent
-            .record_received(notice, self.notifications.context.environment.now());
+            .record_received(notification, self.notifications.context.environment.now());
         state.has_unconfirmed = true;
         self.request_confirmation(&mut state);
     }

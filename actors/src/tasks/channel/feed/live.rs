@@ -164,8 +164,9 @@ impl TopicListener for ChannelFeed {
             let mut feed_state = self.state.lock();
             let is_for_this_side = match channel_event.to {
                 ChannelAudience::Both => true,
-                // The subscriber's side is unknown until the join has been answered. Chunks that
-                // are published before then are later read from the store.
+                // A subscriber is the client if it receives the output, and the provider if it
+                // receives the input. Both flags are false until the join has been answered. Chunks
+                // that are skipped for that reason are read from the store later.
                 ChannelAudience::Only(TaskSide::Client) => {
                     feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver
                 }
