@@ -8,7 +8,7 @@
 )]
 #![allow(clippy::disallowed_methods, reason = "tests read the environment")]
 
-mod circles;
+mod cycles;
 mod json_searches;
 mod references;
 

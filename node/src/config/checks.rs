@@ -164,6 +164,10 @@ impl Config {
         self.check_maximums()
     }
 
+    #[allow(
+        clippy::too_many_lines,
+        reason = "a table with one entry for each limit"
+    )]
     fn check_minimums(&self) -> Result<(), ConfigError> {
         let minimums = [
             ("limits.connections_max", self.limits.connections_max, 1),

@@ -7,14 +7,16 @@
 #[cfg(test)]
 mod tests;
 
-use self::Counted::{ByOwnQuery, NotCounted, PerAgent, PerApp, PerTask, PerTaskWithChunks};
 use self::ErasureRule::{ByOwnCode, Never, WithAccount, WithTask};
 use self::OnConversationErasure::{Clear, Delete, Keep, Special};
+use self::StorageAccounting::{
+    ByOwnQuery, NotCounted, PerAgent, PerApp, PerTask, PerTaskWithChunks,
+};
 
 pub struct CatalogTable {
     pub name: &'static str,
     pub erased: &'static [ErasureRule],
-    pub counted: Counted,
+    pub counted: StorageAccounting,
 }
 
 /// When a table's rows are deleted. Conditions take a list of ids as `?1`.
@@ -46,7 +48,7 @@ pub enum OnConversationErasure {
 
 /// How a table's rows count towards their owner's stored bytes. Where a variant lists columns, each
 /// row counts as the size of those columns plus a fixed overhead.
-pub enum Counted {
+pub enum StorageAccounting {
     /// The size of these columns is charged to the task whose id is in the column `task`.
     PerTask(&'static [&'static str]),
     /// Like [`PerTask`], for a table that has rows only while `tasks.has_chunks` is set.
@@ -64,7 +66,7 @@ pub enum Counted {
 const fn table(
     name: &'static str,
     erased: &'static [ErasureRule],
-    counted: Counted,
+    counted: StorageAccounting,
 ) -> CatalogTable {
     CatalogTable {
         name,

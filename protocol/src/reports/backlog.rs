@@ -7,12 +7,25 @@ use crate::agents::capability::normalized;
 use crate::base::ids::UserId;
 
 /// The tasks of one owner's clients that need the same capability and version.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, PartialEq, Eq, Hash)]
 pub struct BacklogQueue {
     /// `None` for all ownerless clients together.
     pub owner: Option<UserId>,
     pub capability: String,
     pub version: Option<u32>,
+}
+
+/// The list of alerts derives its row keys from this text. Nodes of different releases merge their
+/// rows by key, so the text must stay as it was released.
+impl std::fmt::Debug for BacklogQueue {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter
+            .debug_struct("Queue")
+            .field("owner", &self.owner)
+            .field("capability", &self.capability)
+            .field("version", &self.version)
+            .finish()
+    }
 }
 
 /// Counts the tasks that need a worker now. Tasks that are parked (waiting for an event), delayed

@@ -441,33 +441,15 @@ pub async fn pushes_are_counted_once(store: &dyn Store) {
         );
     }
 
-    assert!(
-        store
-            .retry_mail(agent(8), attempts(1), at(502))
-            .await
-            .unwrap()
-            .is_empty(),
-        "not another's"
-    );
+    let of_other_agent = store.retry_mail(agent(8), attempts(1), at(502)).await;
+    assert!(of_other_agent.unwrap().is_empty());
 
-    assert!(
-        store
-            .fail_mail(agent(9), seqs.clone(), at(503))
-            .await
-            .unwrap()
-            .is_empty(),
-        "it has pushes left"
-    );
+    let failed_early = store.fail_mail(agent(9), seqs.clone(), at(503)).await;
+    assert!(failed_early.unwrap().is_empty(), "it has retries left");
 
     for retries in 1..RETRIES_MAX {
-        assert_eq!(
-            store
-                .retry_mail(agent(9), attempts(retries), at(503))
-                .await
-                .unwrap()
-                .len(),
-            2
-        );
+        let retried = store.retry_mail(agent(9), attempts(retries), at(503)).await;
+        assert_eq!(retried.unwrap().len(), 2);
     }
 
     let last = store

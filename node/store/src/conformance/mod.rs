@@ -15,8 +15,8 @@ mod json_markers;
 mod ledger;
 mod makers;
 mod messages;
+mod missed_notifications;
 mod negotiations;
-mod news;
 mod packing;
 mod payments;
 mod queues;
@@ -327,7 +327,7 @@ macro_rules! conformance_of {
                 decoys_are_not_listed_as_parked, decoys_are_not_taken_for_retries,
                 deleting_a_retry_returns_its_callbacks_to_a_decoy, decoys_are_not_taken_for_instructions,
                 decoys_change_no_search_for_teams, a_decoy_offer_hides_no_invitation;
-            news: news_is_what_was_given_or_has_ended_since;
+            missed_notifications: missed_assignments_and_outcomes_are_found;
             handoffs: handoffs_happen_whole_or_not_at_all, handoffs_are_answered_once, what_becomes_of_a_message_becomes_of_its_handoff,
                 a_handoff_is_erased_with_its_conversation;
         ], reopened [

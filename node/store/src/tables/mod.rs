@@ -7,7 +7,7 @@
 //! # Layout
 //!
 //! The modules form layers, listed here from the bottom up. A module uses only those that are named
-//! before it, and `tests/tidy/circles.rs` forbids cycles.
+//! before it, and `tests/tidy/cycles.rs` forbids cycles.
 //!
 //! 1. Helpers and tables that depend on no subject: `json_markers`, `lists`, `owners`,
 //!    `row_counts`, `idempotency`, `files`, `deadlines` and `restores`.

@@ -16,7 +16,7 @@ use muster_protocol::tasks::record::queue_record::QueueRecord;
 
 use super::CLASS_OWNER;
 use crate::SqlStore;
-use crate::catalog::{Counted, TABLES};
+use crate::catalog::{StorageAccounting, TABLES};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 
 /// The maximum number of rows in one read.
@@ -59,14 +59,20 @@ static CATALOG_SUMS: LazyLock<CatalogSums> = LazyLock::new(|| {
         };
 
         match table.counted {
-            Counted::PerTask(columns) => sums.of_task.push(sum(columns, "task", "tasks.id")),
-            Counted::PerTaskWithChunks(columns) => {
+            StorageAccounting::PerTask(columns) => {
+                sums.of_task.push(sum(columns, "task", "tasks.id"))
+            }
+            StorageAccounting::PerTaskWithChunks(columns) => {
                 sums.of_task_with_chunks
                     .push(sum(columns, "task", "tasks.id"));
             }
-            Counted::PerAgent(key, columns) => sums.of_agent.push(sum(columns, key, "agents.id")),
-            Counted::PerApp(key, columns) => sums.of_app.push(sum(columns, key, "apps.id")),
-            Counted::ByOwnQuery | Counted::NotCounted => {}
+            StorageAccounting::PerAgent(key, columns) => {
+                sums.of_agent.push(sum(columns, key, "agents.id"))
+            }
+            StorageAccounting::PerApp(key, columns) => {
+                sums.of_app.push(sum(columns, key, "apps.id"))
+            }
+            StorageAccounting::ByOwnQuery | StorageAccounting::NotCounted => {}
         }
     }
     sums

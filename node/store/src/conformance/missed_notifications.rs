@@ -7,7 +7,7 @@ use muster_protocol::tasks::record::{Task, TaskOutcome};
 
 use super::{add_agent, at, task, user};
 
-pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
+pub async fn missed_assignments_and_outcomes_are_found(store: &dyn Store) {
     let owner = user(1);
     store.create_user(owner.clone()).await.unwrap();
     let client = add_agent(store, 1, Some(owner.id)).await;
@@ -16,6 +16,7 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
     for task in &tasks {
         store.create_task(task.clone(), None).await.unwrap();
     }
+
     let finish = |n: usize, ending, by, ms| {
         let id = tasks[n].id;
         async move {
@@ -41,17 +42,18 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
         200,
     )
     .await;
-    let news = |reader, until, limit| async move {
-        let (heard, found) = store
+
+    let missed = |reader, until, limit| async move {
+        let (cursor, found) = store
             .missed_task_notifications(reader, at(until), at(0), limit)
             .await
             .unwrap();
         let mut found: Vec<_> = found
             .into_iter()
-            .map(|news| (news.notification, news.ended_by))
+            .map(|change| (change.notification, change.ended_by))
             .collect();
         found.sort_unstable_by_key(|(notice, _)| (notice.task, notice.change.to_parts()));
-        (heard, found)
+        (cursor, found)
     };
     let given = |n: usize| TaskNotification {
         task: tasks[n].id,
@@ -62,29 +64,29 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
         change: TaskChangeKind::Ended,
     };
     let worker = CredentialOwner::Agent(provider.id);
-    let asker = CredentialOwner::Agent(client.id);
+    let requester = CredentialOwner::Agent(client.id);
     let hirer = CredentialOwner::User(owner.id);
     let of = |found: &[(TaskNotification, _)]| {
         found.iter().map(|(notice, _)| *notice).collect::<Vec<_>>()
     };
     assert_eq!(
-        of(&news(worker, 30, 9).await.1),
+        of(&missed(worker, 30, 9).await.1),
         [ended(0), given(3), given(4)],
         "what waits, and what was withdrawn"
     );
     assert_eq!(
-        of(&news(worker, 10, 1).await.1),
+        of(&missed(worker, 10, 1).await.1),
         [ended(0), given(4)],
         "the newest"
     );
     let all_ended = [(ended(0), Some(client.id)), (ended(1), Some(provider.id))];
-    assert_eq!(news(asker, 0, 9).await, (None, all_ended.to_vec()));
+    assert_eq!(missed(requester, 0, 9).await, (None, all_ended.to_vec()));
     assert_eq!(
-        of(&news(hirer, 40, 9).await.1),
+        of(&missed(hirer, 40, 9).await.1),
         [ended(0), ended(1), given(4)]
     );
     assert_eq!(
-        of(&news(hirer, 0, 1).await.1),
+        of(&missed(hirer, 0, 1).await.1),
         [ended(1), given(4)],
         "the newest of each sort"
     );
@@ -111,7 +113,7 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
     assert_eq!(
         taken
             .iter()
-            .map(|news| news.notification.change)
+            .map(|change| change.notification.change)
             .collect::<Vec<_>>(),
         [change]
     );
@@ -121,28 +123,17 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
         task: tasks[4].id,
         change,
     });
-    assert_eq!(of(&news(worker, 205, 9).await.1), [back[1], back[0]]);
+    assert_eq!(of(&missed(worker, 205, 9).await.1), [back[1], back[0]]);
 
-    let mut heard = NotificationCursor::covering_until(at(100));
-    heard.record_received(ended(1), at(210));
-    store
-        .save_notification_cursors(
-            "a",
-            vec![
-                (asker, heard.clone()),
-                (worker, NotificationCursor::covering_until(at(1))),
-            ],
-        )
-        .await
-        .unwrap();
-    store
-        .save_notification_cursors(
-            "b",
-            vec![(asker, NotificationCursor::covering_until(at(50)))],
-        )
-        .await
-        .unwrap();
-    let (known, found) = news(asker, 0, 9).await;
+    let cursor_until = |ms| NotificationCursor::covering_until(at(ms));
+    let mut cursor = cursor_until(100);
+    cursor.record_received(ended(1), at(210));
+    let cursors = vec![(requester, cursor.clone()), (worker, cursor_until(1))];
+    store.save_notification_cursors("a", cursors).await.unwrap();
+    let cursors = vec![(requester, cursor_until(50))];
+    store.save_notification_cursors("b", cursors).await.unwrap();
+
+    let (known, found) = missed(requester, 0, 9).await;
     assert_eq!(
         of(&found),
         [ended(1)],
@@ -151,14 +142,10 @@ pub async fn news_is_what_was_given_or_has_ended_since(store: &dyn Store) {
     let known = known.unwrap();
     assert_eq!(known.complete_until(), at(100));
     assert!(!known.is_unreceived(ended(1), at(200)));
-    store
-        .save_notification_cursors(
-            "b",
-            vec![(asker, NotificationCursor::covering_until(at(300)))],
-        )
-        .await
-        .unwrap();
-    assert_eq!(news(asker, 0, 9).await.1, []);
+    let cursors = vec![(requester, cursor_until(300))];
+    store.save_notification_cursors("b", cursors).await.unwrap();
+
+    assert_eq!(missed(requester, 0, 9).await.1, []);
     let (_, none) = store
         .missed_task_notifications(worker, at(0), at(1_000), 9)
         .await
