@@ -244,7 +244,7 @@ impl TaskCalls {
         attempt: Option<u32>,
         action: WorkerAction,
     ) -> Result<JobEvent, Refusal> {
-        if let WorkerAction::WaitRequest(wait) = &action {
+        if let WorkerAction::Wait(wait) = &action {
             self.state.context.upgrades.require(Feature::Waits).await?;
             self.check_wait(task_id, wait).await?;
         }

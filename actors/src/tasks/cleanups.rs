@@ -103,7 +103,7 @@ impl TaskCleanups {
                 socket: None,
             },
             attempt,
-            WorkerAction::WaitRequest(wait),
+            WorkerAction::Wait(wait),
         );
         self.queues.calls.apply(task.id, event).await?;
         self.context.quotas.add(task.client_owner, bytes);

@@ -743,7 +743,7 @@ fn check_direct_event(task: &Task, event: &JobEvent) -> Result<(), Refusal> {
                 Err(ErrorCode::TaskTaken.into())
             }
         }
-        JobEvent::WorkerCall(WorkerIdentity { agent, .. }, _, WorkerAction::WaitRequest(_))
+        JobEvent::WorkerCall(WorkerIdentity { agent, .. }, _, WorkerAction::Wait(_))
         | JobEvent::AddChild { by: agent, .. }
             if *agent == task.provider =>
         {

@@ -182,7 +182,7 @@ impl TaskRelations {
         };
 
         match event {
-            JobEvent::WorkerCall(worker, _, WorkerAction::WaitRequest(wait))
+            JobEvent::WorkerCall(worker, _, WorkerAction::Wait(wait))
                 if worker.agent == task.provider =>
             {
                 let new_questions = job.state.waits.new_questions(&wait.questions);

@@ -397,6 +397,6 @@ fn build_action(
     if is_plain_action {
         Ok(wait.action)
     } else {
-        Ok(WorkerAction::WaitRequest(Box::new(wait)))
+        Ok(WorkerAction::Wait(Box::new(wait)))
     }
 }

@@ -258,7 +258,7 @@ pub async fn urls_keys_and_events_follow_a_retry(store: &dyn Store) {
             JobEvent::WorkerCall(
                 orders.worker,
                 Some(1),
-                WorkerAction::WaitRequest(Box::new(renewal)),
+                WorkerAction::Wait(Box::new(renewal)),
             ),
         )
         .await;

@@ -137,7 +137,7 @@ impl World {
                 retry: None,
                 retry_in_ms: Some(0),
             },
-            WorkerAction::WaitRequest(Box::new(sleep)),
+            WorkerAction::Wait(Box::new(sleep)),
             WorkerAction::Renew(ProgressReport::default()),
         ];
 

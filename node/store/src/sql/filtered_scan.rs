@@ -34,8 +34,8 @@ impl FilteredScan<'_> {
         };
 
         let mut items = Vec::new();
+        let mut batch_rows = count.clamp(BATCH_ROWS_MIN, BATCH_ROWS_MAX);
         while items.len() < count {
-            let batch_rows = (count - items.len()).clamp(BATCH_ROWS_MIN, BATCH_ROWS_MAX);
             self.parameters[self.cursor_index + 1] = batch_rows.into();
             let rows = sql
                 .many_with(self.query, &self.parameters, &read_row)
@@ -49,6 +49,9 @@ impl FilteredScan<'_> {
             if is_last_batch {
                 break;
             }
+
+            // Larger batches cross a long run of rejected rows with fewer queries.
+            batch_rows = (batch_rows * 2).min(BATCH_ROWS_MAX);
         }
 
         items.truncate(count);

@@ -17,7 +17,8 @@ use muster_protocol::base::json::Json;
 use muster_protocol::tasks::record::questions::Respondent;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 
-use crate::sql::Value;
+use crate::damage::Damage;
+use crate::sql::{SqlFailure, Value};
 use crate::sql::row::Cell;
 
 /// Returns the SQL condition that the JSON in `column` contains the text `marker`, which is given
@@ -26,11 +27,13 @@ pub fn preselect(column: &str, marker: &str) -> String {
     format!("strpos({column}, {marker}) > 0")
 }
 
-/// Parses `tasks.queue`. Returns `None` if the task has no record, or if the record is damaged.
-pub fn parse_record(cell: Cell<'_>) -> Option<QueueRecord> {
+/// Parses `tasks.queue`. Returns `None` if the task has no record, or if the record is damaged, which
+/// is reported. Fails if the record is valid JSON of an unknown shape, because a newer node may have
+/// written it, and skipping the task would hide it.
+fn parse_record(cell: Cell<'_>) -> Result<Option<QueueRecord>, SqlFailure> {
     match cell {
-        Cell::Null => None,
-        _ => serde_json::from_slice(cell.bytes()).ok(),
+        Cell::Null => Ok(None),
+        _ => cell.document_or_report(Damage::somewhere_in("tasks")),
     }
 }
 
@@ -122,8 +125,8 @@ impl TaskMarker {
     }
 
     /// Returns whether the fact holds for the record in a cell. No fact holds for a damaged record.
-    pub fn holds_in(self, cell: Cell<'_>) -> bool {
-        parse_record(cell).is_some_and(|record| self.holds_for(&record))
+    pub fn holds_in(self, cell: Cell<'_>) -> Result<bool, SqlFailure> {
+        Ok(parse_record(cell)?.is_some_and(|record| self.holds_for(&record)))
     }
 }
 
@@ -160,12 +163,12 @@ impl RecordFilter {
         }
     }
 
-    pub fn accepts(&self, cell: Cell<'_>) -> bool {
+    pub fn accepts(&self, cell: Cell<'_>) -> Result<bool, SqlFailure> {
         match self {
             Self::Only(marker) => marker.holds_in(cell),
-            Self::Except(marker) => !marker.holds_in(cell),
-            Self::OpenQuestion(id) => parse_record(cell)
-                .is_some_and(|record| record.waits.questions().any(|open| open.id == *id)),
+            Self::Except(marker) => Ok(!marker.holds_in(cell)?),
+            Self::OpenQuestion(id) => Ok(parse_record(cell)?
+                .is_some_and(|record| record.waits.questions().any(|open| open.id == *id))),
         }
     }
 }
@@ -230,6 +233,14 @@ pub fn like_pattern(marker: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_record_of_an_unknown_shape_fails_instead_of_hiding_its_task() {
+        let holds = |record: &[u8]| TaskMarker::Erased.holds_in(Cell::Bytes(record));
+
+        assert!(holds(br#"{"is_erased":"in a newer format"}"#).is_err());
+        assert!(matches!(holds(br#"{"is_erased":tr"#), Ok(false)));
+    }
 
     #[test]
     fn an_event_refers_only_to_the_ids_that_the_server_wrote() {

@@ -32,7 +32,7 @@ impl Assigner<'_> {
                 .add(event, task, &self.batch.limits)?;
 
         if matches!(arrival, EventArrival::New(_)) {
-            job.apply_signal(Signal::JobEvent(event.name.clone()), self.batch.now);
+            job.apply_signal(Signal::ExternalEventStored(event.name.clone()), self.batch.now);
         }
 
         self.result.deliveries.push(EventDelivery {
@@ -53,7 +53,7 @@ impl Assigner<'_> {
         if let Some(name) = unseen_event_name
             && let Some(job) = self.jobs.get_mut(&task_id)
         {
-            job.apply_signal(Signal::JobEvent(name.clone()), self.batch.now);
+            job.apply_signal(Signal::ExternalEventStored(name.clone()), self.batch.now);
         }
     }
 }

@@ -202,13 +202,13 @@ fn a_parked_task_wakes_only_for_a_name_that_it_waits_for() {
         job.apply(&JobEvent::Claim(worker, None), now, 0).unwrap();
         job.apply(&JobEvent::WorkerCall(worker, Some(1), act), now, 0)
             .unwrap();
-        job.apply_signal(Signal::JobEvent("shipped".into()), now);
+        job.apply_signal(Signal::ExternalEventStored("shipped".into()), now);
         assert_eq!(
             (job.state.phase, job.state.waits.waiting_for()),
             (JobPhase::Parked, vec![WaitingFor::Event])
         );
 
-        job.apply_signal(Signal::JobEvent("paid".into()), now);
+        job.apply_signal(Signal::ExternalEventStored("paid".into()), now);
         assert_eq!(
             (job.state.phase, job.state.waits.waiting_for()),
             (JobPhase::Queued, Vec::new())

@@ -81,7 +81,7 @@ pub enum WorkerAction {
     /// worker itself is still alive.
     HostLost(WorkerLoad),
     /// Renews or releases the claim, and also stores data or starts waiting for something.
-    WaitRequest(Box<WaitRequest>),
+    Wait(Box<WaitRequest>),
 }
 
 /// A worker's request to store data for its task, or to wait for something.
@@ -204,7 +204,7 @@ pub enum Signal {
     /// The budget that stopped this task has changed.
     BudgetRaised,
     /// An external event with this name has been stored for the task.
-    JobEvent(String),
+    ExternalEventStored(String),
 }
 
 impl WorkerAction {
@@ -212,7 +212,7 @@ impl WorkerAction {
     #[must_use]
     pub fn ends_claim(&self) -> bool {
         match self {
-            Self::WaitRequest(wait) => wait.action.ends_claim(),
+            Self::Wait(wait) => wait.action.ends_claim(),
             Self::Release { .. }
             | Self::Complete(_)
             | Self::Fail { .. }
@@ -229,7 +229,7 @@ impl WorkerAction {
         self.ends_claim()
             || matches!(
                 self,
-                Self::WaitRequest(_)
+                Self::Wait(_)
                     | Self::Renew(ProgressReport {
                         input_needed: Some(true),
                         ..
@@ -313,7 +313,7 @@ pub enum JobEvent {
     /// A client retries one of the task's children. The retry is stored in the same transaction.
     AddRetriedChild(TaskId),
     /// An external event, such as a webhook, arrives for the task. The state machine ignores this
-    /// variant. The transaction stores the external event, and then sends [`Signal::JobEvent`] to
+    /// variant. The transaction stores the external event, and then sends [`Signal::ExternalEventStored`] to
     /// wake the task.
     ExternalEvent(Arc<NewEvent>),
     Signal(Signal),
@@ -333,7 +333,7 @@ impl JobEvent {
     /// Returns the questions that this event asks.
     #[must_use]
     pub fn questions(&self) -> &[TaskQuestion] {
-        if let Self::WorkerCall(_, _, WorkerAction::WaitRequest(wait)) = self {
+        if let Self::WorkerCall(_, _, WorkerAction::Wait(wait)) = self {
             &wait.questions
         } else {
             &[]
@@ -343,7 +343,7 @@ impl JobEvent {
     /// Returns the external events that the worker asks to wait for, if any.
     #[must_use]
     pub fn awaited_events(&self) -> Option<&AwaitedEvents> {
-        let Self::WorkerCall(_, _, WorkerAction::WaitRequest(wait)) = self else {
+        let Self::WorkerCall(_, _, WorkerAction::Wait(wait)) = self else {
             return None;
         };
         Some(&wait.events).filter(|events| !events.is_empty())
@@ -379,7 +379,7 @@ impl JobEvent {
                 }
                 | WorkerAction::GiveUp(document),
             ) => document.as_bytes().len(),
-            Self::WorkerCall(_, _, WorkerAction::WaitRequest(wait)) => {
+            Self::WorkerCall(_, _, WorkerAction::Wait(wait)) => {
                 let inline_fields = (
                     &wait.questions,
                     &wait.checkpoint,

@@ -397,7 +397,7 @@ impl Job {
 
         self.conversation_if_turn()?;
         let mut request = match action {
-            WorkerAction::WaitRequest(request) if request.questions.is_empty() => request.clone(),
+            WorkerAction::Wait(request) if request.questions.is_empty() => request.clone(),
             WorkerAction::Renew(_) => Box::new(WaitRequest::new(action.clone())),
             _ => return None,
         };
@@ -419,7 +419,7 @@ impl Job {
         Some(JobEvent::WorkerCall(
             *worker,
             *attempt,
-            WorkerAction::WaitRequest(request),
+            WorkerAction::Wait(request),
         ))
     }
 
@@ -465,7 +465,7 @@ impl Job {
                 {
                     return Err(ErrorCode::NotFound.into());
                 }
-                JobEvent::WorkerCall(_, _, WorkerAction::WaitRequest(request)) => {
+                JobEvent::WorkerCall(_, _, WorkerAction::Wait(request)) => {
                     task.check_charge(request.charged.unwrap_or_default())?
                 }
                 JobEvent::OutputRejected(agent, _) if *agent != task.provider => {

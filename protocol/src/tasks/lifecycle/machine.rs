@@ -167,11 +167,11 @@ fn route_event(
         (
             &JobEvent::Restored {
                 at,
-                is_unaccepted_handoff: is_only_offered,
+                is_unaccepted_handoff,
             },
             _,
         ) => {
-            restore::apply(state, effects, now, at, is_only_offered);
+            restore::apply(state, effects, now, at, is_unaccepted_handoff);
         }
 
         (JobEvent::End(outcome, by), _) => {

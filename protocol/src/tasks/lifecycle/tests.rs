@@ -103,7 +103,7 @@ fn waiting_event() -> impl Strategy<Value = JobEvent> {
         (worker(), of(1..5_u32), wait).prop_map(|(worker, attempt, wait)| JobEvent::WorkerCall(
             worker,
             attempt,
-            WorkerAction::WaitRequest(Box::new(wait))
+            WorkerAction::Wait(Box::new(wait))
         )),
         answer.prop_map(|request| JobEvent::Answers(Box::new(request), Respondent::Client)),
     ]

@@ -448,7 +448,7 @@ pub(super) async fn instructions_among(
     );
     let read_if_instruction = |row: &mut Row<'_>| {
         let id: TaskId = row.take()?;
-        Ok(TaskMarker::Instruction.holds_in(row.cell()?).then_some(id))
+        Ok(TaskMarker::Instruction.holds_in(row.cell()?)?.then_some(id))
     };
 
     let rows = sql
@@ -479,8 +479,8 @@ pub(super) async fn first_follower(
     );
     let read_turn = |row: &mut Row<'_>| {
         let id: TaskId = row.take()?;
-        let is_instruction = TaskMarker::Instruction.holds_in(row.cell()?);
-        let is_follow_up = TaskMarker::FollowUp.holds_in(row.cell()?);
+        let is_instruction = TaskMarker::Instruction.holds_in(row.cell()?)?;
+        let is_follow_up = TaskMarker::FollowUp.holds_in(row.cell()?)?;
         Ok((id, is_instruction || is_follow_up))
     };
 

@@ -217,7 +217,7 @@ fn read_recipient(
 ) -> Result<Option<(TaskId, Option<UserId>)>, SqlFailure> {
     let owner = row.take()?;
     let is_cancelled: bool = row.take()?;
-    if is_cancelled && !TaskMarker::Orphaned.holds_in(row.cell()?) {
+    if is_cancelled && !TaskMarker::Orphaned.holds_in(row.cell()?)? {
         return Ok(None);
     }
     Ok(Some((TaskId::from_bytes(id), owner)))

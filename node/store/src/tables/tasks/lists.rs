@@ -193,7 +193,7 @@ impl RecordFilteredList {
 
         let id_if_accepted = |id, row: &mut Row<'_>| {
             for filter in &self.filters {
-                if !filter.accepts(row.cell()?) {
+                if !filter.accepts(row.cell()?)? {
                     return Ok(None);
                 }
             }

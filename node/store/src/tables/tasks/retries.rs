@@ -156,7 +156,7 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
         Ok((
             row.take::<TaskId>()?,
             row.take::<bool>()?,
-            TaskMarker::Erased.holds_in(row.cell()?),
+            TaskMarker::Erased.holds_in(row.cell()?)?,
         ))
     };
 

@@ -58,7 +58,7 @@ pub async fn list_unattended(
     };
 
     let read_unless_paused = |id, row: &mut Row<'_>| {
-        if TaskMarker::Paused.holds_in(row.cell()?) {
+        if TaskMarker::Paused.holds_in(row.cell()?)? {
             return Ok(None);
         }
         Ok(Some(UnattendedTask {

@@ -309,7 +309,7 @@ async fn separately_retried_descendant(
 
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
-        if !TaskMarker::Retry.holds_in(row.cell()?) {
+        if !TaskMarker::Retry.holds_in(row.cell()?)? {
             return Ok(None);
         }
         let is_cancelling = damaged::read_work_state(row.cell()?, id)?

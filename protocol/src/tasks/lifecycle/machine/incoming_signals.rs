@@ -44,7 +44,7 @@ pub(super) fn apply(
         Signal::ChildEnded(child, has_completed) => {
             parking::on_child_ended(state, effects, now, *child, *has_completed);
         }
-        Signal::JobEvent(name) => {
+        Signal::ExternalEventStored(name) => {
             if state.waits.awaited_events.contains(name) {
                 parking::wake(state, effects);
             }

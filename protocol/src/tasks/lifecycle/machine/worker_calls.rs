@@ -41,7 +41,7 @@ impl IncomingCall {
         attempt: Option<u32>,
         action: &WorkerAction,
     ) -> Result<(), Refusal> {
-        if let WorkerAction::WaitRequest(request) = action {
+        if let WorkerAction::Wait(request) = action {
             state.waits.check_question_ids(&request.questions)?;
             deadline::check_wait_fits(state, self.now, request)?;
         }
@@ -211,7 +211,7 @@ impl IncomingCall {
                     effects.push(JobEffect::OutputRestarted);
                 }
             }
-            WorkerAction::WaitRequest(request) => self.wait(state, effects, claim, request),
+            WorkerAction::Wait(request) => self.wait(state, effects, claim, request),
 
             WorkerAction::Release { .. }
                 if !state.has_step_records()

@@ -33,7 +33,7 @@ pub async fn load_step_data(
         let has_run = job.state.attempt > 0
             || matches!(
                 event,
-                JobEvent::WorkerCall(_, _, WorkerAction::WaitRequest(_))
+                JobEvent::WorkerCall(_, _, WorkerAction::Wait(_))
             );
         if !job.state.status().is_final() && has_run && job.state.may_end_attempt(event, batch.now)
         {
@@ -64,7 +64,7 @@ pub async fn load_step_data(
         .iter()
         .filter(|(id, _)| ending_attempts.contains(id))
     {
-        if let JobEvent::WorkerCall(_, attempt, WorkerAction::WaitRequest(wait)) = event
+        if let JobEvent::WorkerCall(_, attempt, WorkerAction::Wait(wait)) = event
             && jobs
                 .get(id)
                 .is_some_and(|job| attempt.is_none_or(|attempt| job.state.attempt == attempt))

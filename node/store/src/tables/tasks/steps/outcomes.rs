@@ -87,7 +87,7 @@ pub async fn is_child_of_running_retry(
     );
     let read_if_retry = |row: &mut Row<'_>| {
         let id: TaskId = row.take()?;
-        Ok(TaskMarker::Retry.holds_in(row.cell()?).then_some(id))
+        Ok(TaskMarker::Retry.holds_in(row.cell()?)?.then_some(id))
     };
     let retries = sql
         .many(&claimed_retries, &values![worker], read_if_retry)
