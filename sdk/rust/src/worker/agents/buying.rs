@@ -1,6 +1,9 @@
 //! The buyer's side of a price negotiation. The buyer makes each move (an offer, an acceptance or a
 //! rejection) in a step, and then waits for an event that reports the seller's move. A successful
 //! negotiation ends in a *deal*, which is an agreed price.
+//!
+//! A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//! copies have an `attempt` of 0. A *capability* is a named kind of task that an agent can run.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -99,6 +102,8 @@ impl Negotiate {
             )));
         }
 
+        // The first step opens the negotiation. Its digest (a hash of the arguments) lets a replay
+        // match the step to its record.
         let opening = || Step::new(&format!("negotiate with {}", seller.name));
         let open = |step| request_step(task, step, self.open(offer, limit));
         let mut progress =
@@ -198,6 +203,7 @@ impl Negotiate {
             ..
         } = negotiation;
         let is_ended_by_buyer = ended_by == Some(negotiation.client_agent_id);
+        // The negotiation has an `agreement_id` once one side has accepted.
         match (negotiation.agreement_id.zip(price), reason) {
             (Some((_, price)), _) if price > limit => NegotiationProgress::NoDeal(format!(
                 "the agreed price of {price} is above the limit that you set"

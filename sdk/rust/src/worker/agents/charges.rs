@@ -1,5 +1,8 @@
 //! Charges a task's client, up to the task's `up_to` amount. A charge and its step record are sent
 //! in one request, so either both are stored or neither is.
+//!
+//! An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//! sleep or a question.
 
 use serde_json::json;
 
@@ -71,8 +74,12 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
         Some(Amount::parse("up_to", task.up_to().ok_or_else(missing)?)?)
     };
 
+    // The total that earlier attempts charged.
     let earlier = Amount::parse("charged", attempt.task.charged.as_deref().unwrap_or("0"))?;
+    // If the charge is in a branch of `task.race`, wait until no other branch can finish earlier.
     await_race_order(attempt, key, RaceAction::Step).await?;
+    // Queue the record and the new total as one request (a commit), and then wait until the server
+    // has stored it.
     let commit = attempt.change(|state| {
         attempt.check_running()?;
         let total = Amount(state.charged.unwrap_or(earlier).0 + amount.0);

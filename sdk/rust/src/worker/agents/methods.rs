@@ -1,5 +1,9 @@
 //! The task's methods for finding and messaging other agents, and for reading who submitted the
 //! task and what they pay.
+//!
+//! Each request runs as a step. `with_arguments` and `with_effect` give the step a hash of its
+//! arguments, by which a replay finds the step's record. The second is for requests that must never
+//! be repeated.
 
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -56,6 +56,8 @@ impl NegotiationState {
             return NegotiationMove::Accept;
         }
 
+        // Amounts are in millionths. The seller's first counteroffer is its list price, but at most
+        // twice the buyer's offer or twice the floor, whichever is higher.
         let opening_micros = if is_first {
             price.0.min(2 * self.theirs.max(floor).0)
         } else {

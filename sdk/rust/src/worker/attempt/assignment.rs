@@ -1,4 +1,11 @@
 //! The data that the server sends when it assigns a task to this worker.
+//!
+//! Terms used here:
+//!
+//! * A *turn* is a task that answers one message of a conversation.
+//! * A *budget* is a limit on usage, such as tokens or cost.
+//! * A *cleanup task* is a task that the server submits when another task ends, for example to
+//!   release a resource.
 
 use std::collections::HashMap;
 

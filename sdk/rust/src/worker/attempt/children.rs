@@ -1,5 +1,12 @@
 //! Tracks an attempt's child tasks, and queues the children that are still to be created. This
 //! module does no I/O.
+//!
+//! Terms used here:
+//!
+//! * A *call* runs one child task, and a *map* runs one child task for each of many inputs.
+//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
+//! * A *part* is one item of a task's output stream, such as text or a tool call.
+//! * A *budget* is a limit on usage, such as tokens or cost.
 
 use std::collections::{HashSet, VecDeque};
 

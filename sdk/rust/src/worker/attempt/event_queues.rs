@@ -4,6 +4,14 @@
 //! The operations that wait for one event name form a queue. The nth operation gets the nth event
 //! that no record has taken. If an operation's timeout passed before that event was stored, the
 //! event goes to the next operation.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * An event is *taken* once an operation's record contains it. *Withdrawing* the record makes the
+//!   event available again.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -205,6 +213,9 @@ impl EventInboxes {
         let mut woken = Vec::new();
         for loser in losers {
             let last_began = records.inside(&loser).map(|record| record.began).max();
+            // `order` numbers the operations as they end, and `began` is the latest `order` when an
+            // operation began. So this is true if the branch began nothing after it received the
+            // event.
             let is_unused = |record: &&Record| record.event.is_some() && record.order > last_began;
             let unused: Vec<Record> = records.inside(&loser).filter(is_unused).cloned().collect();
             for record in unused {

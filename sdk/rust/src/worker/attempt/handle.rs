@@ -6,6 +6,16 @@
 //!
 //! An attempt may end by *parking* the task. Parking frees the worker during a long wait, and a
 //! worker replays the handler when the wait is over.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
+//!   by a key, such as `/step:pay#1`.
+//! * `ROOT` is the key of the handler's own scope.
+//! * A *turn* is a task that answers one message of a conversation.
+//! * A *budget* is a limit on usage, such as tokens or cost.
 
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
@@ -322,7 +332,11 @@ impl Attempt {
         key: &str,
         work: F,
     ) -> impl Future<Output = F::Output> + use<F> {
+        // The first operations in `work` begin in the same order in every replay. `anchor` records
+        // that, so that they can be matched to their records by position.
         self.state.lock().anchor();
+        // If an older library began this task, message lists keep that library's format, so that
+        // the replay sees the same values.
         LEGACY_LISTS.scope(
             self.has_legacy_records(),
             CURRENT_SCOPE.scope((self.clone(), key.to_owned()), work),
@@ -410,8 +424,8 @@ impl Attempt {
     }
 }
 
-/// Fails on a blocking thread that has outlived its step, because the thread must not write into a
-/// later step.
+/// Fails if the caller is a `run_blocking` thread whose step has already ended (its `ABANDONED`
+/// token is cancelled). Such a thread must not write into a later step.
 fn check_awaited() -> Result {
     if ABANDONED
         .try_with(CancellationToken::is_cancelled)

@@ -1,5 +1,13 @@
 //! Delivers answers and child tasks' results to the operations that wait for them. This module does
 //! no I/O.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *call* runs one child task, and a *map* runs one child task for each of many inputs.
+//! * A *listener* is a waiting question, call or map. Its *inbox* holds the outcomes that have
+//!   arrived for it.
 
 use std::collections::{HashMap, VecDeque};
 

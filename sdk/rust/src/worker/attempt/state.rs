@@ -1,5 +1,20 @@
 //! The mutable state of an attempt, which its handler, its supervisor and the connection share
 //! under one lock. This module also decides when each waiting operation is woken.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * An operation's `order` is its position in the sequence in which the task's operations ended,
+//!   starting at 1.
+//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
+//!   output after a crash.
+//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//!   copies have an `attempt` of 0.
+//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
+//!   there were step records.
+//! * A *turn* is a task that answers one message of a conversation.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::task::Waker;
@@ -116,6 +131,7 @@ impl AttemptState {
 
         self.message_ids
             .extend(all.iter().filter_map(|record| record.state.message.clone()));
+        // An `attempt` of 0 marks a record that was copied from the original task.
         let inherited = all
             .iter()
             .filter(|record| record.attempt == 0)
@@ -124,6 +140,8 @@ impl AttemptState {
         self.anchor();
     }
 
+    /// Records that the handler is at a point that every replay reaches in the same order. See
+    /// [`Self::anchored_polls`].
     pub fn anchor(&mut self) {
         self.anchored_polls = ANCHORED_POLLS;
         self.progress += 1;
@@ -199,6 +217,8 @@ impl AttemptState {
                 .any(|child| blocked.contains(child))
     }
 
+    /// Records that the server has accepted the request in flight, and wakes the operations whose
+    /// records are now stored.
     pub fn acknowledge(&mut self) {
         self.replay.outbox.acknowledge();
         while let Some((_, key)) = self

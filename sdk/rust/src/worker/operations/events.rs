@@ -1,4 +1,14 @@
 //! Waits for external events, and creates the callback URLs to which other services send them.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
+//!   output after a crash.
+//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//!   copies have an `attempt` of 0.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -192,6 +202,7 @@ impl EventReceiver {
     ) -> Result {
         let attempt = &operation.attempt;
         let ms = timeout.map(milliseconds);
+        // True if an earlier attempt had already begun this wait. Its timeout then still applies.
         let is_resumed = operation.earlier == Some(RecordStatus::Waiting);
         let until = if is_resumed {
             operation
@@ -219,6 +230,8 @@ impl EventReceiver {
         }
 
         self.await_event(operation, until).await?;
+        // Inside a race, first wait for the other branches whose waits ended before this event
+        // arrived or this timeout passed.
         let taking = |event: &StoredEvent| RaceAction::Outcome {
             stored: event.stored_ms,
             number: event.number,
@@ -252,6 +265,7 @@ impl EventReceiver {
                 };
                 operation.commit_end(None, take).await
             }
+            // `has_default` is set by `within`, for which a timeout is a normal result.
             None if has_default => operation.commit_end(None, |_| {}).await,
             None => {
                 let error = timed_out(&self.name);

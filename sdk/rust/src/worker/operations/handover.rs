@@ -1,5 +1,14 @@
 //! Hands tasks over to another worker while this worker is *draining* (shutting down). The handover
 //! happens between two steps, so that a deploy does not interrupt a step.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
+//!   by a key, such as `/step:pay#1`.
+//! * `ROOT` is the key of the handler's own scope.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
 
 use std::future::pending;
 
@@ -14,6 +23,7 @@ use crate::worker::replay::scope::{Scope, Wait};
 /// worker, this waits until the attempt ends.
 pub async fn pause_if_draining(operation: &Operation) -> Result {
     let Operation { attempt, key, .. } = operation;
+    // `CURRENT_SCOPE` is not set in Tokio tasks that the handler has spawned.
     let is_spawned = CURRENT_SCOPE.try_with(|_| ()).is_err();
     if !attempt.drain.is_cancelled() || !may_pause(&attempt.state.lock().replay, key, is_spawned) {
         return Ok(());
@@ -34,8 +44,8 @@ fn may_pause(replay: &Replay, key: &str, is_spawned: bool) -> bool {
             .scopes()
             .any(|scope| is_running_step(scope) && scope.path != *path);
 
-    // A replay would fail, because it could not tell some steps apart. The task must therefore
-    // finish on this worker.
+    // Steps with the same name and no id have started in an unpredictable order (`is_ambiguous`). A
+    // replay could not match them to their records, so the task must finish on this worker.
     let cannot_replay = !is_requested(replay)
         && replay
             .scopes()

@@ -1,5 +1,12 @@
 //! Reads steering messages, which are user input for a running task. Each message that the handler
 //! reads gets a record, so that a replay reads the same messages.
+//!
+//! Terms used here:
+//!
+//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
+//!   by a key, such as `/step:pay#1`.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * The *supervisor* runs beside the handler, and decides when a waiting task leaves its worker.
 
 use std::sync::Arc;
 
@@ -51,6 +58,7 @@ impl Messages {
 
     /// Waits for the next message.
     pub async fn next(&mut self) -> Result<String> {
+        // Both `true` arguments mean that this read waits for a message that has no record yet.
         let reader = MessageRead::new(self, true);
         loop {
             let notifications = self.attempt.state.lock().outcomes.message_notifications;
@@ -69,6 +77,8 @@ impl Messages {
     /// Returns the next message, or `None` if no message has arrived.
     pub async fn try_next(&mut self) -> Result<Option<String>> {
         let reader = MessageRead::new(self, false);
+        // While the replay repeats code that an earlier attempt ran, return only recorded messages,
+        // so that the handler takes the same path.
         let is_replaying = self
             .attempt
             .state
@@ -93,6 +103,7 @@ impl Messages {
             self.record_next(key).await?;
         }
 
+        // Show the message in the task's output stream, unless the stream already has it.
         self.attempt
             .change(|state| state.replay.send_message_part(key));
         let message = recorded();
@@ -112,6 +123,8 @@ impl Messages {
             }
 
             let stored = parse_timestamp_ms(&message.inserted_at);
+            // Inside a race, first wait for the other branches whose waits ended before this
+            // message arrived.
             await_race_order(attempt, key, RaceAction::Outcome { stored, number: 0 }).await?;
 
             let state = &mut *attempt.state.lock();

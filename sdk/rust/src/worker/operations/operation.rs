@@ -3,6 +3,18 @@
 //!
 //! To *commit* is to store records together with a `step` part. A commit makes all earlier output
 //! *final*, which means that a later attempt can no longer discard it.
+//!
+//! Terms used here:
+//!
+//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
+//!   by a key, such as `/step:pay#1`.
+//! * An operation's `order` is its position in the sequence in which the task's operations ended,
+//!   starting at 1.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//!   copies have an `attempt` of 0.
+//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
+//! * A *part* is one item of the task's output stream. A `step` part is only a marker.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -44,13 +56,15 @@ impl Operation {
         identity: OperationIdentity,
     ) -> Result<Self> {
         attempt.check_running()?;
-        // Operations in spawned Tokio tasks and threads can begin in any order. They therefore
-        // never count as anchored. See `AttemptState::anchored_polls`.
+        // An operation is *anchored* if it begins right after another one began or ended, so that
+        // every replay begins it in the same order. That never holds in spawned Tokio tasks, which
+        // have no `CURRENT_SCOPE`, or on blocking threads, which have an `ABANDONED` token.
         let is_in_handler =
             CURRENT_SCOPE.try_with(|_| ()).is_ok() && ABANDONED.try_with(|_| ()).is_err();
         let entered = attempt.change(|state| {
             let is_anchored = is_in_handler && state.anchored_polls > 0;
             let key = state.replay.enter(parent, identity, is_anchored)?;
+            // An operation that begins right after this one is anchored.
             state.anchor();
             let earlier = state.replay.records.get(&key).map(|record| record.status);
             Ok((earlier, key))
@@ -103,9 +117,10 @@ impl Operation {
 
             if number.is_none() {
                 state.blocked.insert(key.clone());
-                // Another branch has unfinished output, so this operation must wait. That branch
-                // may need to end an operation before it can commit. Leave the queue of ending
-                // operations, so that the two branches do not wait for each other.
+                // Another branch has output that is not final, so this operation must wait for that
+                // branch to commit. Operations end in `order`, so that branch could in turn be
+                // waiting for this operation to end. Clear this operation's `order` to prevent the
+                // deadlock.
                 state.replay.set_order(key, None);
             }
 
@@ -230,6 +245,8 @@ impl Operation {
     /// would drop those steps at the first error, and the next try would repeat them.
     async fn await_other_branches(&self) {
         let Self { attempt, key, .. } = self;
+        // Give up this operation's `order` while it waits, so that the other steps can end first.
+        // It gets a new `order` below.
         let has_order = attempt.change(|state| {
             let has_order = state.replay.scope(key).order.is_some();
             state.failing.insert(key.clone());

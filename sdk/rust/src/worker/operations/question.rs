@@ -1,4 +1,18 @@
 //! Asks a person a question, waits for the answer, and returns the recorded answer in a replay.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
+//!   before.
+//! * A *part* is one item of a task's output stream, such as text or a tool call.
+//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
+//!   output after a crash.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
+//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
+//!   there were step records.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -181,6 +195,7 @@ impl<T: DeserializeOwned> Question<T> {
         } = operation;
         // An approval that refers to no tool call writes one, so that chat clients can display it.
         let writes_call = self.content.kind == "approval" && self.content.call.is_none();
+        // Each try of the question gets its own tool call id.
         let tries = attempt.state.lock().replay.scope(key).tries;
         let suffix = if tries > 1 {
             format!("-{tries}")
@@ -196,6 +211,8 @@ impl<T: DeserializeOwned> Question<T> {
             self.content.call = Some(call.clone());
         }
 
+        // If an earlier attempt asked the question, the stream already has the tool call. Only add
+        // it to the record's output.
         if *earlier == Some(RecordStatus::Waiting) {
             attempt
                 .state

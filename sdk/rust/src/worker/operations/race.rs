@@ -1,5 +1,9 @@
 //! Runs several branches, and waits for the first to finish. Each branch is an operation, so a
 //! replay recognises the winner by its finished record.
+//!
+//! An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//! sleep or a question. To *commit* is to store records and make the output so far *final*, so that
+//! readers keep that output after a crash.
 
 use std::sync::Arc;
 
@@ -76,6 +80,8 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
         }
 
         let name = format!("race:{}", id.as_ref().unwrap_or(&label));
+        // A replay matches races with the same name to their records by position. Without an id
+        // (`MatchBy::Step`), the replay fails if those races can start in any order.
         let match_by = if id.is_some() {
             MatchBy::Position
         } else {
@@ -92,6 +98,7 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
             )
         };
         let race = Operation::begin(&attempt, identity).await?;
+        // A worker that is shutting down leaves a new race to the next worker.
         if race.earlier.is_none() {
             pause_if_draining(&race).await?;
         }
@@ -139,6 +146,7 @@ async fn first_of<T: Serialize>(
         )
     };
     let mut operations = try_join_all(names.iter().map(String::as_str).map(begin)).await?;
+    // An earlier attempt recorded a winner, which is now the only branch in the list.
     if operations[0].is_finished() {
         let winner = operations.swap_remove(0);
         let outcome = replay_outcome(&winner).await;
@@ -149,6 +157,7 @@ async fn first_of<T: Serialize>(
         let work = attempt.run_in(&branch.key, work);
         Box::pin(async move {
             let outcome = work.await;
+            // Before this branch wins, wait until no other branch can have finished earlier.
             await_race_order(attempt, &branch.key, RaceAction::Branch)
                 .await
                 .and(outcome)
@@ -184,6 +193,7 @@ async fn record_end(race: &Operation, outcome: &Result<(String, Value)>) -> Resu
         return Ok(());
     }
 
+    // Cancel the questions, child tasks and sleeps that the losing branches left open.
     attempt.state.lock().withdraw_losers(key);
     if attempt.state.lock().replay.records.has_pending() {
         race.save().await?;

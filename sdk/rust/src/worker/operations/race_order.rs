@@ -2,6 +2,15 @@
 //! in the other branches. An operation waits until no rival can end before it.
 //!
 //! `replay::race_clocks` contains the rules. This module does the waiting and the requests.
+//!
+//! Terms used here:
+//!
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * Each branch has a virtual *clock*, which is behind real time if the task resumed late. An
+//!   operation's *position* is its time on that clock. An operation is *held* while it waits for
+//!   its rivals.
 
 use std::time::Duration;
 
@@ -77,6 +86,8 @@ fn begin_hold(
 ) -> Option<RacePosition> {
     let now = replay.now();
     let started_ms = replay.scope(key).started_ms;
+    // Outside a race, only remember when a wait from an earlier attempt ended, because a branch of
+    // a race may be awaiting it.
     let Some(operation) = replay.races.get_mut(key) else {
         if let RaceAction::Outcome {
             stored: Some(stored),
@@ -159,15 +170,17 @@ fn delay(
         .rivals(key)
         .into_iter()
         .find_map(|(key, rival)| {
-            // The rival cannot begin its wait until a step outside the race has stopped writing.
-            // That may take a long time, so this step does not wait for the rival.
+            // A blocked rival is waiting for a step outside the race to finish writing output. That
+            // may take a long time, so a step does not wait for a blocked rival.
             let is_blocked =
                 action == RaceAction::Step && rival.end.is_none() && state.blocked.contains(key);
             let is_ready = may_be_over(state, key);
             let is_unpolled = rival.end.is_none()
                 && (is_ready == Some(true) || rival.kind == RecordKind::Message);
 
-            // A record that the replay has not reached may have ended long ago.
+            // The rival may still replay operations that ended long ago, and win with them. That is
+            // possible if it has records that this replay has not reached, or if no record shows
+            // how far it got (`jumps`).
             let is_unreached = |record: &Record| {
                 record.kind != RecordKind::Message
                     && record.status != RecordStatus::Withdrawn

@@ -1,5 +1,20 @@
 //! Runs a function as a durable step, with optional retries. A replay returns the step's recorded
 //! result or error.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
+//!   by a key, such as `/step:pay#1`.
+//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
+//!   before.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * A *budget* is a limit on usage, such as tokens or cost.
+//! * To *drain* is to shut down gracefully: the worker takes no new tasks, and finishes or returns
+//!   its current ones.
+//! * A *try* is one run of the step's function. A *dead letter* is a failed task that is listed for
+//!   an operator to inspect.
 
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -211,6 +226,7 @@ impl Step {
             }
 
             let mut until = None;
+            // An earlier attempt ended during the backoff between two tries. Continue that backoff.
             if operation.earlier == Some(RecordStatus::Waiting) {
                 until = operation.read(|record| record.state.until);
                 extend_inherited_deadline(&operation).await?;
@@ -223,6 +239,7 @@ impl Step {
                     check_budget(attempt, &operation.key).await?;
                 }
 
+                // Inside a race, let the branches whose waits ended earlier continue first.
                 await_race_order(attempt, &operation.key, RaceAction::Step).await?;
                 if self.runs_user_code {
                     pause_if_draining(&operation).await?;
@@ -302,6 +319,8 @@ impl Step {
         };
 
         let until = attempt.now_ms().saturating_add(delay_ms);
+        // If the failed try has already streamed output, only a new attempt can discard that
+        // output.
         let needs_new_attempt = attempt.change(|state| {
             let needs_new_attempt = state.replay.restart(key, &error);
             state.replay.scope_mut(key).failures += u32::from(!error.is_retry_later());
@@ -403,6 +422,8 @@ async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: 
 
 /// Returns the recorded result or error of a finished operation.
 pub(crate) async fn replay_outcome(operation: &Operation) -> Result<Value> {
+    // The operation does not run again, so make sure that the background tasks that it started
+    // exist for this task too.
     continue_children_in(&operation.attempt, &operation.key).await?;
     operation.replay_output().await?;
     if operation.earlier == Some(RecordStatus::Completed) {
@@ -421,6 +442,7 @@ pub(crate) async fn replay_outcome(operation: &Operation) -> Result<Value> {
 }
 
 pub(crate) async fn complete(operation: &Operation, value: Value) -> Result<Value> {
+    // Warn about recorded operations inside this one that the replay skipped.
     operation.attempt.report_left_behind(&operation.key);
     operation
         .commit_end(None, |record| record.complete(value))

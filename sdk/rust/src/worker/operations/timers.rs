@@ -1,4 +1,13 @@
 //! Implements `Task::sleep`, and the timed waits that other operations share.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//!   copies have an `attempt` of 0.
+//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +57,7 @@ pub(crate) async fn extend_inherited_deadline(operation: &Operation) -> Result {
 
 pub(crate) async fn wait_until(operation: &Operation, wait: Wait) -> Result {
     let Operation { attempt, key, .. } = operation;
+    // A backoff that needs a new attempt never ends here. The task is parked instead.
     let until = match wait {
         Wait::Backoff {
             needs_new_attempt: true,
@@ -102,6 +112,7 @@ pub(crate) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
 
     let until = operation.read(|record| record.state.until).unwrap_or(0);
     wait_until(&operation, Wait::Sleep(until)).await?;
+    // Inside a race, let the branches whose waits ended before `until` continue first.
     await_race_order(attempt, &operation.key, RaceAction::Timer(until)).await?;
     attempt.state.lock().replay.finish(&operation.key, |_| {});
     operation.end(Ok(())).await

@@ -1,5 +1,7 @@
 //! Saves the state that a conversation turn passes on to later turns, and reads the state of
 //! earlier turns.
+//!
+//! A *turn* is a task that answers one message of a conversation.
 
 use http::Method;
 use serde_json::{Value, json};
@@ -29,6 +31,7 @@ pub async fn read(attempt: &Attempt, name: &str) -> Result<Value> {
 }
 
 pub fn keep(attempt: &Attempt, name: &str, state: Value) -> Result {
+    // `ROOT` means that the caller is the handler itself, and not a step or a race inside it.
     if attempt.scope()? != ROOT {
         return Err(Error::fatal(
             "keep() was called inside task.step() or task.race(), where a replay could skip it: call \

@@ -1,6 +1,18 @@
 //! Reports a task's usage, such as tokens or cost, and waits while a rule or a budget does not
 //! allow more usage. For a long wait the task is *parked*: it leaves the worker, and its handler is
 //! replayed later.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
+//!   by a key, such as `/step:pay#1`.
+//! * `ROOT` is the key of the handler's own scope.
+//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//!   copies have an `attempt` of 0.
+//! * A *rule* limits the rate of usage, and a *budget* limits its total. To *acquire* is to wait
+//!   until both allow an amount, and then report it.
 
 use std::time::Duration;
 
@@ -67,6 +79,8 @@ pub(crate) async fn acquire(attempt: &Attempt, amounts: Value) -> Result {
 
 /// Waits until the task's budgets allow new work to begin in a scope.
 pub(crate) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
+    // The server checked the budgets when it assigned the task. That check still counts if it was
+    // moments ago and no operation has ended since (`last_order` is 0).
     let was_just_checked = attempt
         .within_budget_until
         .is_some_and(|until| tokio::time::Instant::now() < until)
@@ -91,6 +105,8 @@ pub(crate) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
 /// handler since its last operation.
 fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     let replay = &attempt.state.lock().replay;
+    // A scope's `last_order` identifies the operation that last ended in it. If it has not changed
+    // since the report, no operation has ended since then.
     let has_paid = |key: &String| {
         let scope = replay.scope(key);
         scope
@@ -113,6 +129,9 @@ fn was_already_run(
     attempt: u64,
 ) -> bool {
     let scope = replay.scope(key);
+    // `last_order` is the sequence number of the operation that last ended in this scope, or 0 if
+    // none has. The code after it has run before if that operation was inherited from the original
+    // task, or if the handler is still repeating an earlier attempt.
     if scope.last_order > 0 {
         return scope.last_order <= *last_inherited_order || scope.is_replaying && key == ROOT;
     }
@@ -166,6 +185,7 @@ fn build_report(
         .or_insert(1);
 
     let ticket = format!("{position}-{occurrence}");
+    // A report that a replay may repeat gets a reproducible id, so that the server counts it once.
     let id = if *last_order > 0 && !is_new_usage {
         ticket.clone()
     } else {

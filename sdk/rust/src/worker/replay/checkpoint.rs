@@ -1,5 +1,17 @@
 //! Converts a legacy checkpoint into step records. Older libraries saved one checkpoint when they
 //! parked a task, with an entry for each operation.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
+//!   by a key, such as `/step:pay#1`.
+//! * An operation's `order` is its position in the sequence in which the task's operations ended,
+//!   starting at 1.
+//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
+//!   before.
+//! * An *output mark* is the operation up to which a replay must not resend a scope's output.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -25,6 +25,14 @@
 //!
 //! This file begins and ends operations. [`output`] handles their output, and [`recording`] writes
 //! their records.
+//!
+//! Terms used here:
+//!
+//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
+//!   there were step records.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * `ROOT` is the key of the handler's scope. An operation is *anchored* if it begins right after
+//!   another one began or ended, so that every replay begins it in the same order.
 
 mod output;
 mod recording;
@@ -220,6 +228,8 @@ impl Replay {
             .collect()
     }
 
+    /// Sets the position at which an operation must end relative to the others. With `None`, the
+    /// operation may end at any time and delays no other.
     pub fn set_order(&mut self, key: &str, order: Option<u32>) {
         if let Some(earlier) = std::mem::replace(&mut self.scope_mut(key).order, order) {
             self.end_queue.remove(&(earlier, key.to_owned()));
@@ -404,6 +414,8 @@ impl Replay {
         };
 
         let Record { status, kind, .. } = *record;
+        // True if the replay reuses the record's outcome or resumes its wait. Otherwise the
+        // operation runs again as a new try.
         let continues = status.is_finished()
             || status == RecordStatus::Waiting
             || (status, kind) == (RecordStatus::Failed, RecordKind::Call);

@@ -4,6 +4,10 @@
 //! A *scope* is the handler or one of its steps. A scope's *mark* is the operation at which its
 //! permanent output ends, and a replay does not resend the output before the mark. The next try may
 //! take a different path after a failed step, so a failure may move the mark back.
+//!
+//! An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//! sleep or a question. `ROOT` is the key of the handler's scope. A *call* runs a child task. A
+//! failure is *blamed* if it may have caused its scope to fail.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -166,6 +170,8 @@ impl Failures {
         };
 
         let (mut blamed, others): (Vec<_>, Vec<_>) = inside.into_iter().partition(is_cause);
+        // Also blame the failures after which no operation began, because the handler has not
+        // visibly recovered from them.
         blamed.extend(
             others
                 .into_iter()

@@ -1,4 +1,7 @@
 //! Buffers a handler's log lines until they are sent. This module does no I/O.
+//!
+//! A *scope* is the handler or one of its running operations. Scopes and records are identified by
+//! a key, such as `/step:pay#1`. `ROOT` is the key of the handler's own scope.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -43,11 +46,13 @@ impl Logs {
     /// Adds a line. Its id is derived from its text and its position in the handler, so that the
     /// server can drop lines that a replay repeats.
     pub fn add(&mut self, key: &str, scope: &Scope, level: &str, line: &str, now: u64) {
+        // An earlier attempt has already run this code and logged its lines.
         if scope.is_replaying {
             return;
         }
 
         let message = &line[..line.floor_char_boundary(MESSAGE_BYTES_MAX)];
+        // `last_order` identifies the operation that last ended in this scope.
         let position = digest(json!([key, scope.tries, scope.last_order, level, message]));
         let occurrence = self
             .occurrences

@@ -5,6 +5,16 @@
 //! can vary, the library's own steps are matched by the digest (a hash) of their arguments. A
 //! user's step is a closure, so it has no arguments to compare. If the order of a user's steps can
 //! vary and the steps have no ids, the replay fails.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
+//!   by a key, such as `/step:pay#1`.
+//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
+//!   there were step records.
+//! * An *effect* is a step that pays or sends something, and must never be repeated.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -64,6 +74,8 @@ impl RecordMatcher {
             };
 
             matcher.is_unordered |= state.unordered;
+            // `order` numbers the operations as they end, and `began` is the latest `order` when an
+            // operation began.
             matcher.has_overlapped |=
                 std::mem::replace(&mut last_order, *order).is_none_or(|last| *began < last);
             matcher.highest = matcher.highest.max(number);

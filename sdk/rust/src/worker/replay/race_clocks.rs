@@ -16,6 +16,10 @@
 //!
 //! A wait's *stored time* is the server's timestamp for the end of the wait. A *timer* is a sleep
 //! or a timeout. `docs/replay-contract.md` specifies the rules.
+//!
+//! A *race* runs several pieces of code (its *branches*) concurrently until one finishes. An
+//! *operation* is a call whose outcome is stored in a record for replays, such as a step, a sleep
+//! or a question.
 
 #[cfg(test)]
 mod tests;
@@ -196,8 +200,10 @@ impl RaceOperation {
     /// Returns whether the `held` rival must wait for this branch's clock to catch up. `since` is
     /// the real time since which this branch's code has been running.
     fn lag_counts(&self, held: &Self, since: u64) -> bool {
-        // If this clock was already behind when the rival set its timer, the timer has given this
-        // branch its full duration, and need not wait any longer.
+        // Two conditions must hold. First, this clock was last set no more than `START_MS` before
+        // the rival started its timer, if it has one. For example, a sleep that began at second 5
+        // does not wait for a branch that is still handling an event from second 3. Second, the
+        // rival is a timer, or its wait ended before this branch's code began to run.
         self.clock.origin + START_MS >= held.clock.timer_set_at
             && (held.is_timer || held.end.is_some_and(|end| end.time < since))
     }
@@ -275,6 +281,7 @@ impl RaceOperation {
     }
 }
 
+/// Returns whether operations of this kind run the user's code. All other kinds are waits.
 const fn has_function(kind: RecordKind) -> bool {
     matches!(
         kind,
@@ -320,6 +327,7 @@ impl RaceOperations {
         let is_empty = records.inside(key).next().is_none();
         let mut clock = match outer.as_ref().map(|outer| outer.clock) {
             None => BranchClock::at(first_start(records, key, now), now),
+            // An earlier attempt began the race, but recorded nothing in this branch.
             Some(BranchClock { position, .. })
                 if kind == RecordKind::Branch && is_empty && records.get(parent).is_some() =>
             {
@@ -328,7 +336,8 @@ impl RaceOperations {
                     ..BranchClock::starting(position, now + START_MS)
                 }
             }
-            // The step was interrupted, and the time since then counts against its branch.
+            // The step was interrupted, for example by a crash. Set the clock to the real time, so
+            // that the downtime counts as time spent in the step.
             Some(_)
                 if kind == RecordKind::Step
                     && is_empty
@@ -339,8 +348,8 @@ impl RaceOperations {
             Some(clock) => clock,
         };
 
-        // The work inside a step or an inner race begins only now, so its timers count from now
-        // too.
+        // Clear `follows_wait` for a step, a branch or a race, and for anything directly inside a
+        // step. Timers there count from the real time, and not from the end of the last wait.
         clock.follows_wait &= !has_function(kind)
             && outer
                 .as_ref()

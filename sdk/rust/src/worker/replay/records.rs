@@ -3,6 +3,18 @@
 //!
 //! A *scope* is the handler or one of its operations. Output is *final* once a later attempt cannot
 //! discard it.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * An operation's `order` is its position in the sequence in which the task's operations ended,
+//!   starting at 1.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * A *steering message* is input that a user sends to a task while the task is running.
+//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
+//!   there were step records.
+//! * A *commit* is a request that stores the changed records.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 

@@ -1,6 +1,16 @@
 //! The in-memory state of a scope. A scope is the running handler or one of its open operations,
 //! such as a step. Output is *final* once a later attempt cannot discard it, and a scope's *mark*
 //! is the operation at which its final output ends.
+//!
+//! Terms used here:
+//!
+//! * A `step` part is a marker in the output stream: readers keep the output before the marker even
+//!   if the attempt crashes.
+//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
+//!   before.
+//! * To *drain* is to shut down gracefully: the worker takes no new tasks, and finishes or returns
+//!   its current ones.
+//! * To *acquire* usage is to wait until the limits allow it, and then report it.
 
 use std::collections::HashMap;
 

@@ -1,4 +1,10 @@
 //! Defines [`Worker`], with the methods that register handlers and set options. `serving` runs it.
+//!
+//! Terms used here:
+//!
+//! * A *capability* is a named kind of task that an agent can run.
+//! * A *slot* is a worker's capacity to run one task.
+//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
 
 use std::io::Write;
 use std::sync::Arc;

@@ -1,6 +1,17 @@
 //! Receives the tasks of one capability on one connection, and runs an attempt for each task. A
 //! *slot* is the capacity to run one task. A *claim* is this worker's exclusive right to run a
 //! task.
+//!
+//! Terms used here:
+//!
+//! * A *capability* is a named kind of task that an agent can run.
+//! * To *drain* is to shut down gracefully: the worker takes no new tasks, and finishes or returns
+//!   its current ones.
+//! * A *raw* handler works directly with the claim on its task, and writes no step records.
+//! * A *steering message* is input that a user sends to a task while the task is running.
+//! * A *budget* is a limit on usage, such as tokens or cost.
+//! * *Sticky* tasks prefer the worker that ran their previous attempt. The *supervisor* of an
+//!   attempt sends its output and reports its outcome.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -492,6 +503,7 @@ impl Consumer {
 }
 
 async fn call_handler(consumer: Arc<Consumer>, task: Task, saved: SavedProgress) -> Result<Value> {
+    // The `begun` token is a one-time signal. Cancelling it announces that the handler has started.
     task.0.begun.cancel();
     if let Some(why) = &task.0.task.unreadable {
         return Err(Error::fatal(format!(
@@ -515,8 +527,9 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, saved: SavedProgress)
     }
 
     let mut running = pin!(attempt.run_in(ROOT, consumer.call_with_middleware(task)));
-    // Count the handler's polls, to detect whether an operation begins directly after another. See
-    // `AttemptState::anchored_polls`.
+    // Count down `anchored_polls`, which is reset whenever a step or a wait begins or ends. An
+    // operation that begins before the count reaches 0 follows directly on the previous one, so
+    // every replay begins it in the same order.
     let counted = poll_fn(|context| {
         let polled = running.as_mut().poll(context);
         let polls = &mut attempt.state.lock().anchored_polls;

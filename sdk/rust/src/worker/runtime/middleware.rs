@@ -1,4 +1,6 @@
 //! Runs the worker's middleware around each handler and each try of a step.
+//!
+//! A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
 
 use std::fmt;
 use std::future::pending;
@@ -69,8 +71,9 @@ pub fn step_wrapper(middleware: &Arc<[Middleware]>) -> Option<StepWrapper> {
 pub fn wrap(middleware: &[Middleware], call: &Invocation, work: Next) -> Next {
     let attempt = call.task.0.clone();
     let mut next: Next = Box::pin(async move {
-        // The middleware may have awaited something, but the first operations of `work` still begin
-        // in a predictable order. Mark them as anchored.
+        // The middleware may have awaited something, but the first steps of `work` still begin in a
+        // predictable order. `anchor` records that, so that a replay can match those steps to their
+        // records by position.
         attempt.state.lock().anchor();
         let outcome = work.await;
 

@@ -1,4 +1,10 @@
 //! The options with which a worker serves one capability.
+//!
+//! Terms used here:
+//!
+//! * A *capability* is a named kind of task that an agent can run.
+//! * A *turn* is a task that answers one message of a conversation.
+//! * A *handoff* is another agent's request that this agent take over some work.
 
 use std::time::Duration;
 

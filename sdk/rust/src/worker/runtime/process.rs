@@ -1,5 +1,7 @@
 //! The state that all handlers of one worker share: its name, its health, and the handlers that are
 //! *unwinding*, which means that they were stopped but have not exited yet.
+//!
+//! A *slot* is a worker's capacity to run one task.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,6 +90,8 @@ impl WorkerProcess {
     /// Waits for the stopped handlers that may still use the same resources as the attempt `next`.
     /// Their cleanup code could otherwise undo the new attempt's work.
     pub async fn await_predecessors(&self, next: &Attempt) {
+        // An earlier attempt counts if it ran the same task, the task that `next` cleans up after,
+        // or a task in the same conversation of the same end user.
         let precedes = |earlier: &&Arc<Attempt>| {
             earlier.id() == next.id()
                 || next.task.outcome.task_id.as_deref() == Some(earlier.id())

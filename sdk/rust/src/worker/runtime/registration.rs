@@ -1,5 +1,13 @@
 //! Registers a worker's handlers and their prices with the server, and wraps the handlers that need
 //! payment checks, negotiation or voting.
+//!
+//! Terms used here:
+//!
+//! * A *capability* is a named kind of task that an agent can run.
+//! * A *slot* is a worker's capacity to run one task.
+//! * A *raw* handler works directly with the claim on its task, and writes no step records.
+//! * A *trigger* handler (`is_trigger`) runs for incoming messages, offers or votes, and not for
+//!   submitted tasks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

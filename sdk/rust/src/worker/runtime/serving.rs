@@ -1,4 +1,11 @@
 //! Runs a worker on its own thread, from its registration until it has drained.
+//!
+//! Terms used here:
+//!
+//! * To *drain* is to shut down gracefully: the worker takes no new tasks, and finishes or returns
+//!   its current ones.
+//! * A *slot* is a worker's capacity to run one task.
+//! * A `Consumer` is one connection that receives the tasks of one handler.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};

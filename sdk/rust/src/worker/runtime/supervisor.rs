@@ -1,6 +1,19 @@
 //! Runs beside a handler during one attempt. It sends the handler's output, renews the claim on the
 //! task, and finally completes, fails, parks or releases the task. A *parked* task gives up its
 //! worker slot while it waits, and is replayed when the wait ends.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
+//!   by a key, such as `/step:pay#1`.
+//! * `ROOT` is the key of the handler's own scope.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * To *drain* is to shut down gracefully: the worker takes no new tasks, and finishes or returns
+//!   its current ones.
+//! * A *budget* is a limit on usage, such as tokens or cost.
+//! * The *outbox* queues the output and the records that are not sent yet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -109,8 +122,11 @@ impl Supervisor<'_> {
         let outcome = attempt.state.lock().fault.take().map_or(outcome, Err);
         let mut failed = Vec::new();
         match &outcome {
+            // Warn about recorded operations that this replay skipped.
             Ok(HandlerOutcome::Returned(Ok(_))) => attempt.report_left_behind(ROOT),
             Ok(HandlerOutcome::Returned(Err(error))) => {
+                // Mark the steps that caused the error as failed, so that the next try runs them
+                // again.
                 failed = attempt.state.lock().replay.prepare_retry(error, ROOT);
                 if !error.is_fatal() {
                     self.warn_of_rollback(failed.first().map(String::as_str));
@@ -190,6 +206,7 @@ impl Supervisor<'_> {
     /// parked.
     async fn wait_until_parkable(&self) -> Result<HandlerOutcome> {
         let attempt = self.attempt;
+        // `progress` changes whenever an operation begins, waits, resumes or ends.
         let idle = |state: &mut AttemptState| is_idle(state).then_some(state.progress);
         loop {
             let progress = attempt.until(idle).await;
@@ -418,6 +435,9 @@ fn is_idle(state: &AttemptState) -> bool {
             && listeners().any(|listener| listener.scope == *key)
     };
     let awaits_backoff = |key: &String| replay.races.awaits_backoff(key);
+    // `working` contains the operations that are running and not waiting. The handler waits if
+    // there are none, if all are delayed by a failed step's backoff in a race, or if all only
+    // listen for messages while a child needs the slot.
     let waits = replay.is_waiting()
         || (!replay.working.is_empty() && replay.working.iter().all(awaits_backoff))
         || (state.blocks_child() && replay.working.iter().all(listens));

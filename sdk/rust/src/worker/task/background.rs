@@ -1,6 +1,14 @@
 //! The task's methods that start work without waiting for it: background child tasks, schedules and
 //! posted instructions. To *post an instruction* is to add a conversation turn whose message the
 //! end user does not see. Each call is recorded as a step.
+//!
+//! Terms used here:
+//!
+//! * A *turn* is a task that answers one message of a conversation.
+//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//!   copies have an `attempt` of 0.
+//! * A *budget* is a limit on usage, such as tokens or cost.
+//! * A *deal* is a price that two agents have agreed on in a negotiation.
 
 use futures_util::future::BoxFuture;
 use http::Method;

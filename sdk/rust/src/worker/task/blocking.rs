@@ -57,6 +57,8 @@ impl Task {
     ///
     /// Call it in [`Self::run_blocking`] or on a thread of your own, never in async code.
     pub fn wait_for_stop(&self, timeout: Duration) -> Option<StopReason> {
+        // Inside `run_blocking`, the `ABANDONED` token is cancelled once nothing awaits the thread.
+        // Any other thread waits for the end of the attempt.
         let ended = ABANDONED
             .try_with(Clone::clone)
             .unwrap_or_else(|_| self.0.ended.clone());
@@ -85,6 +87,9 @@ impl Task {
         function: impl FnOnce(Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let task = self.clone();
+        // The new thread does not inherit task-local values, so pass three on: the current step
+        // (`CURRENT_SCOPE`), a token that is cancelled when this future is dropped (`ABANDONED`),
+        // and whether message lists must use an older library's format (`LEGACY_LISTS`).
         let scope = (self.0.clone(), self.0.scope()?);
         let abandoned = self.0.ended.child_token();
         let _on_drop = abandoned.clone().drop_guard();

@@ -1,5 +1,7 @@
 //! Registers and withdraws cleanups. A *cleanup* is a separate task that the server submits when
 //! the handler's own task ends, for example to release a resource.
+//!
+//! A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -179,6 +181,7 @@ impl Cleanup {
 /// stays withdrawn, although the step may have acquired its resource again. Restoring it would be
 /// unsafe, because the handler withdrew it on purpose.
 fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
+    // The record key of the enclosing step, or `ROOT` if the handler called `defer` directly.
     let scope = attempt.scope()?;
     let withdrawal = format!("{scope}/step:withdraw {capability}@{id}#1");
     let is_withdrawn = attempt

@@ -1,5 +1,13 @@
 //! The [`Task`] that a handler receives, with its basic methods. The other modules of this folder
 //! add further methods.
+//!
+//! Terms used here:
+//!
+//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
+//! * A *turn* is a task that answers one message of a conversation.
+//! * A *part* is one item of a task's output stream, such as text or a tool call.
+//! * A *capability* is a named kind of task that an agent can run.
+//! * A *deal* is a price that two agents have agreed on in a negotiation.
 
 use std::marker::PhantomData;
 use std::sync::Arc;

@@ -27,6 +27,7 @@ impl<L: Log> Log for TaskLogger<L> {
     }
 
     fn log(&self, record: &Record<'_>) {
+        // `CURRENT_SCOPE` is set only while a handler or one of its steps is running.
         if self.enabled(record.metadata()) && CURRENT_SCOPE.try_with(|_| ()).is_ok() {
             log_to_task(record.level(), &record.args().to_string());
         }

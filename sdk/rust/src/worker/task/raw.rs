@@ -1,5 +1,8 @@
 //! Gives direct access to an attempt, without step records. `muster connect` uses it, because that
 //! command resumes from the task's history and forwards JSON unparsed.
+//!
+//! A *turn* is a task that answers one message of a conversation. `muster connect` is the command
+//! that serves tasks by forwarding them to an existing agent.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
 //! Runs the library's own requests as steps.
+//!
+//! A *budget* is a limit on usage, such as tokens or cost.
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;

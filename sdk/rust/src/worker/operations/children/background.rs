@@ -7,6 +7,14 @@
 //!   together with the enclosing steps.
 //! * A waiting call record, at the top level of the handler, contains the child's id. A retry
 //!   reopens this record, and the server uses it to find the child to continue.
+//!
+//! Terms used here:
+//!
+//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//!   copies have an `attempt` of 0.
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -76,6 +84,7 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
     let child = loop {
         let wait_ms = match post_children(attempt, &[&creation]).await?.remove(0) {
             Ok(child) => break child.id,
+            // A spending limit rejected the child's price, and waiting will not help.
             Err(error) if is_final_budget_refusal(&error) => return Err(attempt.fail_with(error)),
             Err(error) => error.known_details().wait_ms.ok_or(error)?,
         };
@@ -85,6 +94,7 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
     let fields: TaskRequestView<'_> = view(request);
     let target = fields.capability.unwrap_or(fields.provider_agent_id);
     attempt.change(|state| {
+        // `ROOT` puts the record at the top level of the handler, outside any step.
         let call = state.replay.put(ROOT, &call_key(request));
         call.kind = RecordKind::Call;
         call.name = format!("started {target}");
@@ -144,6 +154,7 @@ fn add_requests(records: &Records, outer: &Record, requests: &mut Vec<Value>) ->
         let is_from_earlier_try = inner.kind == RecordKind::Step
             && matches!(inner.status, RecordStatus::Pending | RecordStatus::Failed)
             && outer.status.is_finished();
+        // `left_behind` marks an operation that an earlier attempt ran but a later replay skipped.
         if !inner.left_behind && !is_from_earlier_try {
             add_requests(records, inner, requests)?;
         }

@@ -1,5 +1,19 @@
 //! Runs one child task and waits for its result. A replay finds the same child through the call's
 //! step record.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
+//!   before.
+//! * A *part* is one item of a task's output stream, such as text or a tool call.
+//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
+//!   output after a crash.
+//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
+//!   there were step records.
+//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//!   copies have an `attempt` of 0.
 
 use std::marker::PhantomData;
 use std::sync::{Arc, Once};
@@ -129,6 +143,8 @@ impl Call {
             .read(|record| check_input(record, &input_digest, &name))
             .transpose()
             .map_err(|error| attempt.fail_with(error))?;
+        // `earlier` is the status that an earlier attempt recorded. If the child had already ended,
+        // only restore the output that the call wrote.
         if operation.earlier.is_some_and(is_over) {
             operation.replay_output().await?;
         } else {
@@ -164,6 +180,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         key,
         earlier,
     } = operation;
+    // The listener is an inbox that receives the created child, and later its result.
     let listener = Listener::new(attempt, key);
     let wait = || Wait::Children(key.clone());
     let is_streamed = submission.is_streamed();
@@ -242,12 +259,14 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
                 .push(part.into());
         }
 
+        // Copy the child's output to this task's stream until the child ends.
         Box::pin(relay(operation, &listener, &id)).await?;
     }
 
     let child = operation
         .wait(wait(), listener.until(|inbox| inbox.ended.pop_front()))
         .await?;
+    // Inside `task.race`, wait for the other branches whose waits ended before this child did.
     operation
         .await_outcome_order(&format!("child:{id}"))
         .await?;
@@ -377,6 +396,8 @@ pub(crate) fn build_creation_request(
         if is_withdrawn {
             idempotency_key += &format!("-{}", record.tries);
         }
+        // The new child continues the earlier child's work in two cases: a retry has yet to run
+        // this call (`Pending`), or this task itself cancelled the call.
         if record.status == RecordStatus::Pending || (is_withdrawn && record.attempt > 0) {
             continued_record = Some(record.number);
         }

@@ -3,6 +3,12 @@
 //!
 //! A task that waits for its children may be *parked*, which frees its worker slot. A *listener* is
 //! the call or map that waits for a child.
+//!
+//! Terms used here:
+//!
+//! * A *call* runs one child task, and a *map* runs one child task for each of many inputs.
+//! * A *budget* is a limit on usage, such as tokens or cost.
+//! * A *rule* is a limit that the operator sets, for example on how many tasks run at once.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -282,6 +288,8 @@ pub async fn watch_children(attempt: &Attempt, needs_slot: &(dyn Fn() -> bool + 
         .await;
     sleep(Duration::from_millis(FIRST_WATCH_MS)).await;
 
+    // True if the handler has a short timer running or listens for user messages. Either one
+    // prevents the task from being parked.
     let keeps_slot = |state: &AttemptState| {
         let polls = state
             .replay
@@ -312,6 +320,8 @@ pub async fn watch_children(attempt: &Attempt, needs_slot: &(dyn Fn() -> bool + 
 
                     attempt.change(|state| {
                         state.children.blocked = blocked;
+                        // Changing `progress` makes the supervisor reconsider whether to park the
+                        // task.
                         state.progress += u64::from(state.blocks_child());
                     });
                 }

@@ -3,6 +3,21 @@
 //! A map stores records only while the handler waits for more results. Each such wait is one
 //! operation, called a *pull*. The handler can therefore write output and run other operations
 //! between two results.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
+//!   by a key, such as `/step:pay#1`.
+//! * An operation's `order` is its position in the sequence in which the task's operations ended,
+//!   starting at 1.
+//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
+//!   output after a crash.
+//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
+//!   before.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * A *DID* is an agent's decentralized identifier.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -138,6 +153,7 @@ impl Map {
                 .map(|(_, value)| value)
         };
 
+        // A map to a specific agent needs a second digest. See `RunningMap::variant`.
         let has_variant = id.is_none() && (is_id(&target.name) || is_did(&target.name));
         let mut variant = None;
         let mut capability = None;
@@ -319,6 +335,8 @@ impl RunningMap {
                 .records
                 .get(&key)
                 .map(|record| (record.output.clone(), record.marks.is_some()));
+            // The flag is true if the record's output is already final in this task's stream.
+            // Otherwise the output must be sent again.
             match written.unwrap_or_default() {
                 (output, true) => replay.scope_mut(&pull.key).final_parts.extend(output),
                 (output, false) => {
@@ -327,6 +345,7 @@ impl RunningMap {
                 }
             }
 
+            // End the pull at the same position among the operations as in the earlier attempt.
             replay.set_order(&pull.key, order);
             if let Some((race_operation, record)) = replay
                 .races
@@ -358,6 +377,7 @@ impl RunningMap {
         self.resolve_provider().await?;
         while self.progress.ended.is_empty() {
             self.create_more();
+            // Resolves when the inbox has anything in it. The value is true if a child was created.
             let activity = self
                 .listener
                 .until(|inbox| inbox.has_items().then_some(!inbox.created.is_empty()));
@@ -552,6 +572,7 @@ impl RunningMap {
                 .scope_mut(&pull.key)
                 .buffered
                 .push(end.part.clone().into());
+            // Inside a race, this is the time that the branch has reached. Otherwise it is `None`.
             let at = replay.races.finish(&pull.key, replay.now());
             let record = replay.put(&self.parent, &key);
             record.state.at = at;

@@ -4,6 +4,18 @@
 //! the parent only after it has become final in the child. The call's record stores the child's
 //! sequence number up to which this has happened. A new attempt of the parent discards any later
 //! output, and copies it from the child's stream again.
+//!
+//! Terms used here:
+//!
+//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
+//! * A *slot* is a worker's capacity to run one task.
+//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
+//!   output after a crash.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//!   copies have an `attempt` of 0.
+//! * A child's stream *restarts* when the child begins a new attempt, which discards its output
+//!   that was not final.
 
 use std::time::Duration;
 
@@ -130,6 +142,8 @@ impl Relay<'_> {
             }
 
             attempt.check_running()?;
+            // The child discarded output that this task has already copied. Only a new attempt can
+            // discard the copy, so record the restart and end this attempt.
             if let Some(restart) = self.parts.restart {
                 attempt.change(|state| {
                     let stored = &mut state.replay.record(key, RecordStatus::Waiting).state;
@@ -156,6 +170,7 @@ impl Relay<'_> {
     }
 
     async fn read(&mut self, event: Event) -> Result {
+        // The start of the child's stream has expired, so read the child's stored response instead.
         if event.name == "stream.joined" && view::<StreamEventData<'_>>(&event.data).truncated {
             let history = self.operation.attempt.api.turn(self.child).await?;
             return self
@@ -205,6 +220,8 @@ impl Relay<'_> {
         has_unfinished && !state.blocked.is_empty() && state.blocks_child()
     }
 
+    /// Returns whether the call's output is sent immediately. It is buffered while other operations
+    /// run in parallel.
     fn sends_at_once(&self) -> bool {
         self.operation
             .attempt
@@ -236,6 +253,7 @@ impl Relay<'_> {
         {
             self.keep_slot(true);
             match item {
+                // The parent's stream already has this part, so only add it to the call's record.
                 RelayedItem::Part(part) if seq <= self.relayed => {
                     append_parts(
                         &mut attempt.state.lock().replay.scope_mut(key).final_parts,
@@ -245,6 +263,7 @@ impl Relay<'_> {
                 RelayedItem::Part(part) => attempt.write_in(key, part.into()).await?,
                 RelayedItem::Step
                     if attempt.state.lock().replay.scope(key).unfinished.is_empty() => {}
+                // The child's output up to here is final, so make the copy final too.
                 RelayedItem::Step => {
                     let text = Some(self.parts.taken_text());
                     let store = |Record { state, .. }: &mut Record| {

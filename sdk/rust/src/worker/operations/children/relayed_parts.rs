@@ -3,6 +3,13 @@
 //!
 //! Output is *final* once a later attempt can no longer discard it. When the child starts a new
 //! attempt, its stream *restarts* and discards the output that was not final.
+//!
+//! Terms used here:
+//!
+//! * A *part* is one item of a task's output stream, such as text or a tool call.
+//! * A `step` part is a marker in the output stream: readers keep the output before the marker even
+//!   if the attempt crashes.
+//! * A *turn* is the server's stored copy of the child's response, which outlives the stream.
 
 use std::collections::VecDeque;
 
@@ -59,6 +66,7 @@ impl RelayedParts {
                 return self.unreadable("stream_expired", "expired");
             }
             "stream.joined" => self.buffer_to = self.buffer_to.max(data.seq),
+            // A restart discards all chunks after the sequence number `keep_seq`.
             "stream.restart" if data.keep_seq < relayed && relayed <= self.read_to => {
                 return self.unreadable(
                     "restarted",

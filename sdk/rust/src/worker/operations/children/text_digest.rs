@@ -1,4 +1,7 @@
 //! Computes the digest of a growing text incrementally.
+//!
+//! The digest is a SHA-256 hash of the text as a JSON string. The signatures in file URLs are
+//! removed first, because they differ in each replay.
 
 use serde_json::json;
 use sha2::{Digest, Sha256};

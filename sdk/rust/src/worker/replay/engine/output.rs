@@ -4,6 +4,16 @@
 //! This module also *commits*: it sends records together with a `step` part. A commit makes all
 //! earlier output *final*, so that a later attempt cannot discard it. See the parent module for an
 //! example.
+//!
+//! Terms used here:
+//!
+//! * A *part* is one item of a task's output stream, such as text or a tool call.
+//! * A scope's *mark* is the operation at which its final output ends. A replay does not resend the
+//!   output before the mark.
+//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
+//!   copies have an `attempt` of 0.
+//! * `ROOT` is the key of the handler's scope. A scope's output is `buffered` (not sent),
+//!   `unfinished` (sent but not final) or in `final_parts`.
 
 use std::mem::take;
 
@@ -65,12 +75,14 @@ impl Replay {
 
         let mut output = record.output.clone();
         let is_completed = record.status == RecordStatus::Completed;
+        // A retry has a new stream, which contains none of an inherited record's output.
         let final_parts = if record.attempt == 0 {
             0
         } else {
             record.state.final_parts
         };
 
+        // A record has `marks` once all of its output is final in the stream.
         let missing = output.split_off(if record.marks.is_some() {
             output.len()
         } else {
@@ -94,8 +106,8 @@ impl Replay {
         Ok(false)
     }
 
-    /// Records a steering message that the handler has read. This writes no `step` part, because a
-    /// handler may read messages in the middle of other output.
+    /// Records a steering message (user input for a running task) that the handler has read. This
+    /// writes no `step` part, because a handler may read messages in the middle of other output.
     pub fn take_message(&mut self, scope: &str, key: &str, id: &str, text: &str) {
         let now = self.now();
         let at = self.races.finish(key, now);
@@ -159,6 +171,7 @@ impl Replay {
             );
         }
 
+        // Move the mark of each enclosing scope to the operation that is committing.
         for (outer, inner) in path.iter().zip(&path[1..]) {
             if !self.scope(outer).is_replaying {
                 self.records.marks.insert(outer.clone(), inner.clone());
@@ -200,6 +213,8 @@ impl Replay {
         }
     }
 
+    /// Queues the pending records, with a `step` part if `is_step` is true. Records that were
+    /// converted from an older library's format (`imported`) go first.
     fn send(&mut self, is_step: bool) -> u64 {
         for record in take(&mut self.imported) {
             self.outbox.add_commit(false, vec![record], Vec::new());

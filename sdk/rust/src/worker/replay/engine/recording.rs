@@ -1,5 +1,16 @@
 //! Writes the step record of each scope when its operation waits, ends or fails. A *scope* is the
 //! handler or one of its operations, and output is *final* once a later attempt cannot discard it.
+//!
+//! Terms used here:
+//!
+//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
+//!   sleep or a question.
+//! * An operation's `order` is its position in the sequence in which the task's operations ended,
+//!   starting at 1.
+//! * A scope's *mark* is the operation at which its final output ends. A replay does not resend the
+//!   output before the mark.
+//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! * A *commit* is a request that stores the changed records. A *part* is one item of output.
 
 use serde_json::{Value, json};
 
