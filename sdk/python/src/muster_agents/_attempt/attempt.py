@@ -4,6 +4,12 @@
 *scope* is the handler or one of its operations, such as a step. To *commit* is to store records and make the
 output so far permanent. To *park* a task is to free its worker during a wait, and to replay the handler
 afterwards. _replay/replay.py makes the decisions, and has an example.
+
+A *part* is one item in a task's output stream, such as some text or a tool call. A `step` part is the marker
+that a commit writes to the stream. An operation's *order* is its position among the operations that have
+ended, and a replay ends (*leaves*) the operations in that order. The *supervisor* is the loop that watches an
+attempt, and reports to the server when the task ends or must wait. A *budget* is a spending limit that the
+server enforces. A *race* (`task.race`) runs several pieces of code, called *branches*, until one finishes.
 """
 
 import asyncio
@@ -200,6 +206,7 @@ class Attempt:
         for record in self.replay.records.all():
             self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
             self.message_ids.add(state_of(record).get("message"))
+            # A record that was copied from the retried task has the attempt number 0.
             if not record.get("attempt"):
                 self.last_inherited_order = max(self.last_inherited_order, record.get("order") or 0)
 
@@ -248,6 +255,7 @@ class Attempt:
         context = current_context.get()
         own_context = context if context and context.attempt is self else None
         self.raise_if_ended()
+        # The caller belongs to a try that was abandoned, for example after a timeout.
         if own_context and own_context.generation != own_context.scope.generation:
             raise asyncio.CancelledError
         if node_output.get():
@@ -288,6 +296,9 @@ class Attempt:
         if self.is_failing and parent is replay.root:
             raise asyncio.CancelledError
 
+        # An operation has a fixed start if it begins right after another operation began or ended. Every
+        # replay then starts it at the same position. So does a charge or a message (an effect) in sequential
+        # code.
         has_fixed_start = self.fixed_start_window.is_open and not is_started_by_as_completed()
         is_sequential_effect = operation.is_effect and not _is_in_branch()
         scope = replay.enter(parent, operation, has_fixed_start or is_sequential_effect)
@@ -483,6 +494,7 @@ class Attempt:
 
             if was_full or self.has_ended or "records" in fields:
                 self.changed.notify()
+            # No commit is waiting, so pause to let small writes merge into one chunk.
             elif outbox.backlog <= 1 and outbox.stored_commits == outbox.added_commits:
                 await self.changed.wait(self.transport.chunk_interval())
 

@@ -1,6 +1,10 @@
 """Creates child tasks in batches, without exceeding the server's limit on a task's open children.
 
 A task that waits for its children may be *parked*, which frees its slot on the worker.
+
+A *slot* is a worker's capacity to run one task. A *budget* is a spending limit that the server enforces. A
+`Refusal` is the server's reason for not creating a child. The *supervisor* is the loop that watches an
+attempt, and reports to the server when the task ends or must wait.
 """
 
 import asyncio
@@ -170,6 +174,8 @@ class ChildCreator:
         except MusterError:
             return
 
+        # The `for_rule` children are queued behind a concurrency limit, and the `for_worker` children wait
+        # for a free worker. Parking this task helps the second group only if this worker is full.
         self._blocked_ids = {
             *queued["for_rule"],
             *(queued["for_worker"] if attempt.transport.needs_slot() else ()),

@@ -2,6 +2,9 @@
 
 Outcomes arrive in the server's events, or attached to step records. This module also counts the notifications
 of steering messages, which are user input for a running task.
+
+A *step record* stores the progress of one operation on the server. To *park* a task is to free its worker
+during a wait, and to replay the handler afterwards.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,8 @@
-"""Interrupts an attempt's handler, records the reason, and detects when the handler's code has stopped running."""
+"""Interrupts an attempt's handler, records the reason, and detects when the handler's code has stopped running.
+
+To *park* a task is to free its worker during a wait, and to replay the handler afterwards. A *slot* is a
+worker's capacity to run one task.
+"""
 
 import asyncio
 import math

@@ -1,4 +1,7 @@
-"""Decides whether a task is tried again after a model provider's error, and when."""
+"""Decides whether a task is tried again after a model provider's error, and when.
+
+A `Fatal` error fails the task without another try. A `Retry` error asks for another try after `after_ms`.
+"""
 
 import time
 from collections.abc import Callable, Mapping

@@ -1,4 +1,9 @@
-"""Builds the stream parts for a model's response, in the format that the server's protocol endpoints read."""
+"""Builds the stream parts for a model's response, in the format that the server's protocol endpoints read.
+
+A *part* is one item in a task's output stream, such as some text or a tool call. A *protocol endpoint* serves
+that stream to clients in another format, such as OpenAI's API. A `raw` part carries an event that only one
+such format has.
+"""
 
 import json
 import math

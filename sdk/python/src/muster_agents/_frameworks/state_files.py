@@ -3,6 +3,10 @@
 A saved message has a placeholder text for each file, and the saved state lists the files. On loading, the
 placeholder remains if the file was deleted or exceeds the history's size limit. Because placeholders are
 plain text, an older release that ignores the list still reads valid messages.
+
+A *turn* is one task in a conversation: a message and the response to it. The *state* is what one turn saves
+for the next. A `FilePart` describes an attached file, and its *reference* is a permanent URL that identifies
+the file without its content.
 """
 
 import copy

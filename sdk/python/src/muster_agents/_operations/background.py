@@ -1,6 +1,10 @@
 """The operations that start work without waiting for it: background children, schedules and posted turns.
 
 To *post an instruction* is to add a conversation turn whose message the end user does not see.
+
+A *turn* is one task in a conversation: a message and the response to it. A *capability* is the name of a kind
+of task that an agent can run. The *callee* is the agent or capability that runs a child. Steps inside
+`exempt_from_budget` run even if the task's spending limit is used up.
 """
 
 import dataclasses

@@ -1,4 +1,13 @@
-"""Implements `task.call`, which runs one child task, and `task.map`, which runs one child for each of many inputs."""
+"""Implements `task.call`, which runs one child task, and `task.map`, which runs one child for each of many inputs.
+
+A *record* stores the progress or result of one operation on the server, so that a replay can skip the
+operation. A *scope* is the in-memory state of the handler or of one of its operations, such as a step. To
+*commit* is to store records and make the output so far *permanent*, so that readers keep it after a crash. A
+`task` part is an item in the parent's output stream that shows a child's status. The *callee* is the agent or
+capability (kind of task) that a call addresses. A *variant* is a hash of the capability and the price
+agreement, which tells calls to the same agent apart. The `await_turn_*` calls matter only in a race
+(`task.race`). They delay an operation until no other branch of the race can finish earlier.
+"""
 
 import functools
 from collections import defaultdict, deque
@@ -100,6 +109,9 @@ def _child_request(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     A call that was withdrawn needs a new key, because it must create a new child.
     """
     suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
+    # Passing the record's number lets the new child skip the steps that the earlier child finished. This
+    # applies if a retry has reopened the call (`pending`), or if this task cancelled the call itself. A
+    # record that was copied from another task has the attempt number 0.
     continues = record.get("status") == "pending" or (suffix and record.get("attempt"))
     number = record["number"] if continues else None
     return {"task": {**task, "key": digest(key) + suffix}, "record": number}
@@ -151,8 +163,9 @@ async def _run_child(
         child_id = child["id"]
         await attempt.begin(scope, {"child": child_id}, _task_part(child))
 
-    # A record without a digest was converted from a checkpoint. The server does not send the outcome of its
-    # child with the task, so fetch the child. If the record has a `text`, the call already has its end order.
+    # A record without a digest (the hash of the input) comes from an older release. The server does not send
+    # the outcome of its child with the task, so fetch the child. If the record has a `text`, the call had
+    # already ended, and must keep its position among the ended operations.
     text = state_of(record).get("text")
     if record.get("status") == "waiting" and "digest" not in record:
         child = await attempt.api.request("GET", path_of("tasks", child_id))
@@ -314,6 +327,7 @@ class _MapRun:
     async def _replay_pull(self, scope: Scope, number: int) -> list[int]:
         indexes = sorted(self._indexes_by_pull[number], key=lambda index: self.record(index).get("order", 0))
         records = [self.record(index) for index in indexes]
+        # A record has `marks` once its output is permanently in this task's stream.
         unwritten = [record for record in records if "marks" not in record]
 
         self._attempt.replay.set_order(scope, records[-1].get("order") if records else None)

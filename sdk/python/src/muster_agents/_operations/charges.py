@@ -2,6 +2,8 @@
 
 A charge is a step. Its finished record and the task's new total are sent in one request. The server stores
 both or neither, so a replay that finds the record knows that the charge was paid.
+
+Amounts of money are in *micros* (millionths of a unit).
 """
 
 from .._attempt.attempt import Attempt
@@ -24,6 +26,7 @@ class _Charge(StepRun):
 
     def __init__(self, attempt: Attempt, micros: int) -> None:
         super().__init__(attempt, Step(f"charge {format_amount(micros)}"), self._check, UNDECLARED)
+        # A task that an agent submitted to itself is free.
         self._micros = 0 if attempt.is_for_own_agent else micros
 
     async def _check(self) -> None:

@@ -1,6 +1,9 @@
 """Implements `task.defer`, which registers a cleanup.
 
 A *cleanup* is a separate task that the server submits when this task ends, for example to release a resource.
+
+A *capability* is the name of a kind of task that an agent can run. To *withdraw* a cleanup is to unregister
+it.
 """
 
 from dataclasses import dataclass
@@ -102,6 +105,7 @@ def _warn_if_withdrawn(attempt: Attempt, capability: str, id: str) -> None:
     unsafe, because the handler withdrew it on purpose.
     """
     scope = attempt.scope()
+    # The caller is inside a step, and an earlier try of that step recorded a `withdraw` of this cleanup.
     if scope.parent and attempt.replay.records.with_stem(f"{scope.key}/step:withdraw {capability}@{id}"):
         message = (
             "task %s: the cleanup %r will not run, because this step already cancelled it with withdraw(). %s"

@@ -1,4 +1,10 @@
-"""Implements `task.receive`, which waits for an external event, and `task.url`, which creates a callback URL."""
+"""Implements `task.receive`, which waits for an external event, and `task.url`, which creates a callback URL.
+
+An *event* is a named message, such as a webhook, that is sent to a task. A *record* stores the progress or
+result of one operation on the server, so that a replay can skip the operation. A *scope* is the in-memory
+state of the handler or of one of its operations, such as a step. The `await_turn_*` calls matter only in a
+race (`task.race`). They delay an operation until no other branch of the race can finish earlier.
+"""
 
 import asyncio
 import base64
@@ -107,6 +113,8 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
                     attempt.replay.failures.add(scope, cancellation)
                     raise
             elif "event" in record:
+                # If the caller is cancelled before it gets this event, the `finally` block puts the event
+                # back.
                 event_queues.undelivered[scope] = record["result"]
             elif record["status"] == "caught":
                 error = _timeout_error(name)
@@ -230,6 +238,7 @@ async def _fetch_events(attempt: Attempt, scope: Scope, queue: EventQueue) -> No
             except InvalidRequest as error:
                 raise Fatal(f"the event {name!r} cannot be received: {error}") from error
             finally:
+                # The queue is up to date only once the server returns an empty page.
                 queue.is_current &= events == []
             for event in events:
                 queue.last_read_number = event["number"]

@@ -1,6 +1,11 @@
 """Hands tasks over to another worker while this worker is *draining* (shutting down).
 
 A draining worker starts no new steps, because its exit might interrupt them.
+
+A *scope* is the in-memory state of the handler or of one of its operations, such as a step. Its `path` lists
+the enclosing scopes. The *supervisor* is the loop that watches an attempt, and reports to the server when the
+task ends or must wait. A *race* (`task.race`) runs several pieces of code, called *branches*, until one
+finishes.
 """
 
 import asyncio

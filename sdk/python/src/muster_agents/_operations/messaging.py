@@ -1,4 +1,8 @@
-"""The steps that find agents, send them messages and publish to channels."""
+"""The steps that find agents, send them messages and publish to channels.
+
+Each request runs as a step, so that a replay does not repeat it. `is_effect` marks a request that others can
+observe. Two such requests with equal arguments may use each other's recorded result.
+"""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -29,6 +33,8 @@ async def request_once(
             return await work()
         raise asyncio.CancelledError
 
+    # If the server rejects the request, the task is not tried again. The step runs even if the task's
+    # spending limit is used up.
     with refusals_as_fatal(), exempt_from_budget():
         return cast(T, await run_once(attempt, step, request, digest(arguments), is_effect=is_effect))
 

@@ -5,6 +5,10 @@ operations, such as a step.
 
 A long wait *parks* the task, which frees its slot on the worker and later replays the handler. A task is not
 parked if the replay would repeat work that has already been paid for.
+
+A *budget* is a spending limit that the server enforces. To *acquire* is to report usage in advance, and to
+wait until the limits allow it. A scope's `last_order` is the sequence number of the last operation that ended
+inside the scope, or 0 if none has ended.
 """
 
 import asyncio
@@ -164,6 +168,8 @@ def _if_parkable(scope: Scope | None) -> Scope | None:
 def _was_passed_before(attempt: Attempt, scope: Scope) -> bool:
     """Returns whether an earlier attempt or task is known to have passed this point."""
     if scope.last_order:
+        # Either the last operation was copied from the task that this task retries, or the handler is still
+        # repeating code that an earlier attempt ran.
         return scope.last_order <= attempt.last_inherited_order or (scope.is_replaying and not scope.parent)
     return any(
         record["attempt"] != attempt.number for record in attempt.replay.records.children_of(scope.key)
@@ -193,6 +199,7 @@ def _report_unless_replayed(
     failures = [scope.state.get("failures", 0), attempt.task.get("tries")] if scope.parent else []
     report_hash = digest([scope.key, scope.last_order, failures, amounts])
     reports.counts[report_hash] += 1
+    # Unlike the random id, the ticket is the same when a replay makes this report again.
     report["ticket"] = f"{report_hash}-{reports.counts[report_hash]}"
     if scope.last_order and not is_new_usage:
         report["id"] = report["ticket"]

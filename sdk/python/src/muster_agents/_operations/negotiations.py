@@ -1,6 +1,10 @@
 """Implements `task.negotiate`, with which a buyer agrees a price (a *deal*) with a seller.
 
 One step opens the negotiation, and one more step responds to each change.
+
+The buyer and the seller are agents, and this task acts for the buyer. A *move* is an offer, an acceptance or
+a rejection. Amounts of money are in *micros* (millionths of a unit). A *capability* is the name of a kind of
+task that an agent can run.
 """
 
 import functools
@@ -113,6 +117,8 @@ async def _bargain(
     id = state["negotiation_id"]
     respond = functools.partial(_respond, attempt, id, limit, state["task_id"])
     while state["status"] == "open":
+        # The server sends this event whenever the negotiation changes. `None, ...` means no timeout and no
+        # default.
         await receive(attempt, DEAL_PREFIX + id, None, ...)
         state = await request_once(attempt, Step("answer the seller", id=id), respond)
     return state

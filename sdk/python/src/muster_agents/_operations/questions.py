@@ -1,4 +1,11 @@
-"""Implements `task.ask` and `task.approve`, which ask a person and record the answer."""
+"""Implements `task.ask` and `task.approve`, which ask a person and record the answer.
+
+A *record* stores the progress or result of one operation on the server, so that a replay can skip the
+operation. A *scope* is the in-memory state of the handler or of one of its operations, such as a step. To
+*park* a task is to free its worker during a wait, and to replay the handler afterwards. The `await_turn_*`
+calls matter only in a race (`task.race`). They delay an operation until no other branch of the race can
+finish earlier.
+"""
 
 from contextvars import ContextVar
 from typing import Any
@@ -58,6 +65,8 @@ async def ask_for_answer_part(
 async def _ask_and_record(
     attempt: Attempt, scope: Scope, record: Record, name: str, question: Question, expires_ms: int | None
 ) -> None:
+    # Clients display an approval next to a tool call. If the approval has no call, write a placeholder call
+    # to the task's stream.
     call: ToolCallPart | None = None
     if question["kind"] == "approval" and "call" not in question:
         suffix = f"-{scope.tries}" if scope.tries > 1 else ""
@@ -97,6 +106,7 @@ def _unused_id(attempt: Attempt, name: str) -> str:
 async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expires_ms: int | None) -> Answer:
     id = question["id"]
     outcomes = attempt.outcomes
+    # The question expired without an answer. In a race, another branch may still have won before that time.
     if expiry := attempt.task.get("expired_questions", {}).get(id):
         await await_turn_for_timer(attempt, scope, timestamp_ms(expiry))
         # No other branch won before the question expired. The server fails a task that parks with an expired question.
@@ -114,8 +124,8 @@ async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expi
             # been answered, so fetch the answer.
             if error.details.get("field") != "questions[0].id":
                 raise Fatal(str(error)) from error
-            # The server needs the record to find the answer. A record from a checkpoint is still unsent, so
-            # store it first.
+            # The server needs the record to find the answer. If the record was converted from an older
+            # release's format, it has not been sent yet, so store it first.
             await attempt.save(scope)
             await outcomes.refresh()
 

@@ -3,6 +3,9 @@
 `task.race` runs several pieces of code, called *branches*, until one finishes. An operation's *competitors*
 are the operations in the other branches. It is an operation's *turn* once no competitor can end before it.
 _replay/race_order.py has the rules and an example.
+
+A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A `Position` is a
+time on a branch's virtual clock, which runs as if the worker had resumed the task without delay.
 """
 
 import asyncio
@@ -32,6 +35,7 @@ async def await_turn_for_outcome(
         )
         await await_turn(attempt, scope, race_operation, end)
     elif scope.is_restored:
+        # This wait is outside any race, but a branch may be awaiting it. That branch then needs the time.
         scope.stored_end = stored_ms
 
 
@@ -84,6 +88,8 @@ async def await_turn(
         # would be too slow, and only the end of a wait or a branch decides the race.
         if is_start:
             break
+        # These competitors are waiting, and the server has not been asked about them recently enough to rule
+        # out an earlier end.
         stale = [
             competitor
             for competitor in race_operation.competitors()

@@ -1,4 +1,9 @@
-"""Implements `task.race`. Each branch runs as a step, so the winner is the branch that has a finished record."""
+"""Implements `task.race`. Each branch runs as a step, so the winner is the branch that has a finished record.
+
+A race runs several functions, called *branches*, until one finishes, and then cancels the others. A *record*
+stores the progress or result of one operation on the server, so that a replay can skip the operation. A
+*scope* is the in-memory state of the handler or of one of its operations, such as a step.
+"""
 
 import asyncio
 import functools
@@ -25,6 +30,7 @@ class Winner(NamedTuple):
 async def _run_branches(attempt: Attempt, race: Scope, branches: Mapping[str, Work]) -> Winner:
     replay = attempt.replay
     recorded = [name for name in branches if is_finished(replay.records.get(f"{race.key}/branch:{name}#1"))]
+    # If an earlier attempt recorded a winner, only that branch runs.
     winners = recorded[:1]
     if not winners and (earlier := replay.records.get(race.key)).get("status") == "completed":
         raise ReplayDiverged(
@@ -67,6 +73,8 @@ async def race(attempt: Attempt, id: str | None, branches: Mapping[str, Work]) -
     async with attempt.operation(operation) as (scope, record):
         is_new = not is_finished(record)
 
+        # Cleans up after the losing branches. Their unused events go back into the queue, and the server
+        # cancels their open questions and child tasks.
         async def withdraw() -> None:
             attempt.raise_if_ended(scope)
             if is_new:

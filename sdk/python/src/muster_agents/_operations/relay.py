@@ -4,6 +4,10 @@ Output is *permanent* once a crash can no longer discard it. Copied output becom
 only after it has become permanent in the child, which the child shows with a `step` part. At each such part,
 the parent *commits*: it stores the child's sequence number in the call's record. If either worker crashes, a
 new attempt of the parent discards the output after the last commit.
+
+A *part* is one item in a task's output stream, such as some text or a tool call. A *scope* is the in-memory
+state of the handler or of one of its operations, such as a step. A *slot* is a worker's capacity to run one
+task. To *park* a task is to free its worker during a wait, and to replay the handler afterwards.
 """
 
 import asyncio

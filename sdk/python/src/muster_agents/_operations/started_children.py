@@ -6,6 +6,10 @@ the children's work in the retry.
 Each child has two records. A step record stores the request, and a retry keeps or drops that record together
 with the enclosing steps. A waiting call record, at the top level of the handler, stores the child's id. A
 retry reopens the call record, and the server uses it to find the child.
+
+A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A *budget* is a
+spending limit that the server enforces. A *race* (`task.race`) runs several pieces of code, called
+*branches*, until one finishes.
 """
 
 import json
@@ -73,6 +77,7 @@ async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
 
     An error fails the task, so that the handler cannot mistake it for an error of the step.
     """
+    # A replay check is a dry run, which must not create tasks.
     if attempt.is_check:
         return
 
@@ -95,9 +100,11 @@ async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
 def _requests_in(records: Records, outer: Record) -> Iterator[TaskRequest]:
     if outer["status"] == "completed" and stem_of(outer["key"]).endswith(START_ID_SUFFIX):
         yield decode_result(outer)["request"]
+    # A step of a LangGraph graph lists the children that its nodes started.
     yield from json.loads(state_of(outer).get("started", "[]"))
     for inner in records.children_of(outer["key"]):
         # A step that the last try of `outer` did not reach is not part of the result of `outer`.
         is_of_earlier_try = inner["kind"] == "step" and inner["status"] in ("pending", "failed")
+        # `left_behind` marks a record that a replay did not reach.
         if not inner.get("left_behind") and not (is_of_earlier_try and is_finished(outer)):
             yield from _requests_in(records, inner)

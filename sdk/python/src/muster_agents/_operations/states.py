@@ -1,4 +1,7 @@
-"""Implements `task.keep` and `task.state`, with which one turn of a conversation saves state for later turns."""
+"""Implements `task.keep` and `task.state`, with which one turn of a conversation saves state for later turns.
+
+A *turn* is one task in a conversation: a message and the response to it.
+"""
 
 import asyncio
 from typing import Any
@@ -27,6 +30,7 @@ async def read_state(attempt: Attempt, name: str) -> Any:
 
 
 def keep_state(attempt: Attempt, state: Any, name: str) -> None:
+    # The root scope is the handler itself, outside any step.
     if attempt.scope() is not attempt.replay.root:
         raise Fatal(
             "keep() was called inside task.step() or task.race(), where a replay could skip it: call "

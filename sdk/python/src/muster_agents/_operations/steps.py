@@ -1,4 +1,11 @@
-"""Implements `task.step`: runs a function with its retries, and records the result or exception for replays."""
+"""Implements `task.step`: runs a function with its retries, and records the result or exception for replays.
+
+A *record* stores the progress or result of one operation on the server, so that a replay can skip the
+operation. A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A
+*race* (`task.race`) runs several pieces of code, called *branches*, until one finishes. Each branch also runs
+as a `StepRun`. The `await_turn_*` calls delay a branch until no other branch can finish earlier, and do
+nothing outside a race.
+"""
 
 import asyncio
 import contextlib
@@ -98,8 +105,9 @@ class StepRun:
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
         attempt = self.attempt
         async with attempt.operation(operation, within) as (scope, record):
-            # A withdrawn (cancelled) step first waits to be cancelled again, so its function may never run.
-            # Its children are therefore continued here, like those of a finished step.
+            # A retry of the task must take over the background child tasks that a skipped step started. This
+            # also applies to a withdrawn (cancelled) step, which waits to be cancelled again and so may never
+            # run.
             if is_finished(record) or record.get("status") == "withdrawn":
                 await continue_children_in(attempt, scope)
             if is_finished(record):
@@ -134,6 +142,8 @@ class StepRun:
         state = state_of(record)
 
         try:
+            # An earlier attempt left this step in the delay between two tries, so wait for the rest of that
+            # delay.
             if status == "waiting":
                 await extend_deadline_for_retry(self.attempt, record)
                 await self._back_off(scope, state.get("until", 0), needs_new_attempt=False)
@@ -198,6 +208,7 @@ class StepRun:
             raise error
 
         attempt.end_aborted(replay.abandon_try(scope))
+        # If the failed try has streamed output, only a new attempt of the task can make readers discard it.
         needs_new_attempt = replay.restart(scope, error)
         until = replay.now() + delay_ms
         if not isinstance(error, RetryLater):
@@ -241,6 +252,7 @@ async def idempotency_key(attempt: Attempt) -> str:
 
     The key is stored before it is returned, so the step gets the same key after a crash.
     """
+    # A LangGraph node is not a step, and supplies its own key.
     if key_of_node := node_key.get():
         return key_of_node()
     scope = attempt.scope()

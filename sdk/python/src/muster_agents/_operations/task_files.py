@@ -1,4 +1,8 @@
-"""Loads the files in a task's conversation history, and uploads the handler's own files in steps."""
+"""Loads the files in a task's conversation history, and uploads the handler's own files in steps.
+
+A *turn* is one task in a conversation: a message and the response to it. A *part* is one item in a task's
+output stream, such as some text or a tool call.
+"""
 
 from typing import cast
 

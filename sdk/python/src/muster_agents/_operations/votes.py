@@ -1,4 +1,8 @@
-"""Implements `task.vote`, which opens a team's vote in a step and waits for the event that contains the result."""
+"""Implements `task.vote`, which opens a team's vote in a step and waits for the event that contains the result.
+
+A *team* is a named group of agents, each of which can cast one ballot. The server sends the result as an
+event whose name is `DEAL_PREFIX` followed by the vote's id.
+"""
 
 import math
 from collections.abc import Sequence

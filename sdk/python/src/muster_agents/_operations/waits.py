@@ -2,6 +2,11 @@
 
 `task.messages` yields *steering messages*, which users send to a running task. During a long wait the task
 may be *parked*: it leaves the worker, and its handler is replayed later.
+
+A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A *record* stores
+the progress or result of one operation on the server, so that a replay can skip the operation. The
+`await_turn_*` calls matter only in a race (`task.race`). They delay an operation until no other branch of the
+race can finish earlier.
 """
 
 import asyncio
@@ -40,6 +45,7 @@ async def extend_deadline(attempt: Attempt, ms: int) -> bool:
 
 async def extend_deadline_for_retry(attempt: Attempt, record: Record) -> None:
     """Extends the deadline for a wait that was copied from the original task, because a retry has a new deadline."""
+    # A copied record has the attempt number 0.
     if not record.get("attempt") and (left_ms := state_of(record).get("until", 0) - attempt.replay.now()) > 0:
         await extend_deadline(attempt, left_ms)
 
@@ -94,6 +100,7 @@ async def messages(attempt: Attempt, wait: bool) -> AsyncGenerator[str, None]:
     prefix = replay.next_key(scope, "messages")
 
     for key in (f"{prefix}/{number}" for number in itertools.count(1)):
+        # Inside a race, register this wait, so that it is ordered against the waits of the other branches.
         outer = scope.race_operation
         race_operation = outer and RaceOperation(outer, "message", key, outer.clock, replay.now())
         try:
@@ -101,6 +108,7 @@ async def messages(attempt: Attempt, wait: bool) -> AsyncGenerator[str, None]:
                 replay.send_message_part(recorded)
                 if race_operation:
                     race_operation.restore(recorded)
+            # An earlier attempt passed this point and found no message, so the replay must find none either.
             elif scope.is_replaying and not wait:
                 return
             while not replay.records.get(key):

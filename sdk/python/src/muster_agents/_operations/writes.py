@@ -1,4 +1,8 @@
-"""Finds the step that a write belongs to, if the write comes from a thread that the application has started."""
+"""Finds the step that a write belongs to, if the write comes from a thread that the application has started.
+
+A *part* is one item in a task's output stream, such as some text or a tool call. A *scope* is the in-memory
+state of the handler or of one of its operations, such as a step. Its `path` lists the enclosing scopes.
+"""
 
 from .._attempt.attempt import Attempt, current_context
 from .._shared.errors import Fatal
@@ -14,8 +18,11 @@ async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
         return await attempt.write(part)
 
     attempt.raise_if_ended()
+    # A step's `generation` increases when a try is abandoned, so this skips tries that have timed out.
     running = [context for context in attempt.running_steps if context.generation == context.scope.generation]
     innermost = max(running, key=lambda context: len(context.scope.path), default=None)
+    # The writer is ambiguous unless the running steps form one chain of nested steps, with nothing open
+    # inside the innermost step.
     if (
         not innermost
         or innermost.scope.open_children

@@ -2,6 +2,10 @@
 
 Older releases of the library saved a task's progress as one checkpoint, with an entry for each operation. A
 task that such a release parked must still be able to resume.
+
+A *record* stores the progress or result of one operation on the server, so that a replay can skip the
+operation. `order` is an operation's position among the operations that have ended, and `began` is the last
+such position before the operation began.
 """
 
 import re

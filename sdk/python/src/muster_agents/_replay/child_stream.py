@@ -3,6 +3,10 @@
 A child writes a `step` part whenever it saves its progress. If the child then crashes, it discards the output
 after its last `step` part. This module therefore tracks how much of the copied output is permanent, which
 means that neither task can discard it any more. This module does no I/O.
+
+A *part* is one item in a task's output stream, such as some text or a tool call. The server sends each part
+in a numbered *chunk*. The parent *commits* when it saves its own progress. A `Turn` is the child's stored
+response, which outlives its stream.
 """
 
 from collections import deque

@@ -1,4 +1,9 @@
-"""Hashes a step's arguments, so that a replay can match the step to its record. The arguments can be of any type."""
+"""Hashes a step's arguments, so that a replay can match the step to its record. The arguments can be of any type.
+
+The hash is called a *digest*. It is *partial*, and starts with `PARTIAL_PREFIX`, if some arguments are too
+large or cannot be compared. `without_signatures` removes the signatures from file URLs, because they differ
+in each replay.
+"""
 
 import dataclasses
 import enum

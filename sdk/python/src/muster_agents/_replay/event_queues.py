@@ -2,6 +2,12 @@
 
 The operations that wait for one event name form a queue, and the nth operation gets the nth unconsumed event.
 If an operation's timeout ended before that event was stored, the event goes to the next operation.
+
+An *event* is a named message, such as a webhook, that is sent to a task. A *receiver* is the `Scope` (the
+in-memory state) of one `receive` call. A *record* stores the progress or result of one operation on the
+server, so that a replay can skip the operation. A *race* (`task.race`) runs several pieces of code, called
+*branches*, until one finishes. To *park* a task is to free its worker during a wait, and to replay the
+handler afterwards.
 """
 
 import asyncio
@@ -105,6 +111,9 @@ class EventQueues:
             inner = records.children_of(loser["key"])
             last_began = max((record.get("began", 0) for record in inner), default=0)
             for record in inner:
+                # `order` numbers the operations as they ended, and `began` is the last such number before an
+                # operation began. This condition means that the branch began nothing after it received the
+                # event.
                 if "event" in record and record["order"] > last_began:
                     self._put_back(record["key"], record["result"], records)
                     woken += self.by_name[record["name"]].receivers

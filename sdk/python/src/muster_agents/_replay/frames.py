@@ -1,4 +1,9 @@
-"""The types of the messages that the server and a worker exchange about one attempt at a task."""
+"""The types of the messages that the server and a worker exchange about one attempt at a task.
+
+An `Assignment` gives a claimed task to the worker. A `Frame` goes the other way: it streams output, renews
+the claim, releases the task until a wait is over, or ends the task. A *record* stores the progress or result
+of one operation on the server, so that a replay can skip the operation.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +38,7 @@ class Assignment(TypedDict):
     moved: NotRequired[bool]
     has_room: NotRequired[bool]
     records: NotRequired[RecordPage | None]
+    # The progress that an older release saved, before there were records.
     checkpoint: NotRequired[_Checkpoint | None]
 
 
@@ -63,6 +69,9 @@ class FrameFields(TypedDict, total=False):
     needs_ms: int
     charged: str
     # For `release`.
+    # These fields say when the server should wake the task. `tasks` has the ids of the awaited children,
+    # `unanswered` has the ids of the awaited questions, and `events` has the last known number for each
+    # awaited event name.
     wake_at_first: bool
     wake_at_message: bool | None
     tasks: list[str]

@@ -1,4 +1,7 @@
-"""Buffers the log lines that a handler has written until they are sent. This module does no I/O."""
+"""Buffers the log lines that a handler has written until they are sent. This module does no I/O.
+
+A *scope* is the in-memory state of the handler or of one of its operations, such as a step.
+"""
 
 from collections import Counter, deque
 
@@ -28,10 +31,12 @@ class LogBuffer:
         The line's id is derived from its text and its position in the handler, so that the server can drop
         the line when a replay writes it again.
         """
+        # An earlier attempt has already run this code and sent its log lines.
         if scope.is_replaying:
             return
 
         message = text[:_MESSAGE_CHARS_MAX].encode(errors="replace").decode()
+        # `last_order` identifies the last operation that ended in this scope, and so the line's position.
         line_hash = digest([scope.key, scope.tries, scope.last_order, level, message])
         occurrence = self._occurrences[line_hash] + 1
         if len(self._occurrences) >= _LINES_MAX:

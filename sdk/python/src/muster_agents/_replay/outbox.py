@@ -2,6 +2,10 @@
 
 A *commit* is a group of records that are sent together. Only one request is in flight at a time, so a retried
 request cannot change the order of the chunks and commits.
+
+A *part* is one item in a task's output stream, such as some text or a tool call. Each part is sent as a
+*chunk*. A commit may be sent with a marker, the `step` part, after which readers keep all earlier output even
+if the worker crashes.
 """
 
 from collections import deque

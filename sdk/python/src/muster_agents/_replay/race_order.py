@@ -12,6 +12,8 @@ competitor may still end earlier. Here, `receive` continues first, and sets the 
 to second 3. The clock advances while "ship" runs, and the sleep ends only if the clock reaches second 15.
 
 A *timer* is a sleep or the timeout of a wait. docs/replay-contract.md has the full rules.
+
+To *park* a task is to free its worker during a wait, and to replay the handler afterwards.
 """
 
 import math
@@ -98,7 +100,8 @@ class RaceOperation:
         self.children: set[RaceOperation] = set()
         self.is_wait = kind not in _KINDS_WITH_FUNCTION
         if not self.is_wait or (parent and parent.kind == "step"):
-            # The work of a step or a nested race begins only now, so its timeouts count from real time.
+            # A step or a nested race does its work in real time, even if the branch's clock is behind. A
+            # timer inside it must therefore count from real time too.
             self.clock = replace(clock, follows_wait=False)
 
         reached = clock.read(now).time
@@ -233,6 +236,7 @@ class RaceOperation:
             return
 
         runs_from = now if self.kind == "step" else now + _PAUSE_MS
+        # The clock was only an estimate, or came from a record. Start a new clock at `end`.
         if not has_waited and (clock.jumps_to_real_time or self._is_restored):
             restarted = Clock.starting(end, runs_from, clock.timer_set_at)
             self.clock = replace(restarted, follows_wait=clock.follows_wait)
@@ -288,8 +292,9 @@ class RaceOperation:
 
         `since` is the real time since which this operation's code has been running.
         """
-        # This clock was already behind when the competitor set its timer. The timer has therefore given this
-        # branch its full duration, and need not wait any longer.
+        # Suppose that this branch is late in handling an event from second 3, and the competitor starts a
+        # sleep at second 5. The delay from before the sleep has not shortened the sleep, so the competitor
+        # need not wait for this branch when the sleep ends.
         if self.clock.origin + _START_GRACE_MS < blocked.clock.timer_set_at:
             return False
         return blocked._is_timer or (blocked.end is not None and blocked.end.time < since)
@@ -340,7 +345,8 @@ def join_race(
     if kind == "branch" and not records.children_of(key) and records.get(parent.key):
         clock = replace(Clock.starting(clock.position, now + _START_GRACE_MS), jumps_to_real_time=True)
     elif kind == "step" and record and record["status"] != "waiting" and not records.children_of(key):
-        # The step was interrupted, and its branch does not get the lost time back.
+        # The step was interrupted, for example by a crash. Set the clock to real time, so that the time since
+        # the interruption counts as part of the step's duration.
         clock = Clock.starting(Position(now, now), now)
 
     operation = RaceOperation(parent, kind, key, clock, now)

@@ -3,6 +3,9 @@
 As long as the operations begin in a fixed order, the nth operation gets the nth record, whatever its
 arguments are. Once the order is known to vary, an operation gets the record with the same digest (the hash of
 its arguments), or a new record. "Matching" in docs/replay-contract.md has the rules.
+
+An *effect* is a step that charges money or sends a message. A record's `order` numbers the operations as they
+ended, and its `began` is the last such number before the operation began.
 """
 
 import math
@@ -163,6 +166,8 @@ class RecordMatcher:
         if self._is_sequential and f"{self._stem}#{position}" in self._used_keys:
             expected = next(self._unused_records(), expected)
 
+        # No record has these arguments, but the calls seem to be in their original order. Assume that only
+        # the arguments changed, and use the record at this position instead of repeating the effect.
         if expected and not self._is_unordered and (self._is_sequential or not self._is_reordered):
             if not has_waited and not self.is_decided:
                 return ""

@@ -3,6 +3,10 @@
 A step record stores the progress or the outcome of one operation, so that a replay can skip the operation. A
 *scope* is the handler or one of its operations. Output is *permanent* if readers keep it after a crash. This
 module does no I/O.
+
+A record's *key* is its path in the handler, such as `/step:order#1/step:pay#2`. Its `order` is 3 if its
+operation was the third to end. A *commit* sends the changed records to the server. A *race* (`task.race`)
+runs several pieces of code, called *branches*, until one finishes.
 """
 
 from collections import defaultdict
@@ -57,6 +61,8 @@ class RecordState(TypedDict, total=False):
     text: str | None  # The text of a child that has ended. Only records from a checkpoint have it.
 
 
+# An output *mark* tells a replay how much of a scope's output readers already have. The mark is the key of
+# the operation at which that output ends.
 class Marks(TypedDict):
     # The version of these marks. If two records disagree, the higher version is the current one.
     at: int
@@ -73,7 +79,9 @@ class _RecordFields(TypedDict, total=False):
     began: int
     question: str
     child: str
+    # Whether a replay finished the enclosing scope without reaching this operation.
     left_behind: bool
+    # Whether the operation completed after a failure, so that it may have undone earlier work.
     cleanup: bool
     result: Any
     error: TaskError | None

@@ -18,6 +18,12 @@ scope writes until the scope reaches that operation.
 
 Parallel steps buffer their output until they end. Their records store the *order* in which they ended, and
 every replay ends them in the same order.
+
+A *part* is one item of output. A `step` part is a marker that has no content. A scope `is_replaying` until it
+reaches its mark. A record whose `attempt` is 0 was copied from an earlier task, which this task retries. A
+*checkpoint* is the format in which older releases saved progress. A *race* (`task.race`) runs several pieces
+of code, called *branches*, until one finishes. A *steering message* is a message that a user sends to a task
+while the task is running.
 """
 
 import heapq
@@ -139,6 +145,7 @@ class Replay:
         if not scope.key:
             return False
 
+        # If this operation is the parent's mark, the parent's output is new from here on.
         parent.is_replaying &= self.records.marks.get(parent.key) != scope.key
         scope.is_replaying = scope.key in self.records.marks
         self.failures.record_start(scope)
@@ -303,6 +310,8 @@ class Replay:
     def restore_output(self, scope: Scope, record: Record) -> bool:
         """Restores a scope's output from its finished record. Returns whether that output still has to be committed."""
         output = record.get("output", [])
+        # `final` counts the permanent parts of a failed step. A retry has a new stream, so none of the parts
+        # in a copied record are permanent. A record with `marks` was committed with all of its output.
         permanent_count = state_of(record).get("final", 0) if record["attempt"] else 0
         scope.permanent_parts = list(output) if "marks" in record else output[:permanent_count]
         if len(scope.permanent_parts) == len(output):
@@ -529,6 +538,8 @@ class Replay:
     def _restore(self, scope: Scope, record: Record) -> None:
         status = record["status"]
         state = state_of(record)
+        # The record still applies if the operation has finished, is waiting, or is a call whose child failed.
+        # In all other cases, the operation starts a new try.
         continues_record = (
             is_finished(record) or status == "waiting" or (status == "failed" and record["kind"] == "call")
         )

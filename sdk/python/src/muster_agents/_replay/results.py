@@ -1,4 +1,9 @@
-"""Encodes a step's result for its record, so that a replay gets an equal value of the same type."""
+"""Encodes a step's result for its record, so that a replay gets an equal value of the same type.
+
+A value that JSON cannot represent is *tagged*: it is stored as `{"$muster": "Decimal", "value": "1.5"}`. The
+flags `tagged` and `as_text` in the record's `state` tell a replay how to decode the result. A *model* is a
+Pydantic model.
+"""
 
 import base64
 import dataclasses

@@ -2,6 +2,10 @@
 
 Each of these is called a *scope*, and the scopes form a tree with the handler at its root. Output is
 *permanent* if readers keep it after a crash. replay.py explains how a scope's output is sent.
+
+A *record* stores the progress or result of one operation on the server, so that a replay can skip the
+operation. A *race* (`task.race`) runs several pieces of code, called *branches*, until one finishes. An
+output *mark* is the operation at which a scope's permanent output ends.
 """
 
 from collections import Counter

@@ -1,4 +1,8 @@
-"""Computes the digest of a growing text without reading all of it each time."""
+"""Computes the digest of a growing text without reading all of it each time.
+
+A *digest* is a shortened SHA-256 hash. The signatures of file URLs are not hashed, because they differ in
+each replay.
+"""
 
 import hashlib
 import json

@@ -1,4 +1,10 @@
-"""Runs a LangGraph graph in a task. Checkpoints are recorded as steps, and interrupts become questions."""
+"""Runs a LangGraph graph in a task. Checkpoints are recorded as steps, and interrupts become questions.
+
+A *turn* is one task in a conversation, and the graph's *memory* is the state that is saved for the next turn.
+The `Saver` is the checkpointer. The `View` writes the graph's messages to the task's stream, or *withholds*
+them until the end if `stream=False`. A *steering message* is a message that a user sends to a task while the
+task is running.
+"""
 
 # This import comes first, so that an unsupported version fails with a clear error.
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
@@ -75,6 +81,7 @@ async def run(
         raise Fatal("`approver` and `to` are two names for the same option of run(). Pass only one of them")
 
     chosen_approver = approver or to or current_approver.get()
+    # The caller is a node of another graph.
     if node_output.get():
         with metering(task._attempt, cost), approving(chosen_approver, was_ignored=False):
             return await _run_as_subgraph(task, graph, input, config, options)

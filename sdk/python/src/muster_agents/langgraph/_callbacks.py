@@ -2,6 +2,11 @@
 
 The journal queues the graph's output until a step records it. This module also decides which calls are
 *private*, which means that their output is not written to the task's stream.
+
+The *gate* is a second, asynchronous handler that delays a node or model call until it may begin. A node's
+`lineage` has its own id and the ids of the nodes that it runs inside. `has_effects` means that running the
+node again would repeat a model or tool call. A *meter* reports usage, such as requests and tokens, to the
+server. `acquire` waits until the rate limits and budgets allow a request.
 """
 
 import asyncio
@@ -99,6 +104,7 @@ class Callbacks(BaseCallbackHandler):
     ) -> None:
         parent = self._runs.get(parent_run_id)
         id = node_id_in(metadata)
+        # A chain is a new node if its node id is not that of an enclosing node.
         if parent and metadata and id and not (parent.node and id in parent.node.lineage):
             self._start_node(run_id, parent, metadata, inputs)
         else:
@@ -193,6 +199,7 @@ class Callbacks(BaseCallbackHandler):
         node.is_agent_node = metadata.get("ls_integration") == "langchain_create_agent"
         self._runs[run_id] = _TrackedRun(node, True, node.is_private or bool(_MIDDLEWARE_NODE.search(name)))
         if not node.is_private:
+            # The messages in a node's input must not be streamed as new output if the node returns them.
             self._view.mark_known(state)
 
         stored = self._journal.start_node(node)

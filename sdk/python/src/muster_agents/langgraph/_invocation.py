@@ -4,6 +4,11 @@ The graph runs in the background, and puts its output and its *rows* into a queu
 JSON form of a checkpoint or of a node's writes. Each step streams the queued output until new rows arrive,
 and returns those rows. A replay loads the recorded rows into the checkpointer, and the first step without a
 record resumes the graph from them.
+
+Rows refer to their values by hash, and *pieces* are the deduplicated bytes of those values. The *memory* is
+the graph state that an earlier turn of the conversation saved, and `memory.upto` is the id of that turn. The
+*view* tracks which messages have been written to the task's stream. A *steering message* is a message that a
+user sends to a task while the task is running.
 """
 
 import asyncio
@@ -95,6 +100,8 @@ class Invocation:
                 record: StepResult | list[Any] = await run.task.step(
                     Step(_STEP_NAME, id=run.id), self._step, *arguments
                 )
+                # An older release recorded a list of table cells, and started without any memory, so none is
+                # loaded.
                 if isinstance(record, list):
                     run.saver.load_tables(record)
                     run.memory.skip()
@@ -104,6 +111,8 @@ class Invocation:
                 await run.memory.load(run.saver)
                 run.id = run.id or record["run"]
                 run.view.load(record)
+                # If the graph is running, let the nodes that wait for these rows begin. Otherwise the step
+                # was replayed.
                 if self._rows_stored:
                     self._rows_stored.set_result(None)
                 else:
@@ -259,6 +268,8 @@ class Invocation:
         return self._journal
 
     async def _run_graph(self, journal: Journal, callbacks: Callbacks) -> None:
+        # Route the calls that a node makes on the task (writes, steering, keys and children) to this
+        # invocation.
         node_output.set(lambda part: journal.write(_calling_node(), part))
         node_steering.set(lambda: self._run.inbox.take(_calling_node()))
         node_key.set(_idempotency_key)
@@ -277,6 +288,8 @@ class Invocation:
         """Runs the graph, and returns what `ainvoke` would return, without the values that cannot be stored."""
         run = self._run
         result = None
+        # The gate is a second handler. It delays a node until the earlier rows are stored and the budget
+        # allows it.
         config = _with_callbacks(run.config, [callbacks, callbacks.gate])
         # The mode "messages" makes models stream, and gives each message an id.
         required_options = {"stream_mode": ["messages", "values"], "subgraphs": True, "durability": "sync"}

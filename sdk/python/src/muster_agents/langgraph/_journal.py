@@ -13,6 +13,10 @@ journal therefore delays the following:
 - Everything else while a model's reply is being streamed, so that no step records half of a reply.
 
 This module does no I/O, and any thread may call it.
+
+The `View` converts messages into stream *parts* (items of output). The `SteeringInbox` has the messages that
+the user sent while the task was running. A *private* node writes nothing to the stream. To *park* a task is
+to free its worker during a wait, and to replay the handler afterwards.
 """
 
 import threading

@@ -1,6 +1,9 @@
 """Preserves a graph's recursion and call counts across a crash or a failed try.
 
 LangGraph would otherwise reset those counts when the graph resumes, and its limits would start over.
+
+A `Row` is the recorded JSON form of a LangGraph checkpoint or of a node's writes. Its `ns` is the namespace
+of the graph or subgraph.
 """
 
 from collections import Counter, defaultdict

@@ -1,4 +1,9 @@
-"""Saves a graph's state from one conversation turn to the next, and builds the graph's input from the new turns."""
+"""Saves a graph's state from one conversation turn to the next, and builds the graph's input from the new turns.
+
+A *turn* is one task in a conversation: a message and the response to it. The saved state is called the
+graph's *memory*. The `Saver` is the graph's checkpointer, and `task.keep` stores a value for later turns. An
+*exchange* is one message of the history in a provider-neutral form, with its tool calls and their results.
+"""
 
 from collections.abc import Mapping
 from typing import Any
@@ -49,6 +54,7 @@ class Memory:
         self._files = StateFiles(attempt, openai_file, lambda text: {"type": "text", "text": text})
         self._names_in_use = _names_in_use.setdefault(attempt, set())
 
+        # Nothing is saved outside a conversation, or if the graph runs inside a step.
         if not attempt.task.get("conversation_id") or attempt.scope() is not attempt.replay.root:
             name = None
         elif name is ...:
@@ -108,6 +114,8 @@ class Memory:
         return {"messages": [*results, *history.openai()]}
 
     def _history_of(self, turns: list[Turn]) -> History:
+        # If an older release began this task, format the history as that release did, so that the replay
+        # matches.
         return History.of(turns, bool(self._task._attempt.replay.records.legacy_keys))
 
     def _unseen_turns(self) -> History:

@@ -1,4 +1,8 @@
-"""Turns a graph's interrupts into questions, and returns the answers in the format that the graph expects."""
+"""Turns a graph's interrupts into questions, and returns the answers in the format that the graph expects.
+
+The *respondent* is whoever may answer: the task's client, or the agent's owner. The `View` tracks which tool
+calls are in the task's output stream. A call is *open* until its result is there too.
+"""
 
 from dataclasses import dataclass, replace
 from typing import Any
@@ -78,7 +82,8 @@ class Questions:
             return {"type": "approve"}
         if call:
             self.view.denied.add(call)
-            # The part is written in a step, because graphs may run in parallel.
+            # Write the denial inside a step. Another graph may be running in parallel, and the library
+            # rejects output outside a step while other steps are open.
             await self.task.step(
                 "denial", self.task.part, {"type": "tool_result", "call": call, "denied": True}
             )

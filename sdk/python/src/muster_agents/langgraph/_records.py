@@ -1,4 +1,8 @@
-"""The JSON formats in which a graph's progress is stored, as step results and as the state for the next turn."""
+"""The JSON formats in which a graph's progress is stored, as step results and as the state for the next turn.
+
+The *next turn* is the next task in the conversation. Values are stored as references to *pieces*, which are
+deduplicated byte strings. An `Output` is what the graph has written to the task's stream.
+"""
 
 from typing import TypedDict
 
@@ -17,12 +21,14 @@ class Row(TypedDict, total=False):
     # For a checkpoint.
     checkpoint: str
     values: dict[str, str]
+    # Like `values`, for LangGraph's transcript channels.
     transcripts: dict[str, str]
     is_input: bool
     # For a node's writes.
     task: str
     path: str
     writes: list[list[str]]
+    # The node's model and tool call counts, and the requests of the child tasks that it started.
     counters: Object
     started: list[TaskRequest]
 

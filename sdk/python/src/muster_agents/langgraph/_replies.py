@@ -1,6 +1,8 @@
 """Checks that a streamed model reply is complete.
 
 LangChain accepts a stream that breaks off, and silently completes the JSON of a truncated tool call.
+
+`make_fatal` marks an error so that the task fails without another try.
 """
 
 import json

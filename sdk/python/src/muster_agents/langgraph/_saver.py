@@ -3,6 +3,9 @@
 A row has the checkpoint's namespace in `ns`, and either a `checkpoint` or a node's `writes`. Instead of a
 value, it contains a *reference*: the name of the serialization format, and the id under which _pieces.py
 stores the bytes.
+
+`Pieces` is that store, which deduplicates byte strings. A *turn* is one task in a conversation. `StateFiles`
+replaces file contents with placeholders before a value is stored.
 """
 
 import base64

@@ -1,6 +1,11 @@
 """Converts LangChain's messages into stream parts, and tracks which messages the task's readers have received.
 
 A message is *shown* once it has been written to the task's stream. This module does no I/O.
+
+A *part* is one item in a task's output stream, such as some text or a tool call. A *reply* is the response to
+one model call. It is *withdrawn* if the graph discards it, and *withheld* if streaming is off, so that it is
+written only at the end. `Phases` keeps the messages of one reply apart if the model labels them, for example
+as commentary.
 """
 
 from collections.abc import Mapping

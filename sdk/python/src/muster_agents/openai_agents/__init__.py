@@ -1,4 +1,9 @@
-"""Runs an OpenAI Agents SDK agent in a task. Each model request and each tool call is recorded as a step."""
+"""Runs an OpenAI Agents SDK agent in a task. Each model request and each tool call is recorded as a step.
+
+A *turn* is one task in a conversation: a message and the response to it. The `Recorder` wraps the agent's
+models and tools so that they run as steps. `make_fatal` marks an error so that the task fails without another
+try.
+"""
 
 # This import comes first, so that an unsupported version fails with a clear error.
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
@@ -81,6 +86,8 @@ async def run(
     run_config = options.pop("run_config", None)
     config = run_config if isinstance(run_config, RunConfig) else RunConfig(**(run_config or {}))
     steps = Steps(task, options["context"], [agent.name, input])
+    # An older release, which saved its progress as a checkpoint, had neither these checks nor a memory. A
+    # task that it began must still be able to finish.
     if not steps.began_in_checkpoint:
         refuse_options(options, config, has_input=input is not None)
         refuse_agents(agent)

@@ -1,4 +1,10 @@
-"""Saves the messages of an OpenAI Agents SDK agent for the next turn, and builds the agent's input from them."""
+"""Saves the messages of an OpenAI Agents SDK agent for the next turn, and builds the agent's input from them.
+
+A *turn* is one task in a conversation: a message and the response to it. `task.keep` stores a value for later
+turns, and `upto` is the id of the turn that stored it. An *exchange* is one message of the history in a
+provider-neutral form, with its tool calls and their results. `StateFiles` replaces file contents with
+placeholders in the saved messages.
+"""
 
 import functools
 import itertools
@@ -125,6 +131,8 @@ class Memory:
         return [agent for agent in reachable_agents(self._agent) if agent.name == name]
 
     def _items_of(self, turns: list[Turn]) -> list[Any]:
+        # If an older release began this task, format the history as that release did, so that the replay
+        # matches.
         history = History.of(turns, bool(self._task._attempt.replay.records.legacy_keys))
         exchanges = history.exchanges(self._accepts_file)
         calls = [call for exchange in exchanges for call in exchange.calls]

@@ -1,4 +1,11 @@
-"""Wraps a model of the OpenAI Agents SDK, so that each request is recorded as a step."""
+"""Wraps a model of the OpenAI Agents SDK, so that each request is recorded as a step.
+
+The `View` writes the agent's text, tool calls and results to the task's output stream. Text is *withheld*
+from the stream while a guardrail may still reject it. The view is *hidden* if the agent runs as another
+agent's tool. A *part* is one item in a task's output stream, such as some text or a tool call. A *meter*
+reports usage, such as requests and tokens, to the server. `acquire` waits until the rate limits and budgets
+allow a request.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -129,6 +136,8 @@ class RecordedModel(Model):
         output = _dumped(items)
         finish_markers = finish_parts(observed.finish_reason)
         calls = [item for item in output if item["type"] == "function_call"]
+        # The response was cut off before the last call's arguments. Make them invalid, so that the tool does
+        # not run with its defaults.
         if finish_markers and calls and calls[-1].get("arguments", "") in ("", "{}"):
             calls[-1]["arguments"] = TRUNCATED_ARGUMENTS
 

@@ -2,6 +2,9 @@
 
 The SDK accepts new input only while a run is paused. This module therefore inserts the messages into each
 request with an input filter, and finally into the items that are saved for the next turn.
+
+An *item* is one entry of the model's input list. A message's *anchor* is the item after which it is inserted.
+The `View` writes the agent's text, tool calls and results to the task's output stream.
 """
 
 import dataclasses

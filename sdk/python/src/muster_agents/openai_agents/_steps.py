@@ -1,4 +1,9 @@
-"""Runs the parts of one OpenAI Agents SDK run as steps, and records the changes that they make to its context."""
+"""Runs the parts of one OpenAI Agents SDK run as steps, and records the changes that they make to its context.
+
+A *scope* is the in-memory state of the handler or of one of its operations, such as a step. An operation's
+`order` is its position among the operations that have ended, and a scope's `last_order` is that of the last
+operation inside it.
+"""
 
 import functools
 import inspect
@@ -53,8 +58,9 @@ class Steps:
         self.task = task
         self._scope = task._attempt.scope()
         self.is_inside_step = self._scope is not replay.root
-        # Whether an older release began this run. That release saved a checkpoint, whose steps have no
-        # digests, and recorded only models and function tools.
+        # Whether an older release began this run. That release saved all progress in one object, the
+        # checkpoint, and stored no digest (hash of the arguments) for a step. It recorded only models and
+        # function tools, so a replay must not add steps for anything else.
         if caller:
             self.began_in_checkpoint: bool = caller.began_in_checkpoint
         else:

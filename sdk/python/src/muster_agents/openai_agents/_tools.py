@@ -1,4 +1,9 @@
-"""Wraps the tools of the OpenAI Agents SDK, so that each call is a step. Hosted tools run inside the model request."""
+"""Wraps the tools of the OpenAI Agents SDK, so that each call is a step. Hosted tools run inside the model request.
+
+`Steps` runs a function as a step of the task, so that a replay gets the recorded result. The `View` writes
+the agent's text, tool calls and results to the task's output stream. A result is *withheld* from the stream
+while a guardrail may still reject it.
+"""
 
 import copy
 import json
@@ -106,6 +111,8 @@ class Tools:
             return decision.outcome == "require_approval"
 
         tool.on_invoke_tool = invoke
+        # An older release, which saved its progress as a checkpoint, had no step for this decision. A task
+        # that it began must replay without that step.
         if callable(original.needs_approval) and not self._steps.began_in_checkpoint:
             tool.needs_approval = self._recorded_policy(needs_approval)
         tool.tool_input_guardrails = recorded_guardrails(self._steps, original.tool_input_guardrails)

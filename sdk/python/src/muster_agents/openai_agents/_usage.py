@@ -1,4 +1,8 @@
-"""Counts the requests of the OpenAI Agents SDK's models."""
+"""Counts the requests of the OpenAI Agents SDK's models.
+
+A *meter* reports usage, such as requests and tokens, to the server. `acquire` waits until the rate limits and
+budgets allow a request.
+"""
 
 from typing import Any
 

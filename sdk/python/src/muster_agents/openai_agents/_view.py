@@ -1,6 +1,9 @@
 """Writes the tool calls, results and final answer of an OpenAI Agents SDK run to the task's stream.
 
 To *show* something is to write it to that stream. Text is *withheld* while a guardrail may still reject it.
+
+A *part* is one item in a task's output stream, such as some text or a tool call. `Steps` runs a function as a
+step of the task, so that a replay gets the recorded result.
 """
 
 from collections.abc import Iterable, Sequence
@@ -110,6 +113,7 @@ class View:
             parts: list[WorkerPart] = [{"type": "text", "text": text}] if text else []
             if not self.has_handled_error:
                 parts += self.withheld_parts
+            # The answer is already paid for, so write it even if the task's spending limit is used up.
             with exempt_from_budget():
                 await self._steps.run("answer", lambda: self._show_all(parts))
 

@@ -1,4 +1,9 @@
-"""Runs a pydantic-ai agent in a task. Model requests, tool calls and output functions are recorded as steps."""
+"""Runs a pydantic-ai agent in a task. Model requests, tool calls and output functions are recorded as steps.
+
+A *turn* is one task in a conversation: a message and the response to it. The `View` writes the agent's text,
+tool calls and results to the task's output stream. A *capability* is a pydantic-ai plugin. A *steering
+message* is a message that a user sends to a task while the task is running.
+"""
 
 # This import comes first, so that an unsupported version fails with a clear error.
 from ._requirements import FRAMEWORK as _FRAMEWORK  # noqa: F401
@@ -96,6 +101,7 @@ async def run(
     if prompt is not None:
         options = {"message_history": None, **options, "user_prompt": prompt}
     has_own_input = "message_history" in options
+    # The run is nested if it begins inside another run or inside a step.
     is_nested = _is_in_run.get() or task._attempt.scope() is not task._attempt.replay.root
     if has_own_input or is_nested:
         memory = None
@@ -123,6 +129,8 @@ async def run(
     token = _is_in_run.set(True)
     try:
         with (
+            # Count the model usage, set who approves tool calls, and keep an enclosing tool from counting
+            # this run's usage again.
             metering(task._attempt, cost),
             approving(chosen_approver, was_ignored=not approver),
             counted_by_steps(options) as run_options,

@@ -1,4 +1,9 @@
-"""Runs a function that takes a pydantic-ai `RunContext` as a step, and repeats its effects on the run in a replay."""
+"""Runs a function that takes a pydantic-ai `RunContext` as a step, and repeats its effects on the run in a replay.
+
+The effects are the function's token usage and the side effects that pydantic-ai records for a tool call. A
+`ChangeDetector` compares hashes (*digests*) of the run's `deps`, metadata and tools, to notice changes that a
+replay cannot repeat. A *delegate* is another agent that the function runs directly.
+"""
 
 from collections.abc import Awaitable, Callable
 from copy import copy

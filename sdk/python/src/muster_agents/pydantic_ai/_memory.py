@@ -1,4 +1,10 @@
-"""Saves a pydantic-ai agent's messages for the next turn, and combines them with the turns that followed."""
+"""Saves a pydantic-ai agent's messages for the next turn, and combines them with the turns that followed.
+
+A *turn* is one task in a conversation: a message and the response to it. `task.keep` stores a value for later
+turns, and `upto` is the id of the turn that stored it. An *exchange* is one message of the history in a
+provider-neutral form, with its tool calls and their results. `StateFiles` replaces file contents with
+placeholders in the saved messages.
+"""
 
 import itertools
 import json
@@ -58,6 +64,7 @@ async def read_conversation(
     """Returns the messages that were saved under a name, and the exchanges of the turns since then."""
     state: _State = {} if name is None else await task.state(name)
     turns = await read_turns(task._attempt, files.attachments, after=state.get("upto"))
+    # If an older release began this task, format the history as that release did, so that the replay matches.
     history = History.of(turns, bool(task._attempt.replay.records.legacy_keys))
     await files.load(state)
     saved_messages = ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", []))

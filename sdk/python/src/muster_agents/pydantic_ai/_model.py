@@ -1,4 +1,9 @@
-"""Records each request to a pydantic-ai model as a step."""
+"""Records each request to a pydantic-ai model as a step.
+
+The `View` writes the agent's text, tool calls and results to the task's output stream. A response is *shown*
+once it has been written there. A *capability* is a pydantic-ai plugin. A *meter* reports usage, such as
+requests and tokens, to the server. `acquire` waits until the rate limits and budgets allow a request.
+"""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -135,6 +140,7 @@ class _RecordedModel(WrapperModel):
             }
 
         recorded = await self._steps.request(send_request)
+        # An older release recorded the response as a list with one item.
         self._steps.is_legacy_response = isinstance(recorded, list)
         if self._steps.is_legacy_response:
             recorded = {"response": recorded[0], "shown": True}

@@ -1,6 +1,9 @@
 """Records a pydantic-ai agent's output function and validators as a step.
 
 These functions may have side effects, or return a different result in a replay.
+
+`mark_unrepeatable` notes that such a function has succeeded, so the next try must reuse the earlier model
+responses. A `ChangeDetector` notices changes to the run's `deps`, which a replay would lose.
 """
 
 from contextlib import suppress
@@ -39,6 +42,8 @@ class RecordOutput(AbstractCapability[Any]):
         output: Any,
         handler: WrapOutputProcessHandler,
     ) -> Any:
+        # No step is needed if there is no function to run, or if an older release, which had no such step,
+        # recorded the model's response.
         if self.steps.is_legacy_response or not (output_context.has_function or self.view.has_validators):
             return await handler(output)
 

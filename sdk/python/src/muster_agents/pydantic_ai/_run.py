@@ -2,6 +2,10 @@
 
 This module provides run ids that are the same in every replay, rejects unsupported capabilities, and records
 the durable operations of capabilities as steps. Here, a *capability* is a pydantic-ai plugin.
+
+A *scope* is the in-memory state of the handler or of one of its operations, such as a step. Its `generation`
+increases when a try of the step is abandoned. A run's *identity* is a hash of its agent's name, memory name
+and prompt.
 """
 
 import json

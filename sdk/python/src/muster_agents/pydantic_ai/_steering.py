@@ -1,4 +1,7 @@
-"""Passes steering messages, which users send while a task is running, to a pydantic-ai agent."""
+"""Passes steering messages, which users send while a task is running, to a pydantic-ai agent.
+
+The messages are fetched in a step before each model request, so a replay adds them to the same request.
+"""
 
 from dataclasses import dataclass
 from typing import Any

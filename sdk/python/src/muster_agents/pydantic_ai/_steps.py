@@ -1,4 +1,7 @@
-"""Runs the steps of one pydantic-ai run, and decides which model requests the next try repeats."""
+"""Runs the steps of one pydantic-ai run, and decides which model requests the next try repeats.
+
+A *scope* is the in-memory state of the handler or of one of its operations, such as a step.
+"""
 
 import json
 from collections.abc import Awaitable, Callable
@@ -19,6 +22,7 @@ from .._worker.task import Task
 class StepResult(TypedDict, total=False):
     """The result that a step records. The fields of type `Any` are encoded by a `Codec`."""
 
+    # Whether the step has written its response or result to the task's stream.
     shown: bool
     usage: Any
     changed: dict[str, str]
@@ -84,6 +88,8 @@ class Steps:
             raise
 
         replay = self.task._attempt.replay
+        # This is the step that has just returned. If it contains other operations, it may have had side
+        # effects.
         scope = replay.failures.last_ended
         if not scope or replay.records.children_of(scope.key):
             self.mark_unrepeatable()
@@ -99,6 +105,7 @@ class Steps:
 
     def was_begun_by_older_library(self) -> bool:
         records = self.task._attempt.replay.records.all()
+        # Older releases recorded no digest (hash of the arguments) for a step.
         return any(record.get("name") == "model" and "digest" not in record for record in records)
 
     def mark_unrepeatable(self) -> None:
@@ -117,4 +124,5 @@ class Steps:
         if not self._repeatable:
             make_fatal(error)
         for scope in self._repeatable:
+            # Treat the step as the cause of the error, so that the next try runs it again.
             self.task._attempt.replay.failures.blame(scope, error)

@@ -63,4 +63,5 @@ class WatchedStream:
 def invalidate_truncated_call(response: ModelResponse) -> None:
     last = response.parts[-1] if response.parts else None
     if response.finish_reason in ("length", "content_filter") and isinstance(last, ToolCallPart):
+        # Empty arguments would run the tool with its defaults, so replace them with invalid JSON.
         last.args = last.args or TRUNCATED_ARGUMENTS

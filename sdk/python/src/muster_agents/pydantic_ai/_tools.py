@@ -1,4 +1,10 @@
-"""Records each call of a pydantic-ai tool or its `args_validator` as a step, and each approval as a question."""
+"""Records each call of a pydantic-ai tool or its `args_validator` as a step, and each approval as a question.
+
+The `View` writes the agent's text, tool calls and results to the task's output stream. A *capability* is a
+pydantic-ai plugin. `mark_unrepeatable` notes that something with a side effect has happened, so the next try
+must reuse the earlier model responses. A `ChangeDetector` notices changes to the run's `deps`, which a replay
+would lose.
+"""
 
 from dataclasses import dataclass, replace
 from functools import partial
@@ -128,6 +134,7 @@ class _RecordedToolset(WrapperToolset[Any]):
         recorded = await self.steps.run(f"tool {id}", execute)
         if recorded.get("shown", True):
             self.view.mark_result_shown(id)
+        # An older release recorded this step in a different format.
         if "result" not in recorded:
             return self._legacy_result(recorded)
         return await call.finish(recorded, self._mark_unrepeatable_unless_retry)

@@ -1,6 +1,8 @@
 """Counts the requests of pydantic-ai's models, including the requests of delegates.
 
 A *delegate* is another agent that a tool runs directly, so its requests are not recorded as steps.
+
+The *meter* reports the counts to the server, which applies rate limits and budgets to them.
 """
 
 from collections.abc import AsyncIterator, Iterator

@@ -2,6 +2,10 @@
 
 To *show* something is to write it to that stream. Anything that the agent may still reject or change is
 *withheld* until it is certain.
+
+A *part* is one item in a task's output stream, such as some text or a tool call. A *capability* is a
+pydantic-ai plugin. `Phases` keeps the messages of one response apart if the model labels them, for example as
+commentary.
 """
 
 from collections.abc import Iterable, Sequence
@@ -116,7 +120,8 @@ class View:
     def mark_result_shown(self, id: str) -> None:
         self._open_calls.pop(id, None)
 
-    # These methods write in their own steps, because agents may run in parallel.
+    # Each of these methods starts a step for its writes. Another agent may be running in parallel, and the
+    # library rejects output outside a step while other steps are open.
 
     async def show_response(self, response: ai.ModelResponse, tools: Sequence[ToolDefinition]) -> None:
         """Shows a response after the hooks have accepted or replaced it."""
