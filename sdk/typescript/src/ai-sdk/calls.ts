@@ -1,4 +1,7 @@
 // Tracks which tool calls are still incomplete, or have no result, in the task's stream. It does no I/O.
+//
+// A part is an item in the task's stream. A tool call is incomplete while its arguments are still being streamed or
+// validated. `extra` adds fields to a part that only the AI SDK's clients read.
 
 import type { ModelMessage, ToolResultPart } from "ai";
 import { asText, type Part } from "../client/values.js";

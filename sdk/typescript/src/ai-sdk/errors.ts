@@ -1,4 +1,7 @@
 // Decides which errors fail a task, which are retried, and which are reported to the model.
+//
+// The worker treats three errors specially: `Fatal` fails the task without a retry, `Retry` asks for another try after
+// a delay, and `Interrupted` stops a handler whose task was cancelled or released from the worker.
 
 import * as ai from "ai";
 import { asText, type Fields, isFields } from "../client/values.js";

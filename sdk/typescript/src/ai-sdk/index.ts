@@ -3,6 +3,9 @@
 // After a crash or a long wait, Muster runs the handler again from the start (a replay), and the AI SDK runs its whole
 // loop again. Each model request and tool call is therefore wrapped in a step, whose result is recorded. In a replay,
 // finished steps return their recorded results.
+//
+// A turn is the task that answers one message of a conversation. The agent's memory is the list of messages that one
+// turn saves for the next turn.
 
 import * as ai from "ai";
 import type { Json } from "../client/values.js";
@@ -121,6 +124,8 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
 
   const agentRun = new AgentRun(task, approver, quiet, cost);
   const steering = isSteered ? new Steering(agentRun) : undefined;
+  // `start` calls the AI SDK with the wrapped model and tools. The fourth argument says whether the messages come from
+  // the conversation's history.
   const start = starterOf(agentRun, isAgent ? agent : undefined, settings, input === undefined, steering);
 
   const defaultMemoryName = input === undefined ? `ai-sdk${id ? `:${id}` : ""}` : null;
@@ -157,6 +162,8 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
       const added = await result.responseMessages;
       history.push(...(steering?.mergeInto(added) ?? added));
       await agentRun.writeMissingParts(added);
+      // The AI SDK stops when it needs an approval or the result of a client-side tool. Ask the client, and then
+      // continue.
       const answers = await answersTo(agentRun, await result.finalStep);
       if (answers.length === 0) return Promise.resolve(result.output).catch(throwFatalIfSdkError);
       history.push({ role: "tool", content: answers });
@@ -190,6 +197,7 @@ async function writeSummary(
   { model, headers, providerOptions, maxRetries, timeout, abortSignal }: Settings,
   messages: ai.ModelMessage[],
 ): Promise<string | undefined> {
+  // `true` makes the run quiet, so that it streams no output.
   const agentRun = new AgentRun(outer.task, outer.approver, true, outer.cost);
   await agentRun.begin(["summary", ...identity]);
 

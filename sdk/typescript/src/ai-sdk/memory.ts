@@ -75,6 +75,7 @@ export async function readMessages(
  * would reject the merged message too, in this turn and in all later turns.
  */
 function messagesOf(history: History): ModelMessage[] {
+  // `suspect` marks a user message that a guardrail may have rejected.
   if (history.at(-2)?.suspect) {
     const earlier = (history.slice(0, -1) as History).aiSdk() as ModelMessage[];
     if (earlier.at(-1)?.role === "user") {

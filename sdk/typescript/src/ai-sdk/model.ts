@@ -49,6 +49,7 @@ export function recordedModel(
     const { chunks, response } = await run.step(
       { name: "model", retries: maxRetries, backoffMs: BACKOFF_MS },
       async (): Promise<RecordedResponse> => {
+        // Wait until the task's rate limits allow one more request.
         await acquire(run.attempt, { requests: 1 });
         const usage = new ReportedUsage();
         try {
@@ -64,6 +65,7 @@ export function recordedModel(
     );
 
     for (const chunk of chunks) {
+      // Track the call, so that its completion and its result are later written to the task's stream exactly once.
       if (chunk.type === "tool-call") run.calls.begin(chunk.toolCallId, isComplete(chunk));
     }
 

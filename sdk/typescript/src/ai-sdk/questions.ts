@@ -1,5 +1,8 @@
 // Asks the client for the input that the AI SDK has stopped to wait for: tool approvals, and the results of client-side
 // tools.
+//
+// A quiet run is a call of `run()` that does not write the model's output to the task's stream. `run.calls` tracks
+// which tool calls already have a result in that stream.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import type { JSONValue, StepResult, ToolContent, ToolSet, TypedToolCall } from "ai";

@@ -1,5 +1,9 @@
 // Wraps the user's AI SDK settings, so that model requests, tools, approval decisions and callbacks run as recorded
 // steps.
+//
+// `run` is the state of one call of Muster's `run()`. A function named `recorded...` wraps its argument in a step, so
+// that a replay returns the stored result. Steering messages are messages that the user sends while the task is
+// running. They are added to the next model request.
 
 import * as ai from "ai";
 import { type Fields, isFields } from "../client/values.js";

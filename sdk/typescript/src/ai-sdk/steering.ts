@@ -38,9 +38,11 @@ export class Steering {
 }
 
 async function takeUnread(attempt: Attempt): Promise<string> {
-  // Take no messages while earlier work is being replayed, which happens if steering was enabled after the task began.
-  // The next model response would come from its record, so no model would see the messages.
+  // `isReplaying` is true while the handler repeats work of an earlier attempt. This step can be new at such a point if
+  // steering was enabled after the task began. Take no messages then, because the next model response is a stored one,
+  // and no model would see the messages.
   if (attempt.scope().path.some((scope) => scope.isReplaying)) return "";
+  // `attempt.messageIds` holds the ids of the messages that the task has already read.
   const unread = (await readSteering(attempt)).filter(({ id }) => !attempt.messageIds.has(id));
   for (const { id } of unread) attempt.messageIds.add(id);
   for (const { id, content } of unread) await attempt.write({ type: "message", id, text: content });

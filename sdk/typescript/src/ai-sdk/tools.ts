@@ -1,5 +1,9 @@
 // Runs each tool execution as a step, whose result is recorded so that a replay does not run the tool again. Decisions
 // about whether a call needs approval are recorded in the same way.
+//
+// `run.write` adds parts (items such as tool results) to the task's output stream. `extra` adds fields to a part that
+// only the AI SDK's clients read. `outcomeOf` captures a function's result or error as data that a step can store, and
+// `valueOf` returns that result or throws that error again.
 
 import type { Tool, ToolExecutionOptions, ToolSet } from "ai";
 import { asText } from "../client/values.js";
@@ -59,6 +63,7 @@ function recordedTool(run: AgentRun, name: string, tool: Tool): Tool {
 
   async function execute(input: unknown, options: Options): Promise<unknown> {
     const id = options.toolCallId;
+    // Get the part that marks the call's arguments as complete, unless the stream already has that part.
     const call = run.calls.complete(id, name, input);
     run.calls.markResult(id);
     const recorded = await run.step({ name, id }, async () => {

@@ -1,4 +1,7 @@
 // The errors that a handler throws to end its task, and the error with which the library interrupts a handler.
+//
+// A task is parked when its worker releases it during a long wait. The handler is then interrupted, and is replayed
+// when the wait has ended.
 
 import { inspect } from "node:util";
 import { MusterError, TaskFailed, Unavailable } from "../client/errors.js";

@@ -1,5 +1,9 @@
 // Defines the `task` object that a handler receives, and connects each of its methods to the operation that implements
 // it.
+//
+// To park a task is to release it from the worker during a long wait. A turn is the task that answers one message of a
+// conversation. A part is an item in the task's output stream. `awaitedLater` keeps Node from reporting an unhandled
+// rejection if the handler awaits a promise late.
 
 import { pathOf } from "../client/http/api.js";
 import { Attachments, type HistoryFiles } from "../client/history/attachments.js";
@@ -554,6 +558,8 @@ export async function readHistory(
   const bounds = { ...(after && { after }), ...(last !== undefined && { last: String(last) }) };
   const query = new URLSearchParams({ ...bounds, files: "reference" });
   const turns = await attachments.loadTurns(await api.turns(`${pathOf("tasks", id)}/history?${String(query)}`));
+  // The second argument is true if an older library began this task. The history then keeps that library's format, so
+  // that the replay sees the same values.
   return historyOf(
     turns.map((turn) => (turn.id === id ? { ...turn, parts: [] } : turn)),
     replay.records.olderKeys.size > 0,

@@ -1,4 +1,9 @@
 // The `Worker` class, which registers handlers, connects to the server, and shuts down gracefully on a signal.
+//
+// A capability is a named kind of task that a handler serves, and a slot is the capacity to run one task. Each
+// `Consumer` is one connection that receives the tasks of one capability. The watchdog is a background thread that
+// renews claims and answers health probes. `unwinding` tracks the handlers that were interrupted but have not returned
+// yet. The signer holds the key for signing price offers.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { Api } from "../client/http/api.js";

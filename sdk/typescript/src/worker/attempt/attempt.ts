@@ -5,6 +5,11 @@
 // outcome for a replay. A commit sends changed records to the server, and usually makes the output written so far
 // final. A claim is the worker's exclusive right to run the task. To park a task is to release it while it waits, so
 // that it occupies no worker.
+//
+// Final output stays in the task's stream for good, whereas a new attempt retracts all other output. A commit makes
+// output final by writing a marker to the stream, the `step` part. `replay.root` is the handler's own scope, and
+// `replay.outbox` is the queue of unsent requests. The supervisor (`supervisor.ts`) runs the handler and decides when
+// to park the task. A budget is a limit on usage, such as tokens. A slot is a worker's capacity to run one task.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -76,6 +81,7 @@ export class Attempt {
   readonly hasMoved: boolean;
   readonly outcomes: Outcomes;
   readonly children = new Children(this);
+  // The queues of external events for `task.receive`, one for each event name.
   readonly inboxes = new Inboxes();
   /** The question ids that this task has already used. */
   readonly questionIds = new Set<string | undefined>();
@@ -163,12 +169,14 @@ export class Attempt {
 
   /** Whether a step has to check the budget with the server before it starts. */
   get checksBudget(): boolean {
+    // `lastOrder` counts the operations that have ended, so 0 means that the handler has only just started.
     const isCoveredByClaim = this.replay.records.lastOrder === 0 && performance.now() < this.#budgetCheckedUntil;
     return (this.#hasBudget && !isCoveredByClaim) || this.isBudgetSpent;
   }
 
   /** Loads the task's step records, including the pages that did not fit into the claim. */
   async load(): Promise<void> {
+    // A checkpoint is a single document in which an older library saved the task's progress instead of records.
     const { records: first, checkpoint } = this.#unloadedClaim ?? {};
     this.#unloadedClaim = undefined;
     if (!first && !checkpoint) return;
@@ -180,6 +188,7 @@ export class Attempt {
     this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, this.replay.now);
     this.inboxes.restore(this.replay.records);
     for (const { question, state, attempt, order } of this.replay.records.all()) {
+      // A record whose `attempt` is 0 was copied from the original task, of which this task is a retry.
       if (!attempt) this.lastInheritedOrder = Math.max(this.lastInheritedOrder, order ?? 0);
       for (const id of [question, ...(state?.former_ids ?? [])]) this.questionIds.add(id);
       this.messageIds.add(state?.message);
@@ -265,6 +274,7 @@ export class Attempt {
     this.changed.notify();
 
     try {
+      // `false` says that the operation has not yet waited for other steps of the same name. See `#matchRecordLater`.
       const isMatched = replay.matchRecord(scope, false);
       // All branches that start together must be registered before any of them writes output or ends.
       await Promise.resolve();
@@ -329,6 +339,7 @@ export class Attempt {
     if (condition()) return;
 
     this.replay.setWait(scope, wait);
+    // `participant` is set if the operation is in `task.race`, where concurrent branches compete to finish first.
     const { participant } = scope;
 
     // In a replay, the child that this call is creating may already exist and have ended. The race must therefore treat
@@ -408,6 +419,7 @@ export class Attempt {
    * Writes the recorded output of an operation that finished in an earlier attempt, unless the stream already has it.
    */
   async replayOutput(scope: Scope, record: StepRecord): Promise<void> {
+    // `attempt === 0` means that this task is a retry, and that the record was copied from the original task.
     if (record.state?.output_omitted && record.attempt === 0) {
       warn(
         `task ${this.task.id}: step '${record.name}' wrote too much output to store. This retry reuses the step's ` +
@@ -514,6 +526,7 @@ export class Attempt {
     const root = this.scope();
     if (root.open.size === 0) return root;
     const [only, other] = this.replay.working;
+    // A scope gets its `order` when it ends, so a step without an `order` is still running.
     if (only?.operation.kind === "step" && only.order === undefined && !other) return only;
 
     // Fail the task explicitly. Throwing `Fatal` from an event listener would end the process.

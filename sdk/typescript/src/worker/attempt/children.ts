@@ -3,6 +3,10 @@
 //
 // The class also detects children that cannot start because their parent occupies the worker's slot. The parent is then
 // parked (released while it waits) to free the slot.
+//
+// A slot is a worker's capacity to run one task. A budget is a spending limit. A `refusal` is the server's error for
+// one child of a batch. A DID (decentralized identifier) is an agent's public address, which must be resolved to the
+// agent's id. The supervisor is the loop that watches the handler and parks the task.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { pathOf } from "../../client/http/api.js";
@@ -34,6 +38,8 @@ const FIRST_WATCH_MS = 100;
 /** How often a task that cannot be parked retries a child whose price did not fit the budget. */
 const BUDGET_POLL_MS = 5_000;
 
+// `request.record` is the number of an earlier call's record. It is set if the new child is to continue the work of
+// that call's child.
 export interface ChildCreation {
   request: { task: Fields; record: number | undefined };
   /** Whether the child is still needed. */
@@ -154,6 +160,8 @@ export class Children {
     await pause(FIRST_WATCH_MS);
     if (attempt.hasEnded) return;
 
+    // `replay.waits` lists what the handler's operations wait for, and `until` is the end of a timer.
+    // `replay.listening` lists the `task.messages` loops, which wait for a message from the user.
     const wakesSoon = replay.waits.some(({ until = Infinity }) => until < replay.now() + WATCH_MS);
     if (replay.attempt === 1 || !(wakesSoon || replay.listening.length > 0)) await pause(WATCH_MS);
 
@@ -170,6 +178,8 @@ export class Children {
   async #refreshBlocked(): Promise<void> {
     const { api, task, transport, changed } = this.#attempt;
     const path = `${pathOf("tasks", task.id)}/children/queued`;
+    // `for_rule` lists the children that one of the server's limit rules holds back. `for_worker` lists the children
+    // that wait for a free worker. Parking helps the second group only if this worker has no free slot.
     const queued = await api.request<{ for_rule: string[]; for_worker: string[] }>("GET", path);
     this.#blockedChildIds = new Set([...queued.for_rule, ...(transport.needsSlot ? queued.for_worker : [])]);
     if (this.areBlocked) changed.notify();

@@ -114,8 +114,8 @@ export class Outcomes {
   }
 
   /**
-   * Refreshes in the background. Errors are ignored, because the task is eventually parked, and its next claim includes
-   * the outcomes.
+   * Calls `refresh` in the background, and ignores errors. If the refresh fails, the task is eventually parked
+   * (released from the worker while it waits), and its next claim includes the outcomes.
    */
   refreshSoon(): void {
     if (this.#listeners.size > 0) this.refresh().catch(() => {});

@@ -1,4 +1,7 @@
 // The reasons for interrupting a handler, and how they are derived from the server's messages.
+//
+// A task is parked when its worker releases it during a long wait. A revocation is the server's message that it has
+// taken the claim away from the worker.
 
 /**
  * The reason why a handler is being stopped. If the reason is "parked" or "shutdown", the task continues later in a new

@@ -1,6 +1,12 @@
 // Runs a handler and reports the outcome to the server. The task is completed, failed, released for another worker, or
 // parked. To park a task is to release it while it waits, and to tell the server when to wake it. A slot is the
 // capacity of a worker to run one task. In a handover, a worker that is shutting down releases the task between steps.
+//
+// An operation is a step, call, sleep or other wait of the handler. Each running operation has a scope (its state in
+// memory) and a record (its stored outcome). `replay.root` is the handler's own scope. `replay.working` holds the
+// operations that are running code, and `replay.waits` describes what the other operations wait for. A race
+// (`task.race`) runs several branches concurrently. Steering messages are messages that a user sends to a running task,
+// and `replay.listening` holds the loops that wait for them. A budget is a limit on usage or spending.
 
 import { inSpan } from "../../client/tasks/tracing.js";
 import { type Attempt, warn } from "./attempt.js";
@@ -62,6 +68,7 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
     const outcome = attempt.hasEnded ? undefined : await runHandler(attempt, handler, timeoutMs);
     if (outcome && "error" in outcome && !attempt.fatalError) return await fail(attempt, outcome.error);
     if (outcome && "output" in outcome) {
+      // Fail or warn if this replay took a different path through the handler than an earlier attempt did.
       attempt.replay.checkOutput(attempt.replay.root);
       attempt.reportUnreachedRecords(attempt.replay.root);
     }
@@ -132,6 +139,8 @@ async function runHandler(
         return returned;
       }
 
+      // The handler is idle if all its operations are waiting, or if the remaining operations can safely be
+      // interrupted.
       const isIdle = replay.isWaiting || (!returned && (awaitsBackoff(attempt) || mayInterruptListeners(attempt)));
       if (!isIdle || children.isSending || outcomes.messageReaders > 0) {
         await changed.wait();
@@ -184,6 +193,7 @@ function startTimeout(attempt: Attempt, ms: number): NodeJS.Timeout {
 export function abortWith(attempt: Attempt, error: Error, reason: StopReason): void {
   if (attempt.hasEnded) return;
   for (const scope of attempt.replay.working) {
+    // Record the error for each step that has been matched to a record (`key`) and has not ended yet (`order`).
     if (scope.operation.kind === "step" && scope.key && scope.order === undefined) {
       attempt.replay.recordFailure(scope, error, { error: errorToJson(error) });
     }
@@ -210,10 +220,14 @@ async function holdSlotUntilChange({ replay, changed, transport, outcomes, child
   if (await hasChanged(SHORT_HOLD_MS)) return true;
 
   const { waits } = replay;
+  // `areBlocked` means that a child cannot start, and may need this slot. A call sets `keepsSlot` while it copies a
+  // running child's output. A step sets `needsNewAttempt` if its failed try wrote output, which only a new attempt can
+  // retract.
   if (!children.areBlocked && waits.some(({ keepsSlot }) => keepsSlot?.())) return hasChanged();
   if (children.areBlocked || waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
   if (wakesSoon()) return hasChanged();
   if (children.budgetWaitMs > 0) return false;
+  // Only long timers remain, so nothing can end soon.
   if (waits.every(({ until, event }) => until !== undefined && event === undefined)) return false;
 
   const holds = Math.min(HOLDS_MAX, Math.ceil((replay.records.size + 1) / RECORDS_PER_HOLD));
@@ -235,6 +249,7 @@ function park(attempt: Attempt, { waits, listensForMessages, blocksChild }: Park
     .map((name) => [name, attempt.inboxes.forName(name).knownNumber]);
 
   const { budgetWaitMs, hasQueued } = attempt.children;
+  // A wait without any field is a call whose child has not been created yet. The task then needs a timer to try again.
   const awaitsCreation =
     tasks.length === 0 && waits.some(({ question, event, until }) => !question && !event && until === undefined);
   const lacksCapacity = awaitsCreation && (hasQueued || budgetWaitMs === 0);
@@ -261,6 +276,7 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
     // attempt sends a chunk, so send one.
     await attempt.send("stream_chunk", { part: { type: "step" }, idempotency_key: "end" });
   }
+  // Send the values that `task.keep` has saved for later tasks of the conversation.
   await sendStates(attempt);
   await attempt.send("complete", { output });
 }
@@ -270,6 +286,7 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
  * still retried, because the step may just as well have been a harmless notification.
  */
 function warnOfRollback(attempt: Attempt): void {
+  // A record has the `cleanup` flag if its step completed after another operation had failed.
   const step = [...attempt.replay.records.all()].reverse().find(({ cleanup }) => cleanup);
   if (!step) return;
   warn(
@@ -280,6 +297,9 @@ function warnOfRollback(attempt: Attempt): void {
 
 async function fail(attempt: Attempt, error: unknown): Promise<void> {
   const { replay } = attempt;
+  // Mark the failed operations, so that the next try runs them again. `failed[0]` is the operation that threw `error`,
+  // if any. Its `exhausted` flag means that another try is pointless, for example because the step has used all its
+  // retries.
   const failed = replay.failures.prepareRetry(error, replay.root);
   if (!isFatal(error) && !failed[0]?.state?.exhausted) warnOfRollback(attempt);
   await flush(attempt);

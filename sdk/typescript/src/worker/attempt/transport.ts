@@ -1,5 +1,8 @@
 // The interface between an attempt (one run of a handler) and the server. The attempt receives a claim, which gives it
 // the exclusive right to run a task, and sends actions, such as writing output or completing the task.
+//
+// A slot is a worker's capacity to run one task. A hosted agent is an agent whose code Muster runs in its own host
+// process. A budget is a limit on usage, such as tokens. A turn is the task that answers one message of a conversation.
 
 import { type Api, pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
@@ -19,6 +22,7 @@ export interface Transport {
   readonly needsSlot: boolean;
   /** The functions that a test runs in place of steps, by step name. */
   readonly stepMocks?: ReadonlyMap<string, (...args: unknown[]) => unknown>;
+  // Holds the key with which the agent signs price offers.
   readonly signer?: Signer;
   /**
    * Whether an uncaught exception fails the attempt that caused it. It is not set for hosted agents, whose host process
@@ -32,7 +36,9 @@ export interface Transport {
 export interface Claim {
   task: TaskView;
   attempt: number | undefined;
+  // The sequence number of the last chunk in the task's output stream, or 0 if the stream is empty.
   last_seq: number;
+  // The progress that an older library saved in a single document, instead of one record for each step.
   checkpoint?: { state: Checkpoint | null } | null | undefined;
   records?: RecordPage | undefined;
   /**

@@ -1,5 +1,8 @@
 // Takes payment for a task. The payment is either a fixed price that the handler declares, or amounts that the handler
 // bills with `task.charge`. The client limits those charges with the task's `up_to` option.
+//
+// Amounts are computed in millionths ("micros"). Escrow is money that the server holds for the task until the task
+// ends. A charge runs as a step: the server stores a record of it, so that a replay does not charge again.
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import type { Amount } from "../../client/tasks/options.js";
@@ -19,6 +22,7 @@ const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.
  */
 export function requirePrice(attempt: Attempt, price: bigint): void {
   const { task, replay } = attempt;
+  // No payment is due in a dry run (`muster-agents check`), or if a negotiated agreement covers the task.
   if (attempt.isCheck || task.agreement_id || isOwnTask(attempt)) return;
 
   // The task has already recorded work, so it keeps its original price even if the handler's price has gone up since.
@@ -54,6 +58,7 @@ export async function charge(attempt: Attempt, rawAmount: Amount): Promise<void>
 
   await attempt.operation(operation, async (scope, record) => {
     if (isFinished(record)) return replayOutcome(attempt, scope, record);
+    // Inside `task.race`, wait until no other branch of the race can have finished before this charge.
     if (scope.participant) await orderStep(attempt, scope, scope.participant);
     attempt.throwIfEnded(scope);
 

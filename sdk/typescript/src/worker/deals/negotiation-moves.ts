@@ -1,5 +1,8 @@
 // Reads a price negotiation from the server, and signs and sends the next move of the buyer or the seller. A move is a
 // counter-offer, an acceptance or a rejection.
+//
+// The buyer is the client agent, and its offers are bids. The seller's offers are asks. `round` is the number of offers
+// so far. Amounts are computed in millionths ("micros"). A statement is the exact text that an agent signs.
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import { type Api, pathOf } from "../../client/http/api.js";

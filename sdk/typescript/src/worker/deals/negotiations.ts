@@ -93,6 +93,7 @@ export async function negotiate(attempt: Attempt, agent: AgentTarget, options: N
   const seller = agentName(agent);
   const capability = options.capability ?? (isFields(agent) ? agent.capability : undefined);
   const terms = capability ? { capability } : {};
+  // `requestStep` runs a server request as a step. A replay uses `about` to tell steps of the same name apart.
   const about = [toDecimal(offer), toDecimal(limit), terms];
 
   // A retried task may inherit a negotiation that was withdrawn or has expired. The loop then opens a new negotiation.
@@ -104,6 +105,7 @@ export async function negotiate(attempt: Attempt, agent: AgentTarget, options: N
 
     let progress: NegotiationProgress;
     do {
+      // Wait for the server's next event about this negotiation, such as a counter-offer.
       await receiveDeal(attempt, id);
       progress = await requestStep(attempt, { name: "answer the seller", id }, async () => {
         const next = await respondToSeller(attempt, id, limit);

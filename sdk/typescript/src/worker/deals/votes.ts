@@ -1,4 +1,7 @@
 // Opens a team's vote and waits for its result, and casts a member's ballot.
+//
+// A team is a group of agents. `requestStep` runs a server request as a step, so that a replay does not repeat the
+// request. A replay uses the step's `about` value to tell steps of the same name apart.
 
 import { type Api, pathOf } from "../../client/http/api.js";
 import type { Team } from "../../client/agents/accounts.js";
@@ -57,6 +60,7 @@ export async function vote(
 
   for (;;) {
     const id = await requestStep(attempt, { name: `vote in ${team}`, about: [question, options] }, open);
+    // Wait for the event in which the server announces the result of the vote.
     const result = await receiveDeal(attempt, id, timeoutMs + DAY_MS);
     // The server withdraws a vote when the task that opened it ends. This task is therefore a retry that has inherited
     // the old vote, and must open a new one.

@@ -1,6 +1,10 @@
 // Implements the steps that start work without waiting for it: background child tasks, schedules and instructions. An
 // instruction is a message that starts a turn of a conversation but is hidden from the end user. The step that sets a
 // conversation's title is also here.
+//
+// A turn is the task that answers one message of a conversation. `runOnce`, `libraryStep` and `deliveryStep` each run a
+// function as a step, so that a replay does not repeat the function. A `deliveryStep` also runs if the task has used up
+// a budget (a limit on usage).
 
 import { pathOf } from "../../client/http/api.js";
 import { declare } from "../../client/tasks/declarations.js";
@@ -48,6 +52,7 @@ export async function start(
 ): Promise<string> {
   if (stream) throw new Fatal(ONLY_CALLS_STREAM);
 
+  // `recordedAs` is the name under which the target appears in the step's record.
   const { target, type, options, recordedAs } = resolveTarget(callee, rest);
   warnOfOwnKey(rest);
   const input = checkedJson("a child's input", rawInput);
@@ -64,6 +69,7 @@ export async function start(
     name: `start ${recordedAs}`,
     id: `${id || digest(inputIdentity(input, options.files))}${ID_SUFFIX}`,
   };
+  // `variant` is a hash that lets a replay tell apart two children that run different capabilities of the same agent.
   const operation = { ...operationOf(identity, []), variant: id ? undefined : variantOf(recordedAs, options) };
   const { child, request } = (await runOnce(attempt, operation, create, {})) as StartedChild;
 

@@ -1,6 +1,16 @@
 // Implements `task.call`, which runs one child task, and `task.map`, which runs one child task for each input. The
 // server stores a record for each child. When the handler runs again from the start (a replay), the record leads it to
 // the existing child.
+//
+// Each call runs in a scope, which is its state in memory. A commit stores records on the server, and makes the output
+// that has been streamed so far final, so that a later attempt cannot retract it. `scope.final` holds final output, and
+// `scope.buffered` holds output that is still unsent. A digest is a hash of a call's target and input. A record's
+// `order` is the position of its call among the operations that have ended. A record's `attempt` is 0 if this task is a
+// retry and the record was copied from the original task.
+//
+// In `task.race`, several branches run concurrently and the first to finish wins. A call in a race has a `participant`,
+// which tracks the time that the call's branch has reached. `orderOutcome` delays such a call until no other branch can
+// have finished earlier.
 
 import { pathOf } from "../../client/http/api.js";
 import type { TaskFailed } from "../../client/errors.js";
@@ -104,6 +114,8 @@ export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
  */
 function creationRequest(task: Fields, key: string, record: StepRecord | undefined): ChildCreation["request"] {
   const suffix = record?.status === "withdrawn" ? `-${record.tries}` : "";
+  // The new child continues the earlier child's work in two cases: a retry has inherited an unfinished call
+  // (`pending`), or this same task cancelled the call (`withdrawn`).
   const continues = record?.status === "pending" || (record?.status === "withdrawn" && record.attempt);
   return {
     task: { ...task, key: digest(key) + suffix },
@@ -342,6 +354,8 @@ class MapRun {
     const orderOf = (index: number): number => this.record(index).order ?? 0;
     const indexes = (this.#recordedPulls.get(pullNumber) ?? []).sort((a, b) => orderOf(a) - orderOf(b));
     const records = indexes.map((index) => this.record(index));
+    // A record has `marks` once its output is final in the stream. The output of the other records must be written
+    // again.
     const unwritten = records.filter(({ marks }) => !marks);
     this.#attempt.replay.setOrder(scope, records.at(-1)?.order);
 
@@ -356,6 +370,7 @@ class MapRun {
 
   async #run(scope: Scope, pullNumber: number): Promise<number[]> {
     this.#currentPull = scope;
+    // If children are already open, this pull continues an earlier wait, as an operation with a stored record does.
     scope.isRestored = this.#openChildren.size > 0;
     for (;;) {
       this.#createMore();

@@ -1,4 +1,8 @@
 // Implements `task.defer`, which registers a cleanup task that the server submits when this task ends.
+//
+// For example, a handler that reserves a seat can defer a task that releases the seat. Registering and withdrawing a
+// cleanup both run as steps (`runOnce`), so that a replay does not repeat them. A scope is the state of a running step,
+// and its `key` identifies the step's stored record. A budget is a limit on usage, such as tokens.
 
 import { pathOf } from "../../client/http/api.js";
 import { warnOfUnknown } from "../../client/tasks/options.js";

@@ -1,5 +1,10 @@
 // Implements `task.receive`, which waits for an external event, and `task.url`, which creates a callback URL for such
 // events.
+//
+// Each `task.receive` has a scope (its state in memory) and a record (its stored outcome, which a replay reuses). An
+// inbox holds the fetched events of one name, and the scopes that wait for them. `inbox.isCurrent` is true if the
+// server is known to have no further events. A task is parked when its worker releases it during a long wait. In a race
+// (`task.race`), several branches run concurrently and the first to finish wins.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { pathOf } from "../../client/http/api.js";
@@ -106,6 +111,7 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
     const isFromOlderLibrary = ownScope !== undefined && replay.records.olderKeys.has(ownScope.key);
     return event ? eventOf(event, isFromOlderLibrary) : options.default;
   } finally {
+    // Leave the inbox. If the handler did not get the event, put the event back and wake the other receivers.
     if (ownScope && !attempt.hasEnded) attempt.wakeAll(inboxes.withdraw(ownScope, replay.records));
   }
 }
@@ -141,6 +147,8 @@ async function runReceive(
   }
 
   await awaitEvent(attempt, scope, inbox, until);
+  // An event is timely if it arrived before the timeout. In a race, `orderOutcome` and `orderTimer` wait until no other
+  // branch can have finished before this event or timeout.
   const first = inbox.timelyEventFor(scope);
   if (first) await orderOutcome(attempt, scope, Date.parse(first.at), first.number);
   else await orderTimer(attempt, scope, until ?? 0);

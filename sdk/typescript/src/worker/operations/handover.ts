@@ -1,6 +1,10 @@
 // Implements the handover of a task from a worker that is shutting down (draining) to another worker. The draining
 // worker does not start new steps, because it might have to interrupt them. Once the running steps have ended, the
 // supervisor releases the task.
+//
+// A scope is the state of a running operation, such as a step. Scopes form a tree: `open` holds a scope's children,
+// `path` leads from the handler down to the scope, and `replay.root` is the handler's scope. In a race (`task.race`),
+// several branches run concurrently and the first to finish wins. A scope has a `participant` if it belongs to a race.
 
 import type { Attempt } from "../attempt/attempt.js";
 import type { Scope } from "../replay/scope.js";

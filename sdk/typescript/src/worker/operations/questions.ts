@@ -1,5 +1,9 @@
 // Implements `task.ask` and `task.approve`, which send a question to the task's client. A replay gets the recorded
 // answer.
+//
+// Each question has a scope (its state in memory) and a record (its stored outcome). A part is an item in the task's
+// output stream. To park a task is to release it from the worker while it waits. In a race (`task.race`), several
+// branches run concurrently. `orderTimer` and `orderOutcome` then wait until no other branch can have finished earlier.
 
 import { MusterError } from "../../client/errors.js";
 import { asText, type Fields, type Part } from "../../client/values.js";
@@ -64,6 +68,7 @@ async function runQuestion(
   question: Fields,
   send: SendQuestion,
 ): Promise<void> {
+  // Clients show an approval as a request to allow a tool call. If the caller names no tool call, write one for it.
   const writesCall = question.kind === "approval" && !question.call;
   const call = `approval_${digest([attempt.task.id, scope.key])}${scope.tries > 1 ? `-${scope.tries}` : ""}`;
   const parts: Part[] = writesCall
@@ -72,6 +77,7 @@ async function runQuestion(
 
   let id = record?.status === "waiting" ? record.question : undefined;
   if (id) {
+    // An earlier attempt has asked the question, so the stream already contains these parts.
     scope.final = parts;
   } else {
     id = unusedId(attempt, name.slice(0, QUESTION_ID_CHARS));

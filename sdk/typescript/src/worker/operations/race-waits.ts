@@ -2,6 +2,10 @@
 // and each operation in a branch is a participant. A participant is held back while an operation in another branch (a
 // competitor) could still turn out to have ended earlier. `replay/race-order.ts` has the rules, and this file does the
 // waiting.
+//
+// A scope is the state of a running operation. `scope.participant` is unset outside races, and `scope.isRestored` is
+// true if an earlier attempt stored a record of the operation. Each branch has a virtual clock, which shows the time
+// that the branch would have reached if the task had resumed promptly. A position is a time on such a clock.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Attempt, warn } from "../attempt/attempt.js";
@@ -27,6 +31,7 @@ export async function orderOutcome(attempt: Attempt, scope: Scope, storedAt?: nu
     const end = participant.positionOf(storedAt ?? attempt.replay.now(), eventNumber);
     await holdForCompetitors(attempt, scope, participant, end);
   } else if (scope.isRestored) {
+    // The wait is outside any race, but a branch may be awaiting its promise. That branch's clock then needs this time.
     scope.storedEnd = storedAt;
   }
 }
@@ -41,6 +46,7 @@ export async function orderTimer(attempt: Attempt, scope: Scope, until: number):
 /** Call this before a step's function runs. */
 export async function orderStep(attempt: Attempt, scope: Scope, participant: RaceParticipant): Promise<void> {
   await holdForCompetitors(attempt, scope, participant, participant.position(attempt.replay.now()), "step");
+  // Restart the branch's clock. `false` says that the step did not wait for an outcome or a timer.
   participant.resume(attempt.replay.now(), false);
   attempt.changed.notify();
 }
@@ -77,6 +83,7 @@ export async function holdForCompetitors(
 
     // Do not query the server before a step. That would be expensive, and starting a step does not decide the race.
     const competitors = reason === "step" ? [] : [...participant.competitors()];
+    // Find the waiting competitors whose state was last fetched from the server before `knownUntil`.
     const stale = competitors.filter(({ mayHaveEnded, checkedAt }) => mayHaveEnded && checkedAt < knownUntil);
     if (stale.length === 0) break;
     await refreshWaits(attempt, stale);
@@ -89,8 +96,8 @@ function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldRea
   const { replay } = attempt;
   for (const competitor of participant.competitors()) {
     const scope = replay.raceScopes.get(competitor);
-    // Do not delay a step for a competitor that cannot commit. The competitor is blocked until a step outside the race
-    // stops writing output, which may take a long time.
+    // A competitor cannot store its result (commit) while a step outside the race is writing output. That may take a
+    // long time, so do not delay this step for such a competitor.
     if (reason === "step" && scope && !competitor.end && !replay.mayCommit(scope)) continue;
     const ms = competitor.delayMs(participant, replay.now(), isReplaying(attempt, competitor));
     // Wake the competitor, because its timer is late if the machine was suspended.
@@ -103,6 +110,7 @@ function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldRea
 
 /** Whether a competitor has yet to reach recorded operations, which may have ended long ago. */
 function isReplaying({ replay }: Attempt, competitor: RaceParticipant): boolean {
+  // `jumps` means that no record shows how far the competitor's branch got in earlier attempts.
   if (competitor.clock.jumps) return true;
   const inner = replay.records.inside(competitor.key);
   return inner.some(({ kind, status, key }) => kind !== "message" && status !== "withdrawn" && !replay.hasReached(key));
@@ -115,6 +123,7 @@ async function refreshWaits(attempt: Attempt, competitors: RaceParticipant[]): P
   for (const competitor of competitors) {
     competitor.checkedAt = replay.now();
     const wait = replay.raceScopes.get(competitor)?.wait;
+    // A competitor without a `wait` is a `task.messages` loop, which waits for a message from the user.
     if (!wait) outcomes.signalMessages();
     else if (wait.event !== undefined) outcomes.signalEvents(wait.event);
     else if (wait.question || wait.children) toRefresh.push(competitor);

@@ -1,6 +1,9 @@
 // Implements `task.race`, which runs several functions (branches) concurrently and returns the first result. Each
 // branch runs as a step, so the server stores a record of the winner. A replay finds that record, and runs no other
 // branch.
+//
+// A scope is the state of a running operation, such as the race or one of its branches. `scope.open` holds the
+// operations that are running inside the scope.
 
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
@@ -25,6 +28,7 @@ function runBranches(attempt: Attempt, race: Scope, branches: Branches): Promise
     );
   }
 
+  // As soon as one branch has a result or an error, abort all other branches.
   const onSettled = (winner: Scope): void =>
     attempt.signalAborted([...race.open].filter((branch) => branch !== winner).flatMap((loser) => replay.abort(loser)));
 
@@ -50,11 +54,16 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
     );
   }
 
+  // The digest is normally a hash of an operation's arguments. `PARTIAL` says that there are none to compare. Without
+  // an id, the race is matched to its record by the same rules as a step.
   const operation = { kind: "race", name: `race:${id ?? label}`, label, digest: PARTIAL } as const;
   return attempt.operation(id ? operation : { ...operation, recognition: "step" }, async (scope, record) => {
     const isNew = !isFinished(record);
+    // A worker that is shutting down leaves a new race to the next worker.
     if (!record && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
 
+    // Puts back the events that the losing branches received but did not use, and marks the open records of those
+    // branches as withdrawn. The server then cancels their questions and child tasks.
     async function withdrawLosers(): Promise<void> {
       attempt.throwIfEnded(scope);
       if (!isNew) return;

@@ -3,6 +3,10 @@
 // A `step` part in a stream makes all earlier output final, which means that it can no longer be retracted. Whenever
 // the child writes a `step` part, the parent writes one too, and stores the position in the child's stream as `relayed`
 // in the call's record. A replay reads the child's stream again, and copies only what follows that position.
+//
+// The scope is the call's state in memory. `scope.final` holds the call's final output, and `scope.unfinished` holds
+// the output that was sent but is not final yet. A commit stores the call's record and writes a `step` part. To park a
+// task is to release it from its worker, which frees a slot (the capacity to run one task) and leads to a new attempt.
 
 import { pathOf } from "../../client/http/api.js";
 import { Unavailable } from "../../client/errors.js";
@@ -73,10 +77,13 @@ export class Relay {
     this.#closing.abort();
   }
 
+  // False while the handler runs parallel branches, whose output must not be interleaved.
   get #maySend(): boolean {
     return this.#attempt.replay.maySend(this.#scope);
   }
 
+  // `restartSeq` is set if the child has retracted output that was already copied. `isCurrent` is true once the reader
+  // has caught up with the child's stream. `stepSeq` is the sequence number of the child's latest `step` part.
   get #hasWork(): boolean {
     const { restartSeq, isCurrent, hasParts, stepSeq } = this.#stream;
     return restartSeq !== undefined || (isCurrent && this.#maySend && (hasParts || stepSeq > this.#stepSeq));

@@ -47,6 +47,7 @@ async function createChild(attempt: Attempt, request: ChildRequest, record: numb
       children: [{ task: request, record }],
     });
     if (result?.child) return result.child.id;
+    // If a budget (a spending limit) cannot cover the child's price yet, this is how long to wait. Otherwise it is 0.
     const ms = budgetWaitMs(attempt, result?.refusal);
     attempt.throwIfEnded();
     if (ms === 0) throw refusalError(result?.refusal);
@@ -78,6 +79,7 @@ export async function ensureChild(attempt: Attempt, request: ChildRequest): Prom
 export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest[] {
   const { records } = attempt.replay;
   const outer = records.get(scope.parent && scope.operation.kind === "branch" ? scope.parent.key : scope.key);
+  // `isCheck` is true in a dry run (`muster-agents check`), which must not create tasks.
   if (!outer || attempt.isCheck) return [];
   return requestsIn(records, outer).filter((request) => !recordedChild(attempt, request));
 }
@@ -107,6 +109,7 @@ function requestsIn(records: Records, outer: StepRecord): ChildRequest[] {
   return records.inside(outer.key).flatMap((inner) => {
     // Children that only an earlier try of the step started are not part of the step's result.
     const isOfEarlierTry = inner.kind === "step" && (inner.status === "pending" || inner.status === "failed");
+    // `left_behind` means that a replay took a different path and did not reach the operation.
     return inner.left_behind || (isOfEarlierTry && isFinished(outer)) ? [] : requestsIn(records, inner);
   });
 }

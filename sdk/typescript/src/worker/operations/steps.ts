@@ -1,6 +1,13 @@
 // Implements `task.step`. A step runs a function, and stores the outcome in a record on the server. Each run of the
 // function is a try, and the step's options may allow several tries. When the handler runs again from the start (a
 // replay), the step returns the recorded result or throws the recorded error, without running the function.
+//
+// A scope is the state of a running step. A budget is a limit on usage, such as tokens. A digest is a hash of the
+// step's arguments, which helps a replay to find the step's record.
+//
+// Each branch of a race (`task.race`) also runs through this code. The first branch to finish wins. A scope in a race
+// has a `participant`, which holds the virtual clock of its branch. `orderStep`, `orderBranch` and `orderTimer` wait
+// until no other branch can have finished earlier.
 
 import { validateSchema, type Schema } from "../../client/typed/schema.js";
 import { randomUUID } from "node:crypto";
@@ -87,6 +94,7 @@ export function operationOf(
     label: `${name}`,
   };
 
+  // `recognition: "step"` makes a replay compare arguments to find the record, because the step has no id.
   return { kind: "step", ...names, digest: digestOfArguments(args), ...(id === undefined && { recognition: "step" }) };
 }
 
@@ -137,6 +145,8 @@ interface RequestStep extends Pick<StepOptions, "name" | "id">, Pick<Operation, 
 
 export function requestOperation(step: RequestStep): Operation {
   const about = digest(checkedJson(`the arguments of '${step.name}'`, step.about));
+  // Requests with equal arguments may use each other's records. `isEffect` marks a request that pays or sends
+  // something.
   return { ...operationOf(step, [about]), isInterchangeable: true, isEffect: step.isEffect };
 }
 
@@ -178,6 +188,7 @@ export function runOnce(
     if (isFinished(record)) return replayOutcome(attempt, scope, record);
 
     const { participant } = scope;
+    // An earlier attempt ended during the delay between two tries, so wait for the rest of the delay.
     if (record?.status === "waiting") {
       await extendDeadlineForRetry(attempt, record);
       await backOff(attempt, scope, record.state?.until ?? 0, false);
@@ -187,6 +198,7 @@ export function runOnce(
       if (attempt.checksBudget && operation.kind === "step" && !options.isExemptFromBudget) {
         await checkBudget(attempt, scope);
       }
+      // A worker that is shutting down leaves the step to the next worker.
       if (options.runsUserCode && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
       if (participant?.kind === "step") await orderStep(attempt, scope, participant);
 
@@ -219,6 +231,7 @@ export function runOnce(
 
 // Returns the recorded result of a finished step, or throws its recorded error.
 export async function replayOutcome(attempt: Attempt, scope: Scope, record: StepRecord): Promise<unknown> {
+  // The step may have started background tasks with `task.start`. A retry of the task must continue those too.
   const requests = requestsToContinue(attempt, scope);
   if (requests.length > 0) await continueChildren(attempt, requests);
   await attempt.replayOutput(scope, record);
@@ -274,6 +287,7 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
 
   attempt.signalAborted([...replay.abandonTry(scope), scope]);
   scope.isExecuting = false;
+  // If the failed try streamed output, the next try needs a new attempt, because only that can retract the output.
   const needsNewAttempt = replay.restart(scope, error);
 
   const until = replay.now() + Math.round(delayMs);

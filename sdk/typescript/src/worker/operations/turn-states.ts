@@ -17,6 +17,7 @@ export async function readState<State>(attempt: Attempt, name: string): Promise<
 }
 
 export function keepState(attempt: Attempt, state: unknown, name: string): void {
+  // The caller's scope is `replay.root` only if the caller is outside all steps and races.
   if (attempt.scope() !== attempt.replay.root) {
     throw new Fatal(
       "keep() was called inside task.step() or task.race(), where a replay could skip it: call keep() outside " +

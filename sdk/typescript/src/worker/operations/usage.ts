@@ -1,6 +1,11 @@
 // Implements `task.use` and `task.acquire`. It reports a task's usage, such as tokens, and waits while a rate limit or
 // a budget has no capacity. A long wait parks the task (releases it from the worker) unless a replay would repeat paid
 // work.
+//
+// A scope is the state of the handler or of one of its operations, such as a step. Only the handler's scope has no
+// `parent`. Operations are numbered in the order in which they end. `scope.lastOrder` is the number of the last
+// operation that ended inside the scope, or 0 if none has. It therefore identifies a point in the scope's code across
+// replays. `scope.generation` changes with each try of a step. A meter is a kind of usage, such as `tokens`.
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -73,6 +78,8 @@ const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wo
  * Whether an earlier attempt is known to have run past this point of the handler. Attempts of a retried task count too.
  */
 function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope): boolean {
+  // Numbers up to `lastInheritedOrder` belong to operations that a retry copied from the original task. `isReplaying`
+  // is true while the scope repeats code whose output an earlier attempt has already streamed.
   if (scope.lastOrder > 0) return scope.lastOrder <= lastInheritedOrder || (scope.isReplaying && !scope.parent);
   return replay.records.inside(scope.key).some(({ attempt }) => attempt !== replay.attempt);
 }
@@ -102,6 +109,8 @@ function buildReport(
   const reportHash = digest([key, lastOrder, tries, amounts]);
   const occurrence = (reports.counts.get(reportHash) ?? 0) + 1;
   reports.counts.set(reportHash, occurrence);
+  // The ticket is the same in every replay. A report that may be a repeat uses the ticket as its id, so that the server
+  // counts the report only once.
   const ticket = `${reportHash}-${occurrence}`;
   return { id: lastOrder > 0 && !isNewUsage ? ticket : randomUUID(), ticket, amounts, step: parent && scope.label };
 }
@@ -120,6 +129,7 @@ export function pauseForBudget(attempt: Attempt, ms: number): Promise<void> {
 }
 
 async function pause(attempt: Attempt, parkableScope: Scope | undefined, ms: number): Promise<void> {
+  // Stay on the worker if parking is unsafe, if the scope has other work in progress, or if the wait is short.
   if (!parkableScope || parkableScope.open.size > 0 || parkableScope.wait || ms <= SHORT_WAIT_MS) {
     await sleep(Math.min(ms, SHORT_WAIT_MS));
   } else if (parkableScope.parent) {

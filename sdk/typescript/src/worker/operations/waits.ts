@@ -1,4 +1,9 @@
 // Implements `task.sleep`, and `task.messages`, which yields the steering messages that users send to a running task.
+//
+// A scope is the state of a running operation, and a record is the operation's stored outcome, which a replay reuses.
+// To park a task is to release it from the worker while it waits. In a race (`task.race`), several branches run
+// concurrently and the first to finish wins. An operation in a race has a `participant`. `orderTimer` and
+// `holdForCompetitors` delay such an operation until no other branch can have finished earlier.
 
 import { pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
@@ -39,6 +44,7 @@ export async function extendDeadline(attempt: Attempt, ms: number): Promise<bool
 /** Extends the deadline for a wait that a retry has inherited. The retry is a new task with its own deadline. */
 export async function extendDeadlineForRetry(attempt: Attempt, record: StepRecord): Promise<void> {
   const remainingMs = (record.state?.until ?? 0) - attempt.replay.now();
+  // `attempt` is 0 in a record that was copied from the original task.
   if (!record.attempt && remainingMs > 0) await extendDeadline(attempt, remainingMs);
 }
 
@@ -49,7 +55,8 @@ export async function waitUntil(
   wait: Wait & { until: number },
   msMax = Infinity,
 ): Promise<void> {
-  // The condition is never true, so the wait lasts until the task is parked.
+  // `needsNewAttempt` means that a failed step has streamed output, which only a new attempt can retract. The condition
+  // is never true, so the wait lasts until the task is parked.
   if (wait.needsNewAttempt) return attempt.wait(scope, wait, () => false);
   const { now } = attempt.replay;
   const until = Math.min(wait.until, now() + msMax);
@@ -106,6 +113,7 @@ export async function* messages(attempt: Attempt, shouldWait: boolean): AsyncGen
   for (let number = 1; ; number += 1) {
     const key = `${prefix}/${number}`;
     const recorded = replay.records.get(key);
+    // An earlier attempt ran past this point without finding another message, so the replay must not find one either.
     if (!recorded && scope.isReplaying && !shouldWait) return;
 
     const outer = scope.participant;

@@ -3,6 +3,10 @@
 // The operations that wait for one event name (the receivers) form a queue. The nth receiver gets the nth unconsumed
 // event. If the event was stored after that receiver's timeout, it goes to the next receiver instead. An event is
 // consumed once it is written to a receiver's record, which is what a replay reads.
+//
+// A scope is the state of a running operation, and `scope.label` is the name of the event that it waits for. To park a
+// task is to release it from the worker while it waits. In a race (`task.race`), several branches run concurrently, and
+// all but the first to finish lose.
 
 import { isOpen, type Records } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -124,6 +128,8 @@ export class Inboxes {
     return losers.flatMap((loser) => {
       const inner = records.inside(loser.key);
       const lastBegan = inner.reduce((last, { began = 0 }) => Math.max(last, began), 0);
+      // `order` numbers the operations as they end, and `began` is how many had ended when an operation began. So
+      // `order > lastBegan` means that the branch began no operation after it received the event.
       const unused = inner.filter(({ event, order = 0 }) => event && order > lastBegan);
       for (const record of unused) this.#requeue(record.key, record.result as StoredEvent, records);
       return [

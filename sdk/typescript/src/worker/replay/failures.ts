@@ -3,6 +3,9 @@
 // A scope is the handler or one of its operations, and a record is the stored outcome of an operation. A scope's mark
 // names the operation up to which the scope's output is already in the stream. A replay drops the scope's output until
 // it reaches the mark. After a failure, marks are moved back, so that the next try can write different output.
+//
+// `ROOT` is the key of the handler's scope, which is the only scope without a `parent`. `scope.path` lists the scopes
+// from the handler down to the scope. `scope.isReplaying` is true until the replay has reached the scope's mark.
 
 import { type Records, ROOT, keyPrefixOf, type StepRecord } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -60,6 +63,7 @@ export class Failures {
     ];
 
     const inside = [...this.#failures.values()].filter(({ scope }) => scope.path.includes(outer));
+    // A failure counts as unhandled if it caused the error of `outer`, or if no operation has begun since the failure.
     const isLatest = ({ endedAt = this.#startedKeys.length }: Failure): boolean => endedAt === this.#startedKeys.length;
     const unhandled = new Set([...inside.filter(({ error }) => causes.includes(error)), ...inside.filter(isLatest)]);
 

@@ -1,4 +1,6 @@
 // Buffers the lines of a handler's log until they are sent. It does no I/O.
+//
+// A scope is the state of the handler or of the step that logs the line. Only a step's scope has a `parent`.
 
 import { digest } from "./digests.js";
 import type { LogLine } from "./records.js";
@@ -23,9 +25,12 @@ export class Logs {
    * that a replay repeats.
    */
   add(scope: Scope, level: string, text: string, now: number): void {
+    // An earlier attempt has already run this code and logged its lines.
     if (scope.isReplaying) return;
 
     const message = text.slice(0, MESSAGE_CHARS_MAX).replace(/\p{Surrogate}/gu, "\uFFFD");
+    // `lastOrder` identifies the last operation that ended in the scope, and so locates the line within the scope's
+    // code.
     const lineHash = digest([scope.key, scope.tries, scope.lastOrder, level, message]);
     const occurrence = (this.#occurrences.get(lineHash) ?? 0) + 1;
     if (this.#occurrences.size >= LINES_MAX) this.#occurrences.clear();

@@ -11,6 +11,9 @@
 // while an operation in another branch (a competitor) could still end earlier. Here `receive` continues first, and sets
 // the clock of its branch to second 3. That clock runs while "ship" runs, and the sleep ends only if the clock reaches
 // second 15. docs/replay-contract.md has the rules.
+//
+// A record is an operation's stored outcome from an earlier attempt. A wait is an operation that runs no code of the
+// handler, such as a sleep, a question or a call of a child task. A timer is a sleep or a timeout.
 
 import { isFinished, type RecordKind, type Records, type StepRecord } from "./records.js";
 
@@ -120,7 +123,8 @@ export class RaceParticipant {
     now: number,
   ) {
     this.#isWait = kind !== "step" && kind !== "branch" && kind !== "race";
-    // The work of a step or a nested race starts only now, so its timeouts must not count from an earlier wait.
+    // Steps and nested races run their code at the current real time. A timer inside one of them must therefore count
+    // from now, and not from the end of the branch's previous wait.
     if (!this.#isWait || parent?.kind === "step") this.clock = { ...clock, followsWait: false };
     const reached = readClock(clock, now).time;
     this.began = reached - clock.position.time > START_MS ? reached : clock.position.time;
@@ -187,14 +191,17 @@ export class RaceParticipant {
   delayMs(held: RaceParticipant, now: number, isReplaying: boolean): number {
     const { end } = held;
     if (!end) return 0;
+    // This operation's end is known, so the earlier of the two operations goes first.
     if (this.end && !(this.#isCommitting && this.kind === "step")) return isBefore(this.end, end) ? Infinity : 0;
 
     const backoffMs = this.#backoffHoldsUntil(held) - now;
     if (backoffMs > 0) return backoffMs;
 
+    // A wait that has not ended delays nothing. A wait that may have ended goes first, unless it began after `end`.
     if (this.mayHaveEnded && !this.isBeingChecked && !this.mayHaveEnded()) return 0;
     if (this.#isWait || this.mayHaveEnded) return this.began <= end.time ? Infinity : 0;
 
+    // This operation is running code. If its clock lags, `held` may have to wait until that clock has passed `end`.
     const { position, runsFrom, jumps, since } = this.clock;
     if (!isBefore(readClock(this.clock, now), end) || !(isReplaying || this.#lagCounts(held, since))) return 0;
     return Math.max(0, runsFrom + (jumps ? 0 : end.time - position.time) + 1 - now);
@@ -282,7 +289,9 @@ export class RaceParticipant {
    * the real time since which this branch's code has been running.
    */
   #lagCounts(held: RaceParticipant, since: number): boolean {
-    // This branch was already behind when the competitor's timer was set, so its lag took no time away from it.
+    // Suppose that this branch is late in handling an event from second 3, and that the competitor starts a sleep at
+    // second 5. This branch was already more than `START_MS` behind when the sleep began, so the sleep does not wait
+    // for it.
     if (this.clock.origin + START_MS < held.clock.timerSetAt) return false;
     return held.#isTimer || (held.end !== undefined && held.end.time < since);
   }
@@ -329,10 +338,12 @@ export function joinRace(
   const record = records.get(key);
   const hasNoInnerRecords = records.inside(key).length === 0;
   let { clock } = parent;
+  // The race began in an earlier attempt, but no record shows how far this branch got.
   if (kind === "branch" && hasNoInnerRecords && records.get(parent.key)) {
     clock = { ...startClock(clock.position, now + START_MS), jumps: true };
   } else if (kind === "step" && hasNoInnerRecords && record && record.status !== "waiting") {
-    // An earlier attempt was interrupted during this step. The time since then counts against the step's branch.
+    // An earlier attempt was interrupted during this step. Set the clock to the real time, so that the time since the
+    // interruption counts as running time of the step.
     clock = clockAt(now, now);
   }
 

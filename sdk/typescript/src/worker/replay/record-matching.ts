@@ -4,6 +4,10 @@
 // As long as the operations start in a fixed order, the nth operation gets the nth record, whatever its arguments are.
 // Once the order is known to vary, an operation gets the record with the same digest (the hash of its arguments), or a
 // new record. An effect is a step that pays or sends something, and so must never be repeated.
+//
+// A record's key has the form `keyPrefix#position`. `order` numbers the operations as they end, and `began` is how many
+// operations had ended when an operation began. A capability is a kind of task that an agent serves, and an agreement
+// is a negotiated price.
 
 import { ReplayDiverged } from "../errors.js";
 import type { RecordState, StepRecord } from "./records.js";
@@ -140,7 +144,8 @@ export class RecordMatcher {
     isInterchangeable = false,
   ): string | undefined {
     const recordAtPosition = this.#recordAt(position);
-    // Records that were imported from an older library's checkpoint have no digest.
+    // Older libraries saved progress in one document, the checkpoint. Records that were converted from a checkpoint
+    // have no digest, so they match by position.
     if (recordAtPosition && recordAtPosition.digest === undefined) return this.#take(recordAtPosition.key);
     if (this.#suspectDigests.has(digest)) {
       throw orderError(name, "started in a different order than in an earlier attempt");
@@ -149,6 +154,8 @@ export class RecordMatcher {
     if (recordAtPosition?.digest === digest) return this.#take(recordAtPosition.key);
 
     const match = this.#match(digest);
+    // A record at another position has these arguments, and no other step had them (`repeated`). Assume that the order
+    // has changed.
     if (match && !match.state?.repeated) {
       this.#isReordered = true;
       this.#suspectDigests.add(digest);
@@ -178,6 +185,7 @@ export class RecordMatcher {
     if (this.#isSequential && this.#takenKeys.has(`${this.keyPrefix}#${position}`)) {
       [recordAtPosition] = this.#unmatchedRecords();
     }
+    // No record has these arguments, but the order can be trusted. Assume that only the arguments have changed.
     if (recordAtPosition && !this.#isUnordered && (this.#isSequential || !this.#isReordered)) {
       if (!hasWaited && !this.isDecided) return undefined;
       this.#hasMatchedByPosition = true;

@@ -6,6 +6,10 @@
 // A `step` part in the task's stream makes all earlier output final, so that a new attempt cannot retract it. A scope's
 // mark names the operation up to which the scope's output is final. A replay drops the scope's output until it reaches
 // the mark.
+//
+// A commit is a request that sends the changed records to the server. In a race (`task.race`), several branches run
+// concurrently, and each branch has its own virtual clock. A steering message is a message that a user sends to a
+// running task. A checkpoint is the single document in which older libraries saved a task's progress.
 
 import type { Fields } from "../../client/values.js";
 import type { Output } from "./outbox.js";
@@ -22,6 +26,9 @@ export const LANGUAGE = "TypeScript";
 
 export type RecordKind =
   "step" | "question" | "approval" | "call" | "sleep" | "message" | "event" | "race" | "branch" | "handler";
+// `pending`: a retry of the task has yet to run the operation. `caught`: the operation failed, and a replay throws the
+// same error. `failed`: a replay runs the failed operation again. `withdrawn`: the operation was cancelled, for example
+// because it lost a race.
 export type RecordStatus = "pending" | "running" | "waiting" | "completed" | "caught" | "failed" | "withdrawn";
 
 /** The part of a record that only the library reads. The server stores it without interpreting it. */

@@ -15,6 +15,13 @@
 // A scope's mark is the operation at which its final output ends, here /step:a#1. A replay drops what the scope writes
 // until it has reached that operation. Parallel steps hold back their output until they end, and their records store an
 // `order`, so that they end in the same order in every attempt.
+//
+// To commit is to send the changed records together with a `step` part. A scope keeps its output in three lists:
+// `final`, `unfinished` (sent, but not final yet) and `buffered` (not sent yet). `scope.isReplaying` is true until the
+// scope has reached its mark. A digest is a hash of an operation's arguments, and an effect is a step that pays or
+// sends something. In a race (`task.race`), several branches run concurrently, and a `participant` tracks each
+// operation's virtual time. A steering message is a message that a user sends to a running task. A checkpoint is the
+// single document in which older libraries saved a task's progress.
 
 import { type Checkpoint, importEntries } from "./checkpoint.js";
 import { type RaceParticipant, joinRace } from "./race-order.js";
@@ -282,6 +289,8 @@ export class Replay {
    * to be committed.
    */
   restoreOutput(scope: Scope, { output = [], marks, status, attempt, state, key }: StepRecord): boolean {
+    // Count the parts that are already in the stream. A record with `marks` has been committed, so all its parts are. A
+    // record whose `attempt` is 0 was copied from the original task into this retry, which has a new stream.
     let finalCount = state?.final ?? 0;
     if (marks) finalCount = output.length;
     else if (attempt === 0) finalCount = 0;
@@ -531,6 +540,7 @@ export class Replay {
 
   #restore(scope: Scope, record: StepRecord): void {
     const { status, state = {}, tries = 0 } = record;
+    // The operation either continues with its record's outcome or wait, or runs again as a new try.
     const continuesRecord =
       isFinished(record) || status === "waiting" || (status === "failed" && record.kind === "call");
 

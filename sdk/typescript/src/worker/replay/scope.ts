@@ -1,6 +1,10 @@
 // A scope is the in-memory state of the handler, or of one of its operations (a step, call, sleep and so on), while it
 // runs. Scopes form a tree. An operation's record stores its outcome on the server, so that a later attempt can replay
 // it. See `replay.ts` for an example.
+//
+// To park a task is to release it from the worker while it waits. A `step` part is a marker in the task's output stream
+// that makes all earlier output final, so that a new attempt cannot retract that output. In a race (`task.race`),
+// several branches run concurrently and the first to finish wins. A digest is a hash of an operation's arguments.
 
 import type { RaceParticipant } from "./race-order.js";
 import type { RecordMatcher } from "./record-matching.js";

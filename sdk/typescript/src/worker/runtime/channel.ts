@@ -1,5 +1,7 @@
 // The worker's WebSocket connection to the server, which speaks the Phoenix channel protocol. It reconnects
 // automatically, and resends requests that got no reply.
+//
+// The worker pings the server every second. A node is one server of the cluster.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import WebSocket from "ws";
@@ -17,8 +19,8 @@ const PING_MS = 1_000;
 /** The server closes a socket that is silent for this long, so that a blocked worker gets no more tasks. */
 export const SILENCE_MS = 5_000;
 /**
- * The worker reconnects after this many unanswered pings. It must notice a dead node within 20 seconds, because the
- * cluster then gives the worker's tasks to other workers.
+ * The worker reconnects after this many unanswered pings. If its node dies, the worker has 20 seconds to reach another
+ * node before the cluster gives the worker's tasks to other workers.
  */
 const UNANSWERED_PINGS_MAX = 14;
 

@@ -1,6 +1,11 @@
 // Receives the tasks of one capability on one connection, and runs an attempt (one run of the handler) for each. The
 // server gives the worker a claim on each task, which the worker must keep renewing. Each running task occupies one of
 // the connection's slots.
+//
+// A capability is a named kind of task that a handler serves. The `work.ready` message tells the server how many slots
+// the connection has, and which claims the worker still holds (`holding`). The watchdog is a background thread that
+// renews claims while the event loop is blocked. `unwinding` tracks the handlers that were interrupted but have not
+// returned yet. To park a task is to release it from the worker while it waits.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Api } from "../../client/http/api.js";
@@ -97,6 +102,7 @@ export interface Registration extends HandlerOptions {
   slots: number;
   handler: Handler;
   inputSchema?: object | undefined;
+  // The handler's price, and whether the handler accepts tasks that other agents offer in `task_handoff` messages.
   terms?: { price?: string; handoffs: boolean } | undefined;
   /**
    * True for a `worker.on` handler, which handles messages, offers or votes. `capability` is then a name such as
@@ -256,6 +262,8 @@ export class Consumer implements Transport, ChannelListener {
 
     const reply = await this.channel.pushOnce("work.ready", JSON.stringify(ready));
     const { lost, reasons } = reply as { lost: string[]; reasons?: Fields };
+    // Notifications may have been lost while the socket was down, so each attempt fetches its messages, events and
+    // outcomes again.
     for (const attempt of claimedAttempts) {
       attempt.outcomes.signalMessages();
       attempt.outcomes.signalEvents();
@@ -269,6 +277,7 @@ export class Consumer implements Transport, ChannelListener {
   onEvent(event: string, payload: AgentEvent & Partial<Claim> & { reason?: string }): void {
     this.#attemptsByTaskId.get(recipientTaskId(event, payload))?.onEvent(event, payload);
 
+    // A new assignment of a task also ends this worker's earlier claim on that task.
     const revokes = event === "task.revoked" || event === "task.assigned";
     const earlierAttempt = revokes ? this.#attemptsByTaskId.get(payload.task_id ?? payload.task?.id) : undefined;
     if (earlierAttempt && Number(earlierAttempt.claim.attempt) <= Number(payload.attempt)) {

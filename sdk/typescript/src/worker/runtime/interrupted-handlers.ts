@@ -1,5 +1,7 @@
 // Tracks the handlers that a worker has interrupted but that have not returned yet, typically because their `finally`
 // blocks are still running. Such a handler still occupies one of the worker's slots.
+//
+// A slot is a worker's capacity to run one task.
 
 import { type Attempt, warn } from "../attempt/attempt.js";
 import { Notifier } from "../notifier.js";
@@ -26,7 +28,8 @@ export class InterruptedHandlers {
 
   /**
    * Whether an interrupted handler could still undo this attempt's work. That is possible if the handler belongs to the
-   * same task or conversation, or if it registered this task with `task.defer`.
+   * same task or conversation. It is also possible if this task is a cleanup task that the handler registered with
+   * `task.defer`. `outcome.task_id` then names the handler's task.
    */
   conflictsWith({ task: { id, conversation_id, outcome } }: Attempt): boolean {
     return [...this.#attempts].some(

@@ -1,4 +1,6 @@
 // Runs a worker's middleware around a handler, or around one try of a step.
+//
+// To park a task is to release it from the worker while it waits, which interrupts the handler.
 
 import type { Attempt } from "../attempt/attempt.js";
 import { awaitedLater, Fatal, Interrupted, RetryLater } from "../errors.js";
@@ -51,6 +53,8 @@ export async function withMiddleware(
   call: MiddlewareCall,
   work: () => unknown,
 ): Promise<unknown> {
+  // The scope is the state of the running handler or step. Its `generation` changes when a try of the step is
+  // abandoned, for example after a timeout.
   const scope = attempt.scope();
   const { generation } = scope;
 
