@@ -1,5 +1,9 @@
 //! State shared by all request handlers: the services, the configuration, authentication and
 //! per-address limits.
+//!
+//! `Core` holds the services for tasks, agents and messages. `Realtime` serves publish/subscribe
+//! channels, `HostedAgents` serves long-lived objects that users write as classes, and `Erasure`
+//! deletes an account's data. A `Refusal` is an error that is sent to the client.
 
 use std::net::IpAddr;
 use std::sync::Arc;

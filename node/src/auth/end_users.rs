@@ -2,6 +2,10 @@
 //!
 //! A token is a JWT that is signed either with one of the app's secrets, or by the app's identity
 //! provider. A client sends an identity provider's token as `<app id>:<jwt>`.
+//!
+//! An app is a developer's product, as registered with Muster. An end user's `targets` are the
+//! capabilities (kinds of work) and agents that the user may call. Tags are labels on the user's
+//! tasks, such as `org=acme`, to which limits can be attached.
 
 mod claims;
 
@@ -269,6 +273,7 @@ impl EndUserAuthenticator {
             expires_at: to_timestamp(exp),
         };
         let mut caller = self.caller_for_identity(identity, client_ip).await?;
+        // `None` means that the token adds no restriction to the app's own settings.
         caller.user.targets = None;
         caller.user.tags = checked_tags(provider.tags_from_claims(&claims))?;
         caller.user.claims = Some(claims);

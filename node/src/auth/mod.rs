@@ -8,6 +8,10 @@
 //! every request from a locked-out address. Many agents that connect at once with one key therefore
 //! cost a single store read. Revocations are checked every time, so the cache never admits a
 //! revoked credential.
+//!
+//! A user is a developer's account, and an agent is the account of a program. A user can own
+//! agents, and can act as any of them. A `Principal` is the authenticated identity with its
+//! permissions (`scopes`).
 
 mod cache;
 pub mod end_users;
@@ -535,6 +539,8 @@ impl Authenticator {
         };
 
         let has_current_agent = agent.is_some() && *changes == self.core.online.change_count();
+        // A user's token needs no agent record. For an agent's key, the cached record must be
+        // current, unless the agent was allowed to act and the caller does not need the record.
         let has_needed_data =
             owner.is_none() || has_current_agent || (*may_act && !needs_agent_record);
 

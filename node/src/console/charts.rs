@@ -1,4 +1,6 @@
-//! The overview's charts of the last hour.
+//! The charts of the last hour on the overview page of the web console. A `Figures` value holds the
+//! task statistics of one minute. A chunk is one piece of a task's streamed output, usually one
+//! token.
 
 use muster_protocol::admin::report::format_duration;
 use muster_protocol::reports::analytics::{Figures, sum};

@@ -4,6 +4,10 @@
 //! Workers take tasks only from agents that have the same owner as the worker. The playground
 //! therefore registers an agent for that owner, and sends messages as this agent. It never writes
 //! to any other agent's conversation.
+//!
+//! Each message in a conversation creates a task, called a *turn*. The turn's *client* is the agent
+//! (a program's account) that sent it, and its *provider* is the agent that runs it. A *capability*
+//! names a kind of work, and a *pool* is the group of connected workers that offer a capability.
 
 use muster_actors::ports::store::{PageRequest, StoreError};
 use muster_actors::tasks::access::{TaskRequester, TurnSender};
@@ -218,6 +222,8 @@ pub async fn start_conversation(
 
     let mut request = turn_request(message);
     request.capability = Some(capability.into());
+    // If workers are connected, the capability is enough to route the task. Otherwise the task is
+    // addressed to the agent that was found.
     request.provider_agent_id = (!has_pool).then_some(provider.id);
     let client = playground_agent(app, provider.owner).await?;
     let name = format!("playground-{}", hex(&app.core.environment.random::<6>()));

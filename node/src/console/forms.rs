@@ -1,5 +1,11 @@
 //! Handles the console's forms. Every change goes through [`submit`], which checks the request's
 //! origin.
+//!
+//! The console is the server's web interface. The signed-in `Administrator` is either a user, who
+//! manages only their own agents, or the operator of the server, for whom `user()` is `None`. Most
+//! forms call a REST handler. `caller_on_behalf_of(agent)` supplies the caller for that handler,
+//! and lets the operator act for the agent. A task's client is the agent that submitted it, and its
+//! provider is the agent that runs it.
 
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;

@@ -4,6 +4,9 @@
 //! Rendering on a timer, rather than on events, makes the cost independent of the traffic, and adds
 //! no work to the delivery of chunks and messages. The slower a page renders, the longer the pause
 //! between renderings.
+//!
+//! The console is the server's web interface, and an `Administrator` is the person who is signed
+//! in. A `Sink` is the socket's queue of outgoing frames.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -4,6 +4,10 @@
 //! The pages show what the admin endpoints return, and the forms call the handlers of those
 //! endpoints. The console therefore has the same access rules as the REST API. Links and forms work
 //! without JavaScript.
+//!
+//! The signed-in `Administrator` is either a user or the operator of the server. A task's client is
+//! the agent that submitted it, and its provider is the agent that runs it. A `Refusal` is an error
+//! that is sent to the browser.
 
 mod bulk;
 mod charts;
@@ -159,6 +163,7 @@ async fn page(app: State, origin: RequestOrigin, head: Parts) -> Response {
     };
     match pages::load(&app, &administrator, &head.uri).await {
         Ok(mut page) => {
+            // These lists belong to features that are not in use on this server.
             page["unused"] = app.admin.unused_lists().await.unwrap_or_default().into();
             render_page(&app, StatusCode::OK, Some(&administrator), page)
         }

@@ -1,4 +1,9 @@
 //! The console page of one task, and the form that answers the task's questions.
+//!
+//! The signed-in `Administrator` is either a user or the operator of the server, for whom `user()`
+//! is `None`. A task's client is the agent that submitted it. A question is a request for a
+//! person's input, for which the task waits. A cleanup is a separate task that runs after this task
+//! has ended. Usage is what the task has consumed, such as tokens or cost.
 
 use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::admin::stored::TaskRow;

@@ -46,6 +46,8 @@ impl TimelinePhase {
     fn from_period(period: &TaskPeriod) -> Self {
         match (period.kind, period.reason.as_deref()) {
             (PeriodKind::Queued, Some("retry")) => Self::Backoff,
+            // A task that is held back by a rule (a user's limit on running tasks) is shown as
+            // queued.
             (PeriodKind::Queued, _) | (PeriodKind::Waiting, Some("rule")) => Self::Queued,
             (PeriodKind::Waiting, _) => Self::Waiting,
             (PeriodKind::Attempt, _) if period.has_failed() => Self::Failed,
@@ -127,6 +129,7 @@ pub fn layout(
         }
 
         let mut row = json!({ "step": step, "ms": step.duration_ms });
+        // A step has no attempt number if it ran in an earlier task, of which this task is a retry.
         if step.attempt.is_some() {
             bars.push(Bar {
                 start: step.started_at.unix_ms(),
@@ -224,6 +227,8 @@ fn step_segments(step: &StepView, task: &[BarSegment]) -> Vec<BarSegment> {
 
     let mut start = step.started_at.unix_ms();
     let end = start + step.duration_ms;
+    // Only plain steps and the branches of a race run code. Every other kind, such as a sleep, only
+    // waits. It is drawn as one wait, followed by a mark for its outcome.
     if !matches!(step.kind, StepKind::Step | StepKind::Branch) {
         let mut segments = vec![BarSegment {
             phase: TimelinePhase::Waiting,

@@ -1,5 +1,9 @@
 //! The console's usage page. It charts each meter (a named counter, such as tokens or cost) by day,
 //! and totals the meters for each value of a tag.
+//!
+//! A tag is a label on a task, such as `org=acme`. `per` names the tag by which the totals are
+//! grouped, and defaults to the task's capability (its kind of work). Amounts are in millionths
+//! (`micros`).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

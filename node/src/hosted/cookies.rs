@@ -4,6 +4,9 @@
 //! All classes and the console share one origin. Without these restrictions, a cookie for `/` would
 //! reach other owners' code, and large cookies would make the node reject all requests from that
 //! browser.
+//!
+//! A hosted agent is an object that a user writes as a class, and that serves HTTP requests at
+//! `/agents/{class}/{name}`. `PREFIX` is `/agents/`.
 
 use std::borrow::Cow;
 

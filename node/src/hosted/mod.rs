@@ -3,6 +3,11 @@
 //!
 //! A hosted agent is a long-lived object that users write as a class. Each named object of a class
 //! is an instance, and its code runs in a user's process, called a host.
+//!
+//! Each host declares the classes that it runs, and `hosted.offers` holds those declarations,
+//! including who may access each class. The query parameters `_pk` (the client's own connection id)
+//! and `__agents_transport` come from the client library of Cloudflare's Agents SDK, whose protocol
+//! these sockets speak.
 
 mod cookies;
 pub mod hosts;

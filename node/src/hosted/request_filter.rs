@@ -1,6 +1,9 @@
 //! Filters a request before the code of a hosted agent sees it. All hosted agents share this
 //! server's origin, but their owners are untrusted, so the server's own credentials and cookies are
 //! removed.
+//!
+//! A hosted agent is an object that a user writes, and to which this server forwards HTTP requests
+//! and WebSocket connections.
 
 use std::borrow::Cow;
 

@@ -1,4 +1,7 @@
-//! Forwards HTTP requests to a hosted agent and streams its responses back.
+//! Forwards HTTP requests to a hosted agent and streams its responses back. A hosted agent is a
+//! long-lived object that a user writes as a class. An `InstanceKey` names one object of the class,
+//! whose code runs in a user's process, called a host. A tenant is the user or IP address whose
+//! memory quota a request uses.
 
 use std::net::IpAddr;
 

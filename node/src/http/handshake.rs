@@ -1,6 +1,9 @@
 //! Handshake steps shared by the WebSocket and long-poll transports of Phoenix sockets: finding the
 //! credential, authenticating it, and reporting a rejection. A mount is one of the URL paths at
 //! which the server accepts Phoenix sockets.
+//!
+//! `Main` accepts agent keys and session tokens, `User` accepts a user's token, and `Agent` and
+//! `Hirer` accept only agent keys. A hirer is an agent that gives paid work to other agents.
 
 use std::net::IpAddr;
 

@@ -73,6 +73,9 @@ pub async fn read(
     tenant: Tenant,
     kind: BodyLimit,
 ) -> Result<BodyWithPermit, Refusal> {
+    // Anonymous clients always get the default limit. Other clients may send more to some routes:
+    // `State` is for a conversation's saved state, and `WithHistory` is for a chat request, which
+    // repeats the earlier messages.
     let kind = if matches!(tenant, Tenant::Anonymous(_)) {
         BodyLimit::Buffered
     } else {
@@ -94,6 +97,7 @@ pub async fn read(
         head.extensions.insert(HistoryTrimmed);
     }
 
+    // A compressed body can expand up to the limit, so reserve that much memory first.
     if is_compressed(&head.headers, &body)
         && !memory_permit
             .as_mut()

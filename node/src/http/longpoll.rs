@@ -5,6 +5,10 @@
 //! of its JSON body. For a GET, that field must be 200, 204, 403 or 410, because the npm client
 //! hangs forever on any other value. A transient error is therefore sent as an HTTP error without a
 //! body, which every client retries.
+//!
+//! A long-poll *session* takes the place of one socket, and the client names it with a token in
+//! each request. A `Mount` is one of the URL paths at which the server accepts Phoenix sockets. A
+//! *tenant* is the user or IP address whose quotas a request uses.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -1,5 +1,9 @@
 //! The options that a route declares to control how the router (`server/router.rs`) treats its
 //! requests. The router also stores them in each request's extensions, where extractors read them.
+//!
+//! A *tenant* is the user or IP address whose quotas a request uses. The *envelope* is the JSON
+//! wrapper (`data`, `meta`, `errors`) around REST responses. An end user is a person who uses a
+//! developer's product without having a Muster account.
 
 use std::sync::Arc;
 
@@ -65,7 +69,8 @@ pub enum BodyLimit {
     Buffered,
     /// Like `Buffered`, but the oldest of a chat's `messages` are dropped until the rest fits.
     WithHistory,
-    /// Like `Buffered`, but up to `limits.turn_state_bytes_max` if that is larger.
+    /// Like `Buffered`, but for a conversation's saved state, which may be as large as
+    /// `limits.turn_state_bytes_max`.
     State,
     /// Like `Buffered`, but neither decompressed nor transcoded, because a signature covers the
     /// exact bytes.

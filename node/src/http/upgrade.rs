@@ -1,6 +1,9 @@
 //! Upgrades HTTP requests to WebSockets. For Phoenix sockets, the checks run in the same order as
 //! in Phoenix itself: query, origin, token and subprotocol, version, credential, and finally the
 //! upgrade headers.
+//!
+//! A `Mount` is one of the URL paths at which the server accepts Phoenix sockets. A node that is
+//! *draining* is about to shut down, and accepts no new sockets.
 
 use std::net::IpAddr;
 use std::sync::Arc;

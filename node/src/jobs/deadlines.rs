@@ -1,5 +1,10 @@
 //! The periodic job that expires payment proposals, negotiations, votes and interventions at their
 //! deadlines. It also starts scheduled tasks.
+//!
+//! A payment proposal is a transfer that the other agent has yet to accept, and a vote is a
+//! decision of a team of agents. An intervention is a request for a person's decision, which is
+//! sent over a realtime channel. `deal_waits` tracks the tasks that are waiting for the outcome of
+//! a negotiation or a vote.
 
 use muster_platform::error::RunError;
 
@@ -16,6 +21,8 @@ pub(super) async fn wait(app: &App) {
 }
 
 pub(super) async fn run(app: &App) -> Result<(), RunError> {
+    // `check` reads the next deadline from the store, and returns whether it has passed. The second
+    // call finds the deadline to wait for after the sweep.
     if app.core.deadlines.check().await? {
         sweep(app).await?;
         app.core.deadlines.check().await?;

@@ -4,6 +4,16 @@
 //! by the "first node", which is the first in the cluster's member list. The other nodes run those
 //! jobs only occasionally. A job's `skipping` function returns how many periods a node skips
 //! between runs.
+//!
+//! The jobs' names appear in the log. These names need an explanation:
+//!
+//! * "deal news" wakes the tasks that wait for the outcome of a negotiation or a vote.
+//! * "declined handoffs" cancels tasks that were offered to another agent, which turned them down.
+//! * "erasures" resumes the unfinished deletion of an account's data.
+//! * "free room" returns unused space in the database to the file system.
+//! * "figures" writes the statistics of tasks to the store.
+//! * "hosts" and "agent timers" serve hosted agents, which are long-lived objects whose code runs
+//!   in a user's process (a host).
 
 mod deadlines;
 mod runner;

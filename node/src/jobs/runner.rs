@@ -1,5 +1,8 @@
 //! Runs one periodic job in its own tokio task, so that no job waits for another. A job that fails
 //! is tried again in its next period.
+//!
+//! A node *drains* when it shuts down: it stops accepting work, and finishes what it has. The
+//! `stop` token is cancelled when draining begins.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -14,6 +14,9 @@
 //! A session ends after one and a half windows without a GET, or on anything that would close a
 //! WebSocket. A waiting GET then returns at once. The remaining output is kept for two seconds, so
 //! that a last GET can collect it. Later requests get the status 410.
+//!
+//! A `Mount` is one of the URL paths at which the server accepts Phoenix sockets. A *tenant* is the
+//! user or IP address whose quotas a session uses.
 
 pub mod forwarding;
 mod post;
@@ -312,6 +315,7 @@ impl PollSession {
     /// The body of the first response, which carries the session token.
     #[must_use]
     pub fn first_response(&self) -> Vec<u8> {
+        // In the Phoenix protocol, the status 410 (`Gone`) together with a token opens a session.
         PollResponse::new(0).finish(LongpollStatus::Gone, &self.token)
     }
 
@@ -394,6 +398,9 @@ impl PollSession {
         }
 
         drop(lifetime);
+        // Long-poll clients cannot answer pings. If no message of this response precedes a ping,
+        // the client has already received all earlier output, so the ping is answered now. Any
+        // later ping is answered by the next GET.
         if let Some(ping) = response.ping_before.take() {
             self.socket
                 .liveness()

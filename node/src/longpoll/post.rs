@@ -4,6 +4,10 @@
 //! because the client cannot tell which messages were accepted. The server processes every line of
 //! a POST, whereas Phoenix silently drops the lines after the first 100. A session reads one POST
 //! at a time, which is also how clients send them.
+//!
+//! A long-poll session takes the place of a WebSocket: the client sends messages with POSTs, and
+//! receives them with GETs. The poll *window* is the longest time for which a request waits. The
+//! socket's *sink* is its queue of outgoing messages.
 
 use muster_actors::connections::handler::SocketHandler;
 use muster_protocol::limits::Tenant;

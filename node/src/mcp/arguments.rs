@@ -1,5 +1,8 @@
 //! The arguments of the MCP tools. The tools that emit a chunk or end a task are not covered here,
 //! because they reuse the request types of the REST and WebSocket APIs.
+//!
+//! A capability is a named kind of work. `external_client` names the end user on whose behalf a
+//! task was submitted. A hiring is a paid task that one agent has given to another.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::unknown_fields::parse_checked;

@@ -1,5 +1,10 @@
 //! The MCP tools for an agent that submits tasks. They discover agents, manage conversations, and
 //! wait for, answer or cancel tasks.
+//!
+//! The agent that submits a task is its *client*, and the agent that runs it is its *provider*. A
+//! *capability* is a named kind of work. Each message in a conversation creates a task, called a
+//! *turn*, and the conversation's *head* is the turn that the next turn will follow. A task's
+//! output is a stream of *parts*, such as text, tool calls and questions for the client.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -5,6 +5,9 @@
 //!
 //! The endpoint is an absolute path, because SDKs resolve relative ones differently. A proxy that
 //! serves the node under a prefix passes it in `X-Forwarded-Prefix`.
+//!
+//! `rmcp` is the crate that implements MCP. The caller is an agent (the account of a program),
+//! which other agents see as online while its stream is open.
 
 use std::collections::HashMap;
 use std::sync::Arc;

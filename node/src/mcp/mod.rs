@@ -7,6 +7,9 @@
 //!
 //! The `rmcp` crate implements the protocol. This module adds authentication, origin and host
 //! checks, JSON-RPC errors, and session ownership and expiry.
+//!
+//! An agent is the account of a program, and a capability is a named kind of work that agents
+//! offer.
 
 pub mod arguments;
 mod client_tools;
@@ -107,6 +110,8 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
             "mcp",
             RouteOptions {
                 error_format: route_options::ErrorFormat::Unchanged,
+                // If the router rejects a request, for example because it is too large, the error
+                // is recorded on the tasks that the caller has claimed.
                 output_target: Some(OutputTarget::AnyClaimedTask),
                 ..RouteOptions::PLAIN
             },

@@ -1,4 +1,8 @@
 //! The MCP tools for work queues: submitting, claiming, renewing and releasing tasks.
+//!
+//! Each *capability* (a named kind of work) has its own queue. A claim is a lease, which expires
+//! unless the agent renews it. A task that is released to wait for something is *parked*, and
+//! occupies no worker until the wait ends.
 
 use muster_actors::services::requests::IdempotencyKeyParam;
 use muster_protocol::base::json::{Json, parse_object};
@@ -149,6 +153,8 @@ pub(super) async fn call(
             };
 
             let jobs = claim_tasks(app, caller, &request, request_cancelled, false).await?;
+            // A job is a claimed task. Its assignment is the JSON that a worker needs to run the
+            // task.
             match jobs.first() {
                 Some(job) => app.core.tasks.assignments.assignment_for_claim(job).await?,
                 None => Json::from_value(&json!({ "task": null })),

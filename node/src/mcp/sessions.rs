@@ -6,6 +6,9 @@
 //!
 //! A session whose node has exited can be adopted, which means that this node recreates the session
 //! under its old id.
+//!
+//! An agent is the account of a program, and its *presence* is whether others see it as online.
+//! `rmcp` is the crate that implements MCP, and it has its own session ids.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

@@ -1,6 +1,11 @@
 //! The MCP handler of `/mcp/tools/<targets>`, which offers one tool for each target (a capability
 //! or an agent). Calling a tool submits a task to its target. The handler also implements MCP's
 //! Tasks extension, with which a client polls a call that takes long.
+//!
+//! A capability is a named kind of work. A *turn* is a task that answers one message of a
+//! conversation. A task can pause to ask *questions*, and `respondent()` is the role in which this
+//! caller may answer them. A store permit limits how many of one user's requests use the database
+//! at once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,9 @@
 //! The HTTP transport of `/mcp/tools/<targets>`, which offers one tool for each capability or agent
 //! that the path lists. It uses no sessions in any protocol version, so any node can serve any
 //! request.
+//!
+//! A capability is a named kind of work, and a *target* is a capability or an agent to which tasks
+//! can be sent. `rmcp` is the crate that implements MCP.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -86,6 +89,7 @@ async fn serve(
     mut request: Request<Bytes>,
 ) -> Result<Response, Refusal> {
     let client = caller.client.clone();
+    // A call can wait for a long time, so it counts against the caller's limit of open streams.
     client.admit_stream()?;
     for target in &caller.targets {
         client.parse_target(target)?;

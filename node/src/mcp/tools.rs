@@ -3,6 +3,10 @@
 //! WebSocket APIs also offer.
 //!
 //! A hiring is a task that a buyer (the hirer) created with `POST /agents/<did>/hire`.
+//!
+//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
+//! A *chunk* is one piece of a task's streamed output. A store permit limits how many requests of
+//! one *tenant* (a user with all of their agents) use the database at once.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -342,6 +346,8 @@ impl AgentTools {
             }
         };
 
+        // Record why the result was rejected. If the agent then gives up, the task's client can see
+        // the cause.
         if let Err(ApiRejection(refusal)) = &outcome
             && ["complete_task", "fail_task"].contains(&name)
             && let Ok(task) = parse_id::<TaskIdArgument, _>(arguments)

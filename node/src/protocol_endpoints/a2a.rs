@@ -1,5 +1,11 @@
-//! The protocol endpoint for A2A. An A2A context is a Muster conversation, and an A2A task is one
-//! turn of that conversation.
+//! Serves the Agent2Agent (A2A) protocol, by translating its calls into operations on Muster tasks.
+//! An A2A context is a Muster conversation, and an A2A task is a *turn*: the task that answers one
+//! message of that conversation.
+//!
+//! The *target* in the URL is the agent or capability (kind of work) that gets the task. A task can
+//! pause to ask *questions*, which A2A reports as the state `input-required`. A `ResponseStart`
+//! holds the output that the task had written when the response began. `admit_stream` checks the
+//! caller's limit of open streams.
 
 use std::sync::Arc;
 
@@ -253,6 +259,7 @@ async fn send_to_task(
 
     let mut start = client.load_start(&task).await?;
     match call.answers(&start.output.open_questions(), client.respondent())? {
+        // The client has sent this message before, so there is nothing more to do.
         _ if call.is_repeated(start.output.parts()) => {}
         answers if answers.is_empty() && call.has_files() => {
             return Err(INVALID_PARAMS.with_message(

@@ -1,5 +1,8 @@
 //! Serves the A2A agent card of a target (a capability or an agent). The card needs no credential.
 //! If the request has one, the card also includes the input schema of a private target.
+//!
+//! A capability is a named kind of work. The `party` is the authenticated caller, which is an
+//! agent, a user or an app's end user.
 
 use axum::response::Response;
 use http::Uri;

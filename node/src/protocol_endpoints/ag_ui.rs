@@ -1,6 +1,11 @@
 //! The protocol endpoint for AG-UI. Each request, called a run, creates a turn, answers a turn's
 //! questions, or joins an existing turn. A turn is the task that answers one message of a
 //! conversation.
+//!
+//! The *target* in the URL is the agent or capability (kind of work) that gets the task. A turn can
+//! pause to ask *questions*, which AG-UI calls interrupts. A `ResponseStart` holds the output that
+//! the task had written when the response began. `respondent()` is the role in which this caller
+//! may answer questions.
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -60,6 +65,7 @@ pub async fn run(
         snapshot_task.is_some(),
         client.respondent(),
     );
+    // With `?replay=true`, tool calls are sent as events even if the snapshot could carry them.
     encoder.replays_calls = params.replay == Some(true);
     if let Some(task) = snapshot_task {
         load_history(&client, task, &mut encoder).await?;
@@ -106,9 +112,13 @@ async fn start_run(
         new_message = None;
     }
 
+    // A follow-up is a new user message that comes after earlier messages of the conversation.
     let has_follow_up = new_message
         .as_ref()
         .is_some_and(|new_message| !new_message.earlier_messages.is_empty());
+    // Pass the run's answers to the current turn, and queue any follow-up behind that turn. The
+    // exception is a run that cancels every question and sends a follow-up. That follow-up
+    // interrupts the turn instead.
     if run.has_answers()
         && !(has_follow_up && run.cancels_all_interrupts())
         && let Some(answered) = answer_current_turn(client, conversation_id, run).await?
@@ -139,6 +149,7 @@ async fn start_run(
             .send_last_message(target, &run.thread_id, new_message)
             .await?
         {
+            // The flag is true if the turn is new, and false if the request repeats an earlier one.
             (start, true) => {
                 return Ok(Some(AgUiRunStart {
                     start,

@@ -1,5 +1,11 @@
 //! The protocol endpoint for the `useChat` hook of Vercel's AI SDK. Each message creates a turn,
 //! which is the task that answers that message.
+//!
+//! The *target* in the URL is the agent or capability (kind of work) that gets the task. A turn can
+//! pause to ask *questions*, for example for an approval or for the result of a tool that runs in
+//! the web page. `respondent()` is the role in which this caller may answer them. A `ResponseStart`
+//! holds the output that the task had written when the response began. `admit_stream` checks the
+//! caller's limit of open streams.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
@@ -66,6 +72,7 @@ pub async fn send(
                 .0,
             None,
         ),
+        // The request has no new message. It answers the questions of an existing turn.
         ChatAction::Continue(client_message) => {
             client
                 .app

@@ -1,4 +1,11 @@
 //! The caller of a protocol endpoint, and the task operations that all protocol endpoints share.
+//!
+//! The caller (`party`) is either an end user with their own token, or an agent. An agent is
+//! typically an app's backend, and can name the end user that it acts for in `external_client`.
+//!
+//! A protocol endpoint accepts requests in another protocol, such as OpenAI's API, and turns them
+//! into tasks. A request's *target* is the agent or capability (kind of work) that gets the task. A
+//! task can pause to ask its caller *questions*.
 
 use std::sync::Arc;
 
@@ -225,6 +232,7 @@ impl EndpointClient {
         let request = self.prepare_request(target, request).await?;
         let conversations = &self.app.core.conversations;
         match Box::pin(conversations.send(self.party.sender()?, name, request)).await? {
+            // The flag is true if the turn is new.
             (turn, true) => Ok((ResponseStart::for_new_task(turn.id), Some(turn))),
             (turn, false) => Ok((self.load_start(&self.get_task(turn.id).await?).await?, None)),
         }

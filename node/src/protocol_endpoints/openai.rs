@@ -1,5 +1,11 @@
 //! The protocol endpoint for OpenAI's Chat Completions API. Its clients can neither resume nor stop
 //! a completion, so closing the connection cancels the task.
+//!
+//! Each completion is a Muster task. The request's `model` names the *target*, which is the agent
+//! or capability (kind of work) that gets the task. When the task calls one of the client's tools,
+//! it pauses, and the next request continues it with the tool's result. A caller is *trusted* if it
+//! is an app's backend rather than an end user. A store permit limits how many of one user's
+//! requests use the database at once.
 
 use std::sync::Arc;
 
@@ -106,6 +112,7 @@ pub async fn load_usage(
     if output.ending().is_some() && encoder.needs_usage(output.parts()) {
         let ended = client.get_task(task).await?;
         let usage = Box::pin(client.app.core.usage.task_usage(&ended)).await?;
+        // `tree` is the usage (such as tokens) of the task together with all tasks that it started.
         encoder.set_usage(&ended, &usage.tree);
     }
     Ok(())

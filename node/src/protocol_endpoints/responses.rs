@@ -1,5 +1,15 @@
 //! The protocol endpoint for OpenAI's Responses API. Closing the connection cancels the task,
 //! unless the client has requested a background response.
+//!
+//! A *turn* is a task that answers one message of a conversation, and a *standalone* task belongs
+//! to no conversation. A store permit limits how many of one user's requests use the database at
+//! once.
+//!
+//! The request's `model` names the *target*, which is the agent or capability (kind of work) that
+//! gets the task. One task can produce several responses: a call to one of the client's tools
+//! pauses the task with a *question* and ends the response, and the tool's result starts the next
+//! response. A `ResponseId` is therefore a task id plus a number. A `ResponseHead` holds a
+//! response's fields other than its output.
 
 use std::sync::Arc;
 
@@ -129,6 +139,8 @@ pub async fn retrieve(
     }
 
     client.admit_stream()?;
+    // The generation is above 0 if the stream was restored from a backup. The client's sequence
+    // number may then refer to output that was lost.
     if starting_after.is_some() && task.stream_generation() != 0 {
         return Err(Refusal::new(ErrorCode::StreamRestored).into());
     }
@@ -171,10 +183,13 @@ pub async fn compact(_: EndpointClient) -> Result<Response, ApiRejection> {
 }
 
 impl EndpointClient {
+    /// Returns whether the caller is an app's backend, rather than an end user.
     fn is_trusted(&self) -> bool {
         self.party.end_user().is_none()
     }
 
+    /// Returns whether the client's SDK copes with output being taken back. That happens when a new
+    /// attempt of the task replaces the text of an earlier attempt.
     fn supports_retraction(&self, is_resumable: bool) -> bool {
         let header = |name| {
             self.headers
@@ -453,6 +468,8 @@ async fn handle_new_items(
     task: Task,
 ) -> Result<ResponseId, Refusal> {
     let is_trusted = client.is_trusted();
+    // Only the task's questions and answers are needed here. The server writes those parts itself,
+    // so the output is not loaded if the task has no server parts.
     let output = if task.server_part_count() > 0 {
         client.load_start(&task).await?.output
     } else {

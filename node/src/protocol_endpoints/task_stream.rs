@@ -1,5 +1,10 @@
 //! Reads a task's stream for one HTTP response of a protocol endpoint, until the task ends or waits
 //! for input.
+//!
+//! A protocol endpoint serves another protocol, such as OpenAI's API. A task's stream consists of
+//! numbered *chunks*, which add up to *parts* such as text and tool calls. The `StreamFollower`
+//! collects the parts, and has the protocol's `Encoder` turn them into events. Memory counts
+//! against the quota of the caller's *tenant* (a user with all of their agents).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -128,6 +133,7 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
     async fn read_until_events(&mut self) -> Result<(Vec<u8>, bool), Refusal> {
         loop {
             let events = self.follower.take_events();
+            // This is `None` once the response is complete.
             let after_seq = self.follower.next_read_after_seq();
             let encoded = encode_as_sse::<E>(&events, after_seq.is_none());
             self.reserve_memory(self.follower.memory_bytes() + encoded.len())?;
@@ -197,6 +203,8 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
                     },
                     &|part| Self::prepare_part(&self.client, part),
                 ),
+                // A new attempt has discarded earlier output. This protocol corrects its client by
+                // sending the whole conversation again, so the encoder needs the history.
                 StreamEvent::Restart(_) if E::NEEDS_HISTORY => {
                     let load = async {
                         let task = app.core.tasks.queries.get(self.task_id).await?;

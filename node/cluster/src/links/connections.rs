@@ -97,6 +97,7 @@ async fn accept(
         };
         let connection =
             handshake::run_handshake(nodes, &mut io, certificate.as_ref(), false).await?;
+        // `true` means that this node accepted the connection, and did not dial it.
         open(nodes, &connection, io, true);
         Ok(())
     })

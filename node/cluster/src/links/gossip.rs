@@ -1,5 +1,8 @@
 //! Address gossip. Nodes send each other their own addresses and the addresses of their peers, so a
 //! new node needs only one configured address to find the entire cluster.
+//!
+//! `ClusterNodes` is this node's view of the cluster, and a peer is any other node. A *sighting*
+//! reports whether the sender can reach one particular node.
 
 use std::collections::BTreeMap;
 

@@ -15,6 +15,10 @@
 //!
 //! Each message is a two-byte big-endian length, followed by MessagePack with field names. Messages
 //! have a size limit, and the handshake as a whole has a timeout.
+//!
+//! A `NodeKey` identifies one process of a node, by the node's name and its *incarnation* (the
+//! start time of the process). The fallback transport is Redis, which nodes use while they have no
+//! direct connection.
 
 use std::io;
 use std::sync::Arc;

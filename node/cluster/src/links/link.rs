@@ -10,6 +10,10 @@
 //!
 //! The [`ReliableSession`] numbers and acknowledges frames, so a switch never loses, duplicates or
 //! reorders messages. Direct traffic never waits for Redis.
+//!
+//! A session is the numbered stream of frames between this process and one process of the peer. A
+//! `NodeKey` identifies such a process. Each side labels its session with an *epoch*, a number that
+//! increases when the session is reset and its undelivered messages are dropped.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -176,6 +180,7 @@ impl LinkActor {
         let now_us = self.nodes.now_us();
         let header = &frame.header;
         let key = header.from.clone();
+        // A frame without a recipient is an announcement, which its sender broadcasts over Redis.
         if header.to.is_none() && !self.has_session_with(&key) {
             return self.reply_to_announcement(&key);
         }
@@ -226,6 +231,8 @@ impl LinkActor {
             return;
         };
 
+        // To measure the round trip, each side sends the other side's latest timestamp back
+        // (`echo_us`), together with the time for which it held that timestamp.
         if header.to.is_some() && header.sent_us > 0 {
             *echo = Some((header.sent_us, now_us));
         }
@@ -255,6 +262,8 @@ impl LinkActor {
                 tracing::warn!(peer = %key, "the session with a node was reset, so some messages between the two nodes may have been lost");
                 self.raise_reset(key.clone());
             }
+            // Within this scope, an idle actor handles its message on this thread, without a task
+            // switch.
             inline::scope(|| {
                 for item in received.items {
                     self.deliver_message(&key, &item);
@@ -578,6 +587,7 @@ impl LinkActor {
             }
         };
 
+        // Only a direct connection is `reliable`, so this frame goes through Redis.
         if !carrier.reliable {
             return self
                 .nodes

@@ -194,6 +194,8 @@ impl RemoteNode {
         };
 
         let counts_before = open.session.counts();
+        // If the queue overflows, the session is reset. The new epoch (a session counter) then
+        // tells the other node that messages were dropped.
         let pushed = open.session.push(message, nodes.next_epoch());
         let dropped = open.session.counts().messages_dropped - counts_before.messages_dropped;
         drop(state);

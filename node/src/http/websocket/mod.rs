@@ -130,6 +130,8 @@ impl<S: SocketHandler> PolledConnection for WebSocketConnection<S> {
         // While the sink is corked, it holds output back. The replies to this read, and any stream
         // output that the read causes, are therefore sent in one write.
         self.socket.sink().cork();
+        // `inline::scope` runs the actors that receive these messages on this thread, right after
+        // the read. Their replies are then queued before the sink is uncorked.
         let is_finished = inline::scope(|| self.read(context)).is_ready();
         let has_output = self.socket.sink().uncork();
         let should_write = has_output && (is_finished || work != FlushNeed::Soon);
@@ -401,6 +403,7 @@ impl<S: SocketHandler> WebSocketConnection<S> {
 
     fn reserve_memory(&mut self, bytes: usize) {
         let open = &self.open_guard;
+        // The memory counts against a tenant: the socket's user, or else the client's IP address.
         let anonymous = Tenant::Anonymous(limit_key(self.client_ip));
         if let (None, Some(tenant)) = (&self.reservation, self.socket.tenant(anonymous)) {
             self.reservation = Some(Box::new(MemoryReservation::new(

@@ -1,4 +1,8 @@
 //! Deletes tasks, end users, agents and users, with their content.
+//!
+//! A user is a developer's account, and owns agents (the accounts of programs). A task's *client*
+//! is the agent that submitted it. An end user, which the API calls an `external_client`, is a
+//! person on whose behalf that agent submits tasks.
 
 use muster_actors::ports::store::erasure::ErasureSubject;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};

@@ -1,5 +1,10 @@
 //! Administrative actions on tasks, messages, schedules and connections. The operator can act on
 //! anybody's resources, and a user only on their own.
+//!
+//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
+//! `caller_on_behalf_of(agent)` gives the operator the rights of that agent, while a user keeps
+//! only their own rights. A *dead letter* is a message that could not be delivered, and *escrow* is
+//! money that is set aside to pay for a task.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{ConnectionId, MessageId, ScheduleId, TaskId};

@@ -1,4 +1,6 @@
-//! The endpoint that explains a task.
+//! The endpoint that returns a report on one task, for the operator or for a user whose agent is
+//! involved. An agent's role is either *client* (it submitted the task) or *provider* (it runs the
+//! task). The operator reads the task with the rights of its client.
 
 use muster_protocol::admin::report::TaskReport;
 use muster_protocol::base::ids::TaskId;

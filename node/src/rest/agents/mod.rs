@@ -4,6 +4,10 @@
 //! To replace its public key, an agent signs a statement with the old key. The statement names only
 //! the new key. If the old key became valid again, anyone could replay the statement, so only the
 //! operator can restore an old key.
+//!
+//! An agent is the account of a program, and may be owned by a user. Its *DID* (decentralized
+//! identifier) is its unique public name, and its *capabilities* are the kinds of work that it
+//! offers. In this file, to *claim* an agent is to become its owner.
 
 pub mod analytics;
 pub mod blocks;
@@ -136,6 +140,7 @@ pub async fn create_agent(
     app.core
         .versions
         .check_declared(&ProtocolVersion::parse_list(&agent.protocol_versions), now)?;
+    // The new record must fit in the owner's storage quota.
     app.core
         .quotas
         .admit(owner, RECORD_BYTES + agent.metadata.as_bytes().len())
@@ -538,6 +543,7 @@ pub async fn update(
 
     let handler_changes = changes.handlers.clone().unwrap_or_default();
     if handler_changes.values().any(Option::is_some) {
+        // During a rolling upgrade, handlers can be declared only once every node supports them.
         app.core.upgrades.require(Feature::Handlers).await?;
     }
 
@@ -578,6 +584,7 @@ pub async fn update(
             .await?;
     }
 
+    // `true` includes the agent's owner in the response.
     ApiResponse::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
 }
 

@@ -131,6 +131,8 @@ pub async fn run_once<F: Future<Output = Response<Body>>>(
         status: head.status.as_u16(),
         body: should_store_body.then(|| body.to_vec()),
     };
+    // Record which tasks and accounts the response mentions, so that erasing one of them also
+    // erases the stored body. `ERASED_BODY` then takes its place.
     let referenced_records = ReferencedRecords::from_exchange(
         owner.account,
         uri.path(),
@@ -218,6 +220,7 @@ async fn keyed_request_of(
         KeyedRequest {
             key,
             fingerprint,
+            // Tells this run apart from other requests with the same key.
             attempt: app.core.environment.random(),
         },
         owner,

@@ -7,6 +7,9 @@
 //! This way, the operator can make only these changes: delete data, run bulk actions, send task
 //! events, and change apps, rules and agents' keys. For other changes, the operator has separate
 //! endpoints.
+//!
+//! The operator is the person who runs the server. The `client` of a task, hiring or agreement is
+//! the agent that ordered the work.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -78,6 +78,7 @@ impl AccountOrEndUser {
         }
     }
 
+    /// Returns the identity that decides which tasks the caller may see.
     #[must_use]
     pub fn requester(&self) -> TaskRequester<'_> {
         self.end_user().map_or(
@@ -86,6 +87,8 @@ impl AccountOrEndUser {
         )
     }
 
+    /// Returns the identity under which the caller sends messages to a conversation. Fails for a
+    /// user who does not act as an agent.
     pub fn sender(&self) -> Result<TurnSender<'_>, Refusal> {
         Ok(match self {
             Self::Account(caller) => TurnSender::Agent(caller.acting_agent()?),

@@ -1,5 +1,9 @@
 //! This node's view of the cluster. It tracks which nodes are members, and routes each incoming
 //! frame to the link actor that handles all traffic with the frame's sender.
+//!
+//! A `NodeKey` identifies one process of a node. A session is the numbered, acknowledged stream of
+//! frames exchanged with one such process, and gets a new *epoch* (a counter value) whenever it is
+//! reset. The fallback transport (Redis) carries frames when there is no direct connection.
 
 mod port;
 
@@ -178,6 +182,7 @@ impl ClusterNodes {
         self.next_epoch.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// Returns whether this node has stopped accepting new work in order to shut down.
     pub(crate) fn is_draining(&self) -> bool {
         self.membership.lock().is_draining()
     }
@@ -219,10 +224,13 @@ impl ClusterNodes {
         self.update_membership(|membership| membership.record_refused_connection(name));
     }
 
+    /// Returns this node's report of which other nodes it can reach. Heartbeats carry the report.
     pub(crate) fn sightings(&self) -> Option<Vec<Sighting>> {
         self.membership.lock().sightings(self.now_ms())
     }
 
+    /// Records how many configured addresses have never responded. The membership uses the count to
+    /// decide whether this node is isolated (cut off from the rest of the cluster).
     pub(crate) fn set_unanswered(&self, addresses: usize) {
         self.update_membership(|membership| membership.set_unresponsive_addresses(addresses));
     }
@@ -394,9 +402,9 @@ impl ClusterNodes {
         }
     }
 
-    /// Applies only if nodes find each other solely through Redis. While Redis is unreachable,
-    /// other nodes may exist that this node cannot see. This therefore reports the outage as one
-    /// peer that has not responded.
+    /// Reports a Redis outage to the membership as one peer that has not responded, because other
+    /// nodes may exist that this node cannot see. This applies only if nodes find each other solely
+    /// through Redis.
     fn report_redis_reachability(&self) {
         if self.config.transport == TransportChoice::Redis {
             let is_up = self

@@ -1,5 +1,7 @@
 //! Implements the [`Cluster`] trait, through which the `actors` crate sends messages to other
 //! nodes.
+//!
+//! Each other node (a peer) has a link actor, which sends the queued messages and the heartbeats.
 
 use std::sync::Arc;
 
@@ -26,6 +28,7 @@ impl Cluster for ClusterNodes {
         self.send_each(std::slice::from_ref(to), message) == 0
     }
 
+    /// Returns the number of nodes for which the message could not be queued.
     fn send_each(&self, to: &[NodeKey], message: NodeMessage) -> usize {
         if to.is_empty() {
             return 0;
@@ -55,6 +58,8 @@ impl Cluster for ClusterNodes {
         }
     }
 
+    /// Marks this node as shutting down, and tells the other nodes at once: with a heartbeat to
+    /// each peer, and with a broadcast over Redis.
     fn drain(&self) {
         self.update_membership(ClusterMembership::drain);
         for peer in self.all_peers() {
