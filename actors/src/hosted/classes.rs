@@ -4,6 +4,13 @@
 //! This module also transfers and deletes classes. Both operations first assign the class to
 //! nobody, and then wait until every node has disconnected the class's hosts, clients and calls.
 //! Nothing that the former owner started can therefore reach the new owner's code.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *host* is a process that runs the agent's code.
+//! * An *offer* announces a host's classes and free capacity to all nodes.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -149,6 +156,8 @@ impl AgentClasses {
     ) -> StoreResult<AgentClass> {
         let store = &self.context.store;
         let owner = self.resolve_owner(*owner.as_bytes()).await?;
+        // `access_min` is the most open access rule that the class may have, whatever its code
+        // declares.
         let mut access_min = Access::Anyone;
         if let Some(former) = store.agent_class(name.clone()).await? {
             access_min = former.access_min;

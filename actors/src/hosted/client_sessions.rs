@@ -2,6 +2,15 @@
 //! the agent's instance. Each client has a session, which keeps the events that the agent has not
 //! finished handling, and resends them if the owner changes. After the socket closes, the session
 //! remains until the agent's code has been told of the close.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *host* is a process that runs the agent's code.
+//! * A *tunnel* is a client connection to an instance that a host opens through its own socket.
+//! * The *relay* sends messages to other nodes, or to this one.
+//! * `EdgeClient` is the state machine that holds a client's unfinished events.
 
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, VecDeque};

@@ -6,6 +6,10 @@
 //! before it starts an instance. It waits until the former owner has stopped the instance, and
 //! until all nodes have attached the instance's clients to the new owner. As a result, no handler
 //! is interrupted and no client misses a broadcast.
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*. An instance's *owner* is the node that
+//! queues its events, and starts and stops it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -110,6 +114,7 @@ impl InstanceHandovers {
         while now_ms() < deadline_ms.min(unsettled_until_ms) && self.relay.owns(key) {
             let members = self.relay.context.cluster.members().borrow().clone();
             let mut is_done = true;
+            // A `suspect` node is not responding, so it is not asked.
             for member in members.nodes.iter().filter(|member| !member.suspect) {
                 let progress = self.request_progress(&member.key, key).await;
                 is_done &= progress == HandoverProgress::Done;

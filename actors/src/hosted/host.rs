@@ -4,6 +4,17 @@
 //!
 //! An *instance* is one named hosted agent, and its *owner* is the node that is responsible for it.
 //! A *run* is the period from when an instance starts on this host until it stops.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *slot* is a host's capacity to run one instance. A *draining* host is shutting down, and
+//!   takes no new instances.
+//! * A *tunnel* is a client connection to an instance that a host opens through its own socket.
+//! * A *sink* is the outgoing queue of a socket.
+//! * The *link* counts the frames in both directions, and resends unacknowledged frames after a
+//!   reconnect.
 
 mod incoming;
 
@@ -293,6 +304,8 @@ impl HostSession {
                     self.notify_owner(state, run_id, HostUpdate::HasCapacity(false));
                 }
             }
+            // The host is too far behind to receive a new instance's database. Report the host as
+            // lost, so that the owner starts the instance elsewhere.
             HostCommand::Frame(_)
                 if !run.has_started && state.link.unacked_bytes() >= BUSY_BACKLOG_BYTES =>
             {

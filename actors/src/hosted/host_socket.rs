@@ -1,5 +1,7 @@
 //! The WebSocket of a host, which is a process that runs the code of hosted agents. A host that
 //! reconnects gets a new socket, but can keep its session.
+//!
+//! A *sink* is the outgoing queue of a socket.
 
 use std::sync::Arc;
 

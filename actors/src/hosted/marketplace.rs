@@ -5,6 +5,10 @@
 //! topics like any client, and forwards tasks and events to the agent's code. It exists while at
 //! least one host (a process that runs the code) is connected. Because there is only one stand-in,
 //! each task is started once, however many hosts use the agent's key.
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*. An *offer* announces a host's classes and
+//! free capacity to all nodes.
 
 mod assigned_tasks;
 mod notifications;

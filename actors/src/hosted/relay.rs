@@ -2,6 +2,8 @@
 //! client is connected to, the node that owns the instance, and the node that is connected to the
 //! process that runs the code. Any of these may be the local node. The relay also determines which
 //! node owns an instance.
+//!
+//! A *sink* is the outgoing queue of a socket.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

@@ -3,6 +3,13 @@
 //! Before an instance starts, its node *claims* it. A claim increments the instance's *epoch*,
 //! which is a counter in the store. The store rejects writes that carry an older epoch, so a node
 //! that has lost the instance cannot change its data.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *handover* moves an instance to another node after a node has joined or left the cluster.
+//! * *Pages* are the blocks of the instance's own SQLite database.
 
 use std::sync::Arc;
 
@@ -67,6 +74,8 @@ impl InstanceStoreRunner {
     ) -> InstanceStoreResult {
         let Context { store, quotas, .. } = &*self.relay.context;
         let loaded = match operation {
+            // Do not claim the instance while it belongs to another node, or while this node is cut
+            // off from the cluster.
             InstanceStoreOperation::Claim if !self.handovers.wait_for_handover(key).await => {
                 return InstanceStoreResult::Unavailable;
             }
@@ -136,6 +145,7 @@ impl InstanceStoreRunner {
             .admit(self.quota_owner(&key.class).await?, 0)
             .await
             .is_ok();
+        // A limit of 0 lets the claim succeed only if the instance already exists.
         let instances_max = if is_within_quota {
             limits.hosted_instances_per_class_max
         } else {

@@ -6,6 +6,9 @@
 //! sleeps or moves. All tunnels share the host's connection, so the server cannot pause reading for
 //! just one of them. Instead, the host regularly asks whether a tunnel may send more. A tunnel with
 //! too many unhandled messages is closed.
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -22,6 +22,17 @@
 //! * `host_frames`: applying the host's frames
 //! * `effects`: the actions that the caller must perform
 //! * `dormant`: the compact form of a sleeping instance
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
+//! * A client's *edge* is the node that holds its socket.
+//! * A *slot* is a host's capacity to run one instance. A *draining* host is shutting down, and
+//!   takes no new instances.
+//! * A `Fenced` result means that the store rejected a write because of its epoch. The state is
+//!   *verified* unless another node may have changed it since this node read it.
 
 mod clients;
 mod dispatch;
@@ -417,6 +428,8 @@ impl HostedInstance {
                 client.node.clone(),
                 client_id,
             ));
+            // The client's edge numbers its events from 1. This event is made up here, so it uses
+            // 0.
             let close_event = SequencedEvent {
                 seq: 0,
                 event: InstanceEvent::Closed(ConnectionClose::abnormal()),

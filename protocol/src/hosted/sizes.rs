@@ -1,6 +1,9 @@
 //! The configurable size limits of hosted agents. They are sent to each host (a process that runs
 //! the agents' code). The host can then raise an error in the code that produced an oversized
 //! value. If the host sent the value instead, the server would close the host's whole connection.
+//!
+//! An instance's *state* is one JSON value that is stored and synchronised with all its clients.
+//! *Pages* are the blocks of the instance's own SQLite database.
 
 use super::PAGE_BYTES;
 use crate::limits::Limits;

@@ -3,6 +3,10 @@
 //!
 //! Each start of an instance *claims* it, which increments its *epoch*. Every write includes an
 //! epoch, and the store rejects the write if the instance has been claimed again since.
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*. An instance's *state* is one JSON value
+//! that is stored and synchronised with all its clients.
 
 use std::collections::BTreeMap;
 

@@ -4,6 +4,13 @@
 //!
 //! A *host* is a process that runs the agent's code. The *stand-in* is the proxy on this node that
 //! acts as a worker for the agent.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *handover* moves an instance to another node after a node has joined or left the cluster.
+//! * A `Refusal` is an API error.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -36,6 +43,8 @@ static READ_FAILURES: FailureLog = FailureLog::new("tasks of hosted agents");
 /// Returns whether a task is addressed to its agent and may run now. Other tasks reach the agent
 /// through a claim on a queue.
 fn is_assigned(task: &Task) -> bool {
+    // A task without a queue record may always run. A task with one must name this agent, wait for
+    // nothing, and have no delay left.
     task.queue.as_ref().is_none_or(|record| {
         record.options.policy.has_named_provider
             && !task.is_blocked()
@@ -227,6 +236,8 @@ impl AssignedTaskRunner {
                 }
             };
             let attempt = async {
+                // A cleanup task runs after another task has ended, and receives that task's
+                // outcome.
                 let task = services
                     .core
                     .tasks

@@ -2,6 +2,15 @@
 //! *stand-in* does this: it is the proxy on this node that acts as a worker for the agent. The
 //! agent therefore counts as one worker, however many hosts (processes that run its code) are
 //! connected.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * An *offer* announces a host's classes and free capacity to all nodes.
+//! * A *handover* moves an instance to another node after a node has joined or left the cluster.
+//! * A *slot* is the capacity to run one task. *Step records* are a task's saved progress, which
+//!   older hosts cannot read.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -33,6 +42,8 @@ pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
     let mut reads_records = false;
 
     while !stand_in.ended.is_cancelled() || !claims.is_empty() || slots > 0 {
+        // Before taking the first tasks, wait until the instance's previous node has stopped
+        // running it.
         let may_claim = !stand_in.ended.is_cancelled()
             && (slots > 0 || services.handovers.wait_for_handover(key).await);
         let new_slots = if may_claim {

@@ -3,6 +3,10 @@
 //! A task that was running when its host was lost is a *suspect*, because it may have caused the
 //! crash. It is retried alongside fewer other tasks, so that the guilty task can be identified. See
 //! [`muster_protocol::tasks::lifecycle::suspects`].
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*. A *host* is a process that runs the agent's
+//! code.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;

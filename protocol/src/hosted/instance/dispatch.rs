@@ -1,5 +1,15 @@
 //! Moves an instance's events into its queue, and from the queue to the host (the process that runs
 //! the agent's code). Events that cannot be handled are rejected.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *run* lasts from the start of an instance on a host until the instance stops.
+//! * *SDK frames* are the state updates and method calls of Cloudflare's Agents SDK, which the
+//!   server interprets. For a *raw* class or client, the server passes them on unparsed.
+//! * A client's *edge* is the node that holds its socket.
+//! * `effects` collects the messages that the caller must send.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -186,6 +196,8 @@ impl InstanceEventDispatcher<'_> {
 
     /// Sends queued events to the host, as far as its capacity allows.
     pub fn dispatch(&mut self) {
+        // Send events only if the instance has started, the host has room, few of the host's frames
+        // are waiting for the store, and the instance is not about to move.
         let is_ready = self.run.phase == HostedRunPhase::Running
             && !self.run.is_host_full
             && self.run.unapplied.bytes() < self.limits.hosted_queue_bytes_max
@@ -259,6 +271,7 @@ impl InstanceEventDispatcher<'_> {
                 );
             }
             InstanceEvent::Connect(_) => client.is_announced = true,
+            // A client's other events wait until the agent's `onConnect` handler has finished.
             _ if !client.profile.is_connect_finished => return self.queue.defer(client_id, queued),
             InstanceEvent::Closed(_) => {}
             // The events of a closed client are dropped. This includes the messages that a client

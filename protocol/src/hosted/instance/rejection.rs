@@ -1,4 +1,12 @@
 //! Reports to the sender of an event that the instance could not handle the event.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A client's *edge* is the node that holds its socket.
+//! * *SDK frames* are the state updates and method calls of Cloudflare's Agents SDK, which the
+//!   server interprets. For a *raw* class or client, the server passes them on unparsed.
 
 use std::borrow::Cow;
 
@@ -46,6 +54,8 @@ pub(super) fn reject_event(
         return clients.notify_edge(client_id, ToEdge::EventFinished(seq, Some(reply)), effects);
     }
 
+    // The WebSocket close codes mean: 1009 message too big, 1011 internal error, 1012 service
+    // restart, 1013 try again later.
     let (close_code, reason) = match failure {
         InstanceFailure::TooLarge => (1009, &*message),
         InstanceFailure::StartFailed | InstanceFailure::Threw => (1011, &*message),
@@ -54,6 +64,7 @@ pub(super) fn reject_event(
     };
 
     match queued.event {
+        // `dismiss` also forgets the client, so that the agent's code gets no close event for it.
         InstanceEvent::Connect(_) | InstanceEvent::Closed(_) => {
             clients.dismiss(client_id, close_code, reason, effects)
         }

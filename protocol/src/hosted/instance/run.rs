@@ -2,6 +2,10 @@
 //!
 //! A *host* is a process that runs the agent's code. A *run* begins when a host is chosen for the
 //! instance, and ends when the instance stops.
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*. A *placement* identifies the chosen host.
+//! The host's frames stay *unapplied* until the changes before them are stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 

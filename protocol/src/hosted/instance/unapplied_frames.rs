@@ -2,6 +2,13 @@
 //! that follows a change of the state or the database waits until that change is committed. Clients
 //! therefore never see anything that a crash could undo. Changes that arrive during a transaction
 //! share the next transaction.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * An instance's *state* is one JSON value that is stored and synchronised with all its clients.
+//! * *Pages* are the blocks of the instance's own SQLite database.
 
 use std::collections::VecDeque;
 
@@ -60,6 +67,8 @@ impl UnappliedFrames {
             bytes = bytes.max(pages.put.len() * PAGE_BYTES);
         }
 
+        // With `from: None`, the agent's code set the state and not a client, so every client
+        // receives it.
         if matches!(frame, InstanceFrame::State { from: None, .. }) {
             self.drop_superseded_state();
         }

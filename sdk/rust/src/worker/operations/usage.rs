@@ -11,8 +11,8 @@
 //! * `ROOT` is the key of the handler's own scope.
 //! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
 //!   copies have an `attempt` of 0.
-//! * A *rule* limits the rate of usage, and a *budget* limits its total. To *acquire* is to wait
-//!   until both allow an amount, and then report it.
+//! * A *rule* limits the usage of all tasks with certain tags, and a *budget* limits one task and
+//!   its children. To *acquire* is to wait until both allow an amount, and then report it.
 
 use std::time::Duration;
 

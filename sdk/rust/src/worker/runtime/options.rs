@@ -4,7 +4,7 @@
 //!
 //! * A *capability* is a named kind of task that an agent can run.
 //! * A *turn* is a task that answers one message of a conversation.
-//! * A *handoff* is another agent's request that this agent take over some work.
+//! * A *handoff* is a message that offers a task to another agent.
 
 use std::time::Duration;
 
