@@ -798,6 +798,7 @@ impl HostedInstance {
         let run = std::mem::take(&mut self.run);
         if run.phase != HostedRunPhase::NotStarted {
             self.clients.record_final_state(run.state.as_ref());
+            // If the run stored no state, the row that its claim created may be empty and unneeded.
             self.store.cleanup_epoch =
                 (run.state.is_none() && !run.is_deleted).then_some(run.epoch);
         }

@@ -1,4 +1,7 @@
 //! The library's error type, and the conversion of panics into errors.
+//!
+//! A *fatal* error fails a task without another try. A *host* is a process that runs hosted agents,
+//! which are long-lived objects with state.
 
 use std::any::Any;
 use std::fmt;

@@ -1,5 +1,7 @@
 //! Declares the input and output types of a capability, so that a worker and its callers can share
 //! them.
+//!
+//! A *capability* is a named kind of task that an agent can run.
 
 use std::marker::PhantomData;
 

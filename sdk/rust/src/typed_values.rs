@@ -2,6 +2,9 @@
 //!
 //! An input can arrive as plain JSON, as `{"text": ...}`, or inside a chat message. These functions
 //! find a typed value in each format, and wrap a value that would be mistaken for another format.
+//!
+//! A *turn* is a task that answers one message of a conversation. A *part* is one item of a message
+//! or of a task's output, such as text, a file or a tool call.
 
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};

@@ -171,7 +171,7 @@ impl InProcessListener for NotificationForwarder {
                 }
             }
             name => {
-                // A hiring is a paid task that is addressed to this agent.
+                // A hiring is a task that a client gives to this agent at the agent's listed price.
                 match name {
                     event::HIRING_CREATED => stand_in.task_assigned.notify_one(),
                     event::HIRING_CANCELLED | event::TASK_CANCELLED => {

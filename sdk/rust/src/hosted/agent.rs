@@ -1,6 +1,10 @@
 //! The [`Agent`] trait, and the [`Context`] that its hooks receive. Each refers to the other, so
 //! they share this file. The context's methods for state, timers and SQL are in `state`,
 //! `scheduling` and `sql`.
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*. A *host* is the process that runs hosted
+//! agents for Muster.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;

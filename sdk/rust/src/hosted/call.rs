@@ -1,4 +1,8 @@
 //! The arguments of a method call, and the stream on which its reply is sent in chunks.
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*. The *link* buffers this process's frames
+//! until Muster acknowledges them.
 
 use std::sync::Arc;
 

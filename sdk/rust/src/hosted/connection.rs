@@ -1,5 +1,13 @@
 //! A client's connection, as an agent's code sees it. Muster owns the socket, so it stays open even
 //! if this process exits.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *host* is the process that runs hosted agents for Muster.
+//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
+//! * A client is *admitted* once the agent's `admit` hook has accepted it.
 
 use std::fmt;
 use std::sync::Arc;

@@ -1,4 +1,7 @@
 //! An instance's SQLite database. It lives in memory, and Muster stores the pages that change.
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*. A *frame* is one message to Muster.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -71,6 +74,8 @@ impl Database {
             .connection
             .take()
             .map_or_else(|| self.open(sender.link.sizes().database_bytes_max), Ok)?;
+        // Hold back the messages that `work` sends, so that they reach Muster after the changed
+        // pages. Clients then never see a change that is not stored.
         sender.start_buffering();
 
         let mut only_read = false;

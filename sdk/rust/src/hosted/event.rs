@@ -1,5 +1,13 @@
 //! Calls the agent's hook for each event from Muster, and reports the hook's result in one `done`
 //! frame.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
+//! * A frame's `t` is its type, and `c` is the number of the client connection. A `write` event is
+//!   a client's request to replace the state.
 
 use std::mem::take;
 
@@ -18,6 +26,7 @@ use crate::error::{Error, GENERIC_FAILURE_MESSAGE, Result, catch_panic};
 
 pub async fn start<A: Agent>(agent: &A, context: &Context<A>) {
     match catch_panic(async { agent.on_start(context).await }).await {
+        // Event 0 stands for the start of the instance.
         Ok(()) => context.sender().notify(OutgoingFrame::done(0)),
         Err(error) => {
             report(agent, context, &error).await;
@@ -78,6 +87,8 @@ pub async fn handle<A: Agent>(
         return;
     };
 
+    // Choose the message for the caller, and whether to pass the error to `on_error`. A timer's
+    // error is passed only after its last try.
     let (public_message, is_reported) = match frame.t.as_str() {
         "call" | "task" => (error.public_text(), false),
         "write" if context.connection().is_some_and(Connection::is_readonly) => (READONLY, false),

@@ -1,5 +1,12 @@
 //! The frames of the host protocol. Each WebSocket text message contains one JSON object, whose `t`
 //! field is the frame's type.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *host* is the process that runs hosted agents for Muster.
+//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
 
 use std::collections::BTreeMap;
 

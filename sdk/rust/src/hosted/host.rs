@@ -1,4 +1,8 @@
 //! The host, which runs hosted agents either as a whole program or in the background of one.
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*. To *drain* is to shut down gracefully: the
+//! worker takes no new tasks, and finishes or returns its current ones.
 
 use std::collections::HashSet;
 use std::io::Write;

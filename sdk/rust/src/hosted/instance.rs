@@ -1,5 +1,13 @@
 //! Runs one instance in this host, from the `start` frame to the `stopped` frame. All hooks of the
 //! instance run in one Tokio task.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *host* is the process that runs hosted agents for Muster.
+//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
+//! * A frame's `t` is its type, and `n` is the number of its event.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -67,6 +75,7 @@ pub async fn run<A: Agent>(
                 "{}/{} cannot start: {error}",
                 start.class, start.name
             ));
+            // Event 0 stands for the start of the instance.
             sender.end(OutgoingFrame::done(0).with("error", GENERIC_FAILURE_MESSAGE));
         }
     }
@@ -145,6 +154,7 @@ impl<A: Agent> Instance<A> {
                     reply_stream.cancelled.cancel();
                 }
             }
+            // The reader has consumed more of a streamed reply, so the hook may send more.
             ("taken", Some(event)) => {
                 if let Some(reply_stream) = self.reply_streams.get(&event) {
                     reply_stream.add_consumed(frame.bytes);

@@ -1,5 +1,7 @@
 //! The size limits of the host protocol. The host checks them before sending, because Muster ends
 //! the whole session if a frame exceeds one.
+//!
+//! A *host* is the process that runs hosted agents for Muster.
 
 use super::frame::IncomingFrame;
 use crate::limits::MIB;

@@ -1,6 +1,8 @@
 //! The traffic of one session between a host and Muster. A session can continue on a new socket
 //! after a disconnect. Outgoing frames are therefore buffered until Muster acknowledges them, and
 //! requests are tracked until Muster answers them.
+//!
+//! A *host* is the process that runs hosted agents for Muster.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,11 @@
 //! The handles through which a hosted agent, or the program around it, calls other instances.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * `ask` sends a request to Muster and waits for the response.
+//! * `level` is the nesting depth of calls between agents.
 
 use std::sync::Arc;
 

@@ -1,4 +1,6 @@
 //! A retry helper for use inside hooks.
+//!
+//! A *hook* is a method of the `Agent` trait that handles one kind of event.
 
 use std::time::Duration;
 

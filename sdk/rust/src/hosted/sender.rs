@@ -1,5 +1,9 @@
 //! Sends the frames of one running instance, and tracks whether the instance is idle. After the
 //! instance has stopped, every send fails.
+//!
+//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
+//! and each named object of the class is an *instance*. The *link* buffers this process's frames
+//! until Muster acknowledges them.
 
 use std::sync::Arc;
 

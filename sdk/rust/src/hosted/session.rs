@@ -1,5 +1,14 @@
 //! Maintains the host's session with Muster: connects, resumes after a dropped connection, and
 //! dispatches frames to their instances.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * A *host* is the process that runs hosted agents for Muster.
+//! * The *link* buffers this process's frames until Muster acknowledges them.
+//! * To *drain* is to shut down gracefully. The close code 1002 means a protocol error, and 4403
+//!   means that Muster rejects one of the host's classes.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -330,6 +339,7 @@ impl Session<'_> {
         }
 
         self.link.count_received(text.len());
+        // `t` is the frame's type, and `i` is the number of its instance.
         match (frame.t.as_str(), frame.i) {
             ("answer", _) => {
                 let response = match frame.error {
@@ -359,6 +369,7 @@ impl Session<'_> {
             .iter()
             .find(|class| class.name == frame.class)
         else {
+            // Event 0 stands for the start of the instance.
             return sender.fail(0, "the requested class is not registered on this host");
         };
 

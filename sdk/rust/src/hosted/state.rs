@@ -1,4 +1,11 @@
 //! The context's methods for the state that an instance shares with its clients.
+//!
+//! Terms used here:
+//!
+//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
+//!   *class*, and each named object of the class is an *instance*.
+//! * The *context* is the handle through which a hook accesses its instance.
+//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
 
 use std::sync::Arc;
 

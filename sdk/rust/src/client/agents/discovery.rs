@@ -1,4 +1,6 @@
 //! Searches for agents by capability, price, reputation and availability.
+//!
+//! A *capability* is a named kind of task that an agent can run.
 
 use std::collections::HashSet;
 

@@ -1,5 +1,7 @@
 //! The JSON form of a file: references to stored files, and attaching files to a message or an
 //! input. This module does no I/O.
+//!
+//! A *part* is one item of a message or of a task's output, such as text, a file or a tool call.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

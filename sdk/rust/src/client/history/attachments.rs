@@ -2,6 +2,12 @@
 //!
 //! The choice of files depends only on their order and sizes, and a stored file never changes. A
 //! handler that runs again therefore gets the same history.
+//!
+//! Terms used here:
+//!
+//! * A *turn* is a task that answers one message of a conversation.
+//! * A *part* is one item of a message or of a task's output, such as text, a file or a tool call.
+//! * A turn's *context* is the earlier messages that the client sent along with it.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

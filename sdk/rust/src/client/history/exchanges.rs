@@ -5,6 +5,13 @@
 //! with the user. Before the assistant answers it may call tools, and each call has an id of its
 //! own and a result. An *exchange* is one message in this sequence, together with the results of
 //! its tool calls. A message is *suspect* if it may have made a model fail, and is then shortened.
+//!
+//! Terms used here:
+//!
+//! * A *part* is one item of a message or of a task's output, such as text, a file or a tool call.
+//! * A *turn* is a task that answers one message of a conversation.
+//! * If an older library began the current task, `uses_legacy_lists()` is true, and the result
+//!   keeps that library's format so that replays match.
 
 use std::collections::{HashMap, HashSet};
 
@@ -297,6 +304,7 @@ impl ExchangeBuilder {
         self.is_suspect = !matches!(role, "system" | "developer")
             && message.parts.iter().any(|part| PartView::new(part).suspect);
 
+        // Parts with a `parent` belong to a child task or a tool call, and are skipped.
         for part in message
             .parts
             .iter()
@@ -334,6 +342,7 @@ impl ExchangeBuilder {
         let content = fields.text();
         match fields.kind {
             "text" => self.add_text(role, content),
+            // A `message` part is input that the user sent while the task was running.
             "message" if !is_blank(content) => self.add_paragraph("user", content.to_owned()),
             "data" if role != "assistant" || fields.name == "output" => {
                 self.add_paragraph(role, as_text(&view::<DataPart>(part).data));

@@ -1,5 +1,9 @@
 //! Prepares the files in a history for model providers: detects each file's type, decides which
 //! APIs accept it, and renders it as text for the other APIs.
+//!
+//! A *part* is one item of a message or of a task's output, such as text, a file or a tool call. If
+//! an older library began the current task, `uses_legacy_lists()` is true, and the result keeps
+//! that library's format so that replays match.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -1,4 +1,7 @@
 //! One message of a conversation history.
+//!
+//! A *turn* is a task that answers one message of a conversation. A *part* is one item of a message
+//! or of a task's output, such as text, a file or a tool call.
 
 use serde::Serialize;
 use serde_json::Value;

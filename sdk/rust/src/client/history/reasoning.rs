@@ -1,5 +1,8 @@
 //! Collects the reasoning of one model reply. Providers verify its signature, so it must be sent
 //! back unchanged.
+//!
+//! A *part* is one item of a message or of a task's output, such as text, a file or a tool call. A
+//! part's `extra` field holds the provider's own fields.
 
 use serde::Deserialize;
 use serde_json::{Map, Value, json};

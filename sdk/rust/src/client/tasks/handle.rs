@@ -1,4 +1,8 @@
 //! The client's handle for a submitted task, and the readers of the task's output stream.
+//!
+//! A *part* is one item of a message or of a task's output, such as text, a file or a tool call.
+//! When a new attempt begins, the stream *restarts*: readers discard the chunks after the sequence
+//! number `keep_seq`. A *meter* is a named kind of usage, such as tokens or cost.
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;

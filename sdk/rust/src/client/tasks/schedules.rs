@@ -1,4 +1,7 @@
 //! Declares, lists and deletes schedules, for a client and for a handler.
+//!
+//! A *turn* is a task that answers one message of a conversation. An *instruction* is a message
+//! from the application that the end user does not see.
 
 use std::time::Duration;
 

@@ -1,4 +1,12 @@
 //! Builds and submits the request for a task or a conversation turn.
+//!
+//! Terms used here:
+//!
+//! * A *turn* is a task that answers one message of a conversation.
+//! * An *instruction* is a message from the application that the end user does not see.
+//! * A *capability* is a named kind of task that an agent can run.
+//! * A *deal* is a price that two agents have agreed on in a negotiation.
+//! * A *DID* is an agent's decentralized identifier.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -234,6 +242,8 @@ impl Submission {
 
         let is_turn = self.conversation.is_some() || self.is_instruction;
         let mut body = self.fields;
+        // A typed input is wrapped in a chat message where the worker could otherwise misread it. A
+        // plain string becomes `{"text": ...}`.
         let mut input = match self.input? {
             typed if self.is_typed && is_turn => as_message(typed),
             typed if self.is_typed && !self.files.is_empty() => {

@@ -1,5 +1,7 @@
 //! The recipient of a task, a message or an offer, and the lookup of agents by their decentralized
 //! identifier (DID).
+//!
+//! A *capability* is a named kind of task that an agent can run.
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};

@@ -1,4 +1,6 @@
 //! Sends REST requests and reads event streams, with retries while the server is unavailable.
+//!
+//! A *turn* is a task that answers one message of a conversation.
 
 use std::fmt::Display;
 use std::sync::Arc;
