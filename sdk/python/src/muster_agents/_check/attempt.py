@@ -3,6 +3,9 @@
 A *parked* task is waiting without a worker, and its handler will be replayed when the wait ends. The dry run
 replays the task's step records without claiming the task. It runs no step, sends nothing, and stops where the
 records end.
+
+A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A scope
+`is_restored` if it has a record from an earlier attempt.
 """
 
 import asyncio
@@ -67,8 +70,10 @@ def has_function(scope: Scope) -> bool:
 
 def _must_be_reached(record: Record) -> bool:
     # The `cleanup` flag marks a step that ran after a failure. A later try may succeed and never reach it.
+    # `left_behind` marks a record that an earlier replay has already skipped.
     if record["kind"] == "message" or record.get("left_behind") or record.get("cleanup"):
         return False
+    # This record only stores the id of a background child, and belongs to no operation.
     if record["key"].startswith(STARTED_PREFIX):
         return False
     return is_finished(record) or is_open(record) or "idempotency_key" in state_of(record)
@@ -144,7 +149,7 @@ class CheckAttempt(Attempt):
         super().close()
 
     async def run_in(self, scope: Scope, work: Callable[[], Awaitable[T]]) -> T:
-        """Runs the handler, but returns mock results for steps. Every step's function is called through this method."""
+        """Runs the handler. For a step, returns the mock result instead of calling the step's function."""
         if scope.parent:
             return cast(T, self._mock_results[scope.operation.label])
         return await super().run_in(scope, work)
@@ -187,10 +192,12 @@ class CheckAttempt(Attempt):
         """Returns whether an operation without a finished record may end, instead of stopping its branch."""
         operation = scope.operation
         if scope.is_restored:
-            # In a record from a checkpoint, only the end order shows that a call has ended.
+            # Older releases saved a finished call as waiting, but gave it an `order` (its position among the
+            # ended operations).
             return operation.kind == "call" and scope.order is not None
         is_added = operation.kind == "step" and operation.label in self._mock_results
         is_short = operation.kind == "sleep" and int(operation.digest or 0) <= _LINGER_SECONDS * 1000
+        # Pass a mocked step or a short sleep only while there are still records to reach.
         return (is_added or is_short) and bool(self.unreached)
 
     async def _stop(self, scope: Scope, wait: Wait) -> None:

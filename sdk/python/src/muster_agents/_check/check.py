@@ -1,4 +1,10 @@
-"""Checks workers' handlers against a server's parked tasks, which are waiting and will be replayed later."""
+"""Checks workers' handlers against a server's parked tasks, which are waiting and will be replayed later.
+
+The check is a dry run of each task's replay, and its result is a `Finding`. A *capability* is the name of a
+kind of task that an agent can run. A `Registration` is a handler with its options. `continues` lists the
+other handler versions whose tasks the handler accepts. `added` has mock results for the steps that the new
+code has added.
+"""
 
 import asyncio
 import time
@@ -64,7 +70,8 @@ class Check:
         path = f"{path_of('tasks', id)}/replay"
         async with self._slots:
             claim: Assignment = await api.request("GET", path)
-            # A task without records starts from the beginning, so there is nothing to compare the handler with.
+            # A task's progress is in its step records, or in a checkpoint if an older release ran it. Without
+            # either, the task starts from the beginning, so there is nothing to compare the handler with.
             if not claim.get("records") and not claim.get("checkpoint"):
                 return OK
             streamed = (await api.turn(id))["parts"]

@@ -1,6 +1,13 @@
 """Examines a dry run of a task's replay, and reports what would go wrong and how to fix it.
 
 This module does no I/O. attempt.py performs the dry run.
+
+A *record* stores the progress or result of one operation on the server, so that a replay can skip the
+operation. A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A
+scope `is_restored` if it has a record from an earlier attempt. The dry run *stops* at each operation that
+would have to run or wait, and a record is *unreached* if the handler never got to it. A replay *diverges* if
+it does not match the records. To *park* a task is to free its worker during a wait, and to replay the handler
+afterwards. A *part* is one item in a task's output stream, such as some text or a tool call.
 """
 
 from collections.abc import Iterable
@@ -202,6 +209,7 @@ def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
         attempt.stored_records.get(record["key"], {})
         for record in attempt.replay.records.children_of(ROOT_KEY)
     ]
+    # A record has `marks` once its output is permanently in the stream.
     step_parts = [part for record in records if "marks" in record for part in record.get("output", [])]
     return len(text_of([*attempt.dropped_parts, *step_parts])) == len(streamed)
 

@@ -1,4 +1,10 @@
-"""The asyncio client, which submits tasks and reads their results."""
+"""The asyncio client, which submits tasks and reads their results.
+
+A *capability* is the name of a kind of task that an agent can run. A *turn* is one task in a conversation: a
+message and the response to it. A *part* is one item in a task's output stream, such as some text or a tool
+call. A *restart* in that stream means that a new attempt has discarded the unfinished parts of the previous
+attempt.
+"""
 
 from __future__ import annotations
 

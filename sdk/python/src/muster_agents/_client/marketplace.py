@@ -1,4 +1,7 @@
-"""The client's methods for dealing with other agents."""
+"""The client's methods for dealing with other agents.
+
+A *capability* is the name of a kind of task that an agent can run.
+"""
 
 from __future__ import annotations
 

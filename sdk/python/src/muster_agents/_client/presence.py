@@ -1,4 +1,7 @@
-"""Turns the presence events of the `agents:discovery` channel into one change for each agent that comes or goes."""
+"""Turns the presence events of the `agents:discovery` channel into one change for each agent that comes or goes.
+
+A *capability* is the name of a kind of task that an agent can run.
+"""
 
 import asyncio
 from collections.abc import AsyncGenerator

@@ -2,6 +2,8 @@
 
 The library builds these texts itself, so that a server cannot choose what is signed. `terms` are the
 conditions of an offer other than its price.
+
+`session` is the negotiation's id. The client is the buyer, and the provider is the seller.
 """
 
 import hashlib

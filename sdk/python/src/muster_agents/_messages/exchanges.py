@@ -5,6 +5,10 @@ Before the assistant answers, it may call tools, and each call has a unique id a
 
 A message is *suspect* if it may have made a model fail. Its files and long texts are then shortened, so that
 later turns do not fail in the same way.
+
+An *exchange* is one message in that order, with its tool calls and their results. A *part* is one item of a
+stored message, such as some text or a tool call. `is_older` selects the formatting of older releases, which a
+replay of their tasks needs.
 """
 
 import json
@@ -156,6 +160,7 @@ class _ExchangeBuilder:
         self._is_open = False
         self._is_suspect = message.get("suspect") is True and role not in _SYSTEM_ROLES
         for part in message["parts"]:
+            # This part is the output of delegated work, such as a child task.
             if "parent" in part:
                 continue
             self._read_tools(part)
@@ -208,6 +213,8 @@ class _ExchangeBuilder:
             self._add_result(
                 part["call"], {"error": f"denied: {reason}"} if reason and part.get("denied") else part
             )
+        # A `wait` part lists the questions that the task asked, and an `answer` part answers one of them. A
+        # question may ask the client to run or approve a tool call.
         elif part["type"] == "wait" and isinstance(part.get("questions"), list):
             for question in map(object_at, part["questions"]):
                 id = question.get("id")

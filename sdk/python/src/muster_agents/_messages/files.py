@@ -1,4 +1,8 @@
-"""Identifies the files in a history, decides which model APIs accept them, and renders them as text for the others."""
+"""Identifies the files in a history, decides which model APIs accept them, and renders them as text for the others.
+
+The *history* is the list of a conversation's messages, and a `FilePart` describes a file in one of them. A
+*reference* is the permanent `muster:file:<id>` URL of a file that the server stores.
+"""
 
 import base64
 import codecs

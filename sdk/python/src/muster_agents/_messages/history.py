@@ -1,4 +1,10 @@
-"""A conversation as messages, and as the message lists of model providers."""
+"""A conversation as messages, and as the message lists of model providers.
+
+A *turn* is one task in a conversation: a message and the response to it. A turn's `context` has earlier
+messages that the client sent along. A *part* is one item of a message, such as some text or a tool call. An
+*exchange* is one message of the history in a provider-neutral form, with its tool calls and their results. A
+message is *suspect* if it may have made a model fail, and its long contents are then shortened.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, cast

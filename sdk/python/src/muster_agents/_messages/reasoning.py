@@ -1,4 +1,8 @@
-"""Collects the reasoning of one model reply. Providers sign and verify it, so it must be sent back unchanged."""
+"""Collects the reasoning of one model reply. Providers sign and verify it, so it must be sent back unchanged.
+
+A *part* is one item of a stored message, such as some reasoning or a tool call. Its `extra` field has
+provider-specific data, by protocol.
+"""
 
 from dataclasses import dataclass, field
 from typing import Any

@@ -199,7 +199,8 @@ def _report_unless_replayed(
     failures = [scope.state.get("failures", 0), attempt.task.get("tries")] if scope.parent else []
     report_hash = digest([scope.key, scope.last_order, failures, amounts])
     reports.counts[report_hash] += 1
-    # Unlike the random id, the ticket is the same when a replay makes this report again.
+    # The ticket is the same when a replay makes this report again, so a waiting request keeps its position in
+    # the server's queue.
     report["ticket"] = f"{report_hash}-{reports.counts[report_hash]}"
     if scope.last_order and not is_new_usage:
         report["id"] = report["ticket"]

@@ -68,10 +68,9 @@ class FrameFields(TypedDict, total=False):
     expires_ms: int | None
     needs_ms: int
     charged: str
-    # For `release`.
-    # These fields say when the server should wake the task. `tasks` has the ids of the awaited children,
-    # `unanswered` has the ids of the awaited questions, and `events` has the last known number for each
-    # awaited event name.
+    # For `release`, which says when the server should wake the task. `tasks` has the ids of the awaited
+    # children, `unanswered` has the ids of the awaited questions, and `events` has the last known number for
+    # each awaited event name.
     wake_at_first: bool
     wake_at_message: bool | None
     tasks: list[str]

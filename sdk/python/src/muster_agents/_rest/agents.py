@@ -1,4 +1,7 @@
-"""Finds agents and sends them messages, for clients and handlers alike."""
+"""Finds agents and sends them messages, for clients and handlers alike.
+
+A *capability* is the name of a kind of task that an agent can run.
+"""
 
 import sys
 from typing import Any

@@ -1,4 +1,7 @@
-"""Sends REST requests and reads event streams, and retries them while the server is unreachable."""
+"""Sends REST requests and reads event streams, and retries them while the server is unreachable.
+
+A *turn* is one task in a conversation: a message and the response to it.
+"""
 
 import asyncio
 import functools

@@ -2,6 +2,10 @@
 
 A replay loads the same files, because the choice depends only on their order and sizes, and a file never
 changes.
+
+A *turn* is one task in a conversation: a message and the response to it. A *part* is one item of a message,
+such as some text or a file. A *reference* is the `muster:file:<id>` URL of a stored file, without its
+content.
 """
 
 import asyncio

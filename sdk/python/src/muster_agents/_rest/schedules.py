@@ -1,4 +1,8 @@
-"""Declares, lists and deletes schedules, for a client and for a handler."""
+"""Declares, lists and deletes schedules, for a client and for a handler.
+
+A *schedule* makes the server create a task at set times. A *rule* is a rate limit or a budget, which is
+declared in the same way.
+"""
 
 import logging
 from collections.abc import Mapping

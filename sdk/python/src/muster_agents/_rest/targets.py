@@ -1,6 +1,9 @@
 """Interprets the target of a task, a message or a negotiation.
 
 A target is a capability, an agent, a task type, or a *deal*, which is an agreed price from a negotiation.
+
+A *capability* is the name of a kind of task that an agent can run. The server calls a deal an *agreement*,
+and calls the agent that does the work the *provider*.
 """
 
 import re
@@ -25,7 +28,7 @@ class Callee(NamedTuple):
     task_type: TaskType | None
     # The caller's options, merged with those that the target implies.
     options: Mapping[str, Any]
-    # The text that represents the target in the keys and digests of step records.
+    # The text by which a replay recognises a call to this target.
     key: str
     # A hash of the capability and the agreement, if `key` omits them.
     variant: str | None = None

@@ -1,6 +1,11 @@
 """The server's JSON documents, with the fields that the library uses. docs/openapi.json describes them in full.
 
 Public methods return `Object` instead, because type checkers reject a TypedDict where a program expects a `dict`.
+
+A *capability* is the name of a kind of task that an agent can run. A *turn* is one task in a conversation: a
+message and the response to it. A *part* is one item of a message or of a task's output. The *client* agent
+submits a task, and the *provider* agent runs it. To *park* a task is to free its worker during a wait, and to
+replay the handler afterwards.
 """
 
 from __future__ import annotations
@@ -58,18 +63,25 @@ class TaskView(TaskSummary, total=False):
     client_agent_id: str
     provider_agent_id: str | None
     price: str | None
+    # The most that the handler may charge, and what it has charged so far.
     up_to: str
     charged: str
+    # The state of the money that is set aside for the task, such as "held".
     escrow: str
+    # The id of the negotiated price, if any.
     agreement_id: str
+    # The message, offer or vote from which the server created this task.
     trigger: _Trigger
+    # For a cleanup task, how the task that registered the cleanup ended.
     outcome: Object
     input: Any
     metadata: Any
     claims: Object | None
     tags: dict[str, str] | None
+    # The id of the end user.
     external_client: str | None
     conversation_id: str | None
+    # Whether the turn's message is hidden from the end user.
     is_instruction: bool
     schedule: _Schedule | None
     questions: list[Question]
@@ -111,12 +123,14 @@ class TaskRequest(TypedDict, total=False):
 
 class ChildRequest(TypedDict):
     task: TaskRequest
+    # The number of the step record whose earlier child the new child continues.
     record: int | None
 
 
 class Refusal(TypedDict, total=False):
     reason: str
     message: str
+    # The name and value of the server's limit that rejected the child.
     setting: str
     limit: int
     wait_ms: int
@@ -182,12 +196,15 @@ class UsageReport(TypedDict, total=False):
     id: str
     amounts: dict[str, str]
     step: str | None
+    # Lets a repeated request keep its position in the queue of a rate limit.
     ticket: str
+    # Whether the server must have capacity for the amounts before it counts them.
     acquire: bool
 
 
 class UsageResponse(TypedDict):
     wait_ms: int
+    # Whether one of the task's budgets is used up.
     is_spent: bool
 
 

@@ -1,4 +1,8 @@
-"""The JSON representation of files: references to stored files, and files in messages and inputs. It does no I/O."""
+"""The JSON representation of files: references to stored files, and files in messages and inputs. It does no I/O.
+
+A *reference* is the permanent `muster:file:<id>` URL of a file that the server stores. A *part* is one item
+of a message or of a task's output. A *turn* is one task in a conversation: a message and the response to it.
+"""
 
 import re
 from collections.abc import Mapping, Sequence

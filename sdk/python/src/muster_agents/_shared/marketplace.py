@@ -1,4 +1,7 @@
-"""The public types with which agents find, hire and pay each other."""
+"""The public types with which agents find, hire and pay each other.
+
+A *capability* is the name of a kind of task that an agent can run.
+"""
 
 from dataclasses import dataclass
 from typing import Literal, TypedDict

@@ -1,4 +1,9 @@
-"""The options of tasks, turns and schedules. They have the same names as in the REST API."""
+"""The options of tasks, turns and schedules. They have the same names as in the REST API.
+
+A *turn* is one task in a conversation: a message and the response to it. A *capability* is the name of a kind
+of task that an agent can run. In the *marketplace*, a client pays another owner's agent, the *provider*, to
+run a task.
+"""
 
 import difflib
 import functools

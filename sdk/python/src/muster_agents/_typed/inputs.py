@@ -1,4 +1,8 @@
-"""Wraps a typed input for sending, and finds it in what a worker receives. All three libraries use these rules."""
+"""Wraps a typed input for sending, and finds it in what a worker receives. All three libraries use these rules.
+
+A *chat message* is a list of *parts*, such as text or JSON data. A *turn* is one task in a conversation: a
+message and the response to it. `ShapeMismatch` means that a value does not fit the declared type.
+"""
 
 import json
 from collections.abc import Callable
@@ -63,6 +67,7 @@ def find_input(task_input: Any, read: Callable[[Any], Any]) -> Any:
     try:
         return read(as_field if parsed is None else parsed)
     except ShapeMismatch as mismatch:
+        # The type has a `text` field, and the text merely happens to be JSON, so use the text as that field.
         if parsed is not None and mismatch.field == "text" and "text" not in parsed:
             return read(as_field)
         with suppress(ShapeMismatch):

@@ -1,4 +1,8 @@
-"""A capability with the types of its input and output, which a worker and its callers share."""
+"""A capability with the types of its input and output, which a worker and its callers share.
+
+A *capability* is the name of a kind of task that an agent can run. A *codec* converts one type to and from
+JSON, and raises `ShapeMismatch` if a value does not fit the type.
+"""
 
 from __future__ import annotations
 

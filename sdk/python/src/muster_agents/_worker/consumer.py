@@ -1,6 +1,11 @@
 """Claims the tasks of one capability on one connection, and runs an attempt for each task.
 
 A *claim* is this worker's exclusive right to run a task. A *slot* is the capacity to run one task.
+
+A *capability* is the name of a kind of task that an agent can run. The worker sends `work.ready` to tell the
+server how many slots it has, and which claims it is still `holding`. To *drain* is to stop claiming tasks and
+let the running ones finish. An *unwinding* handler has been interrupted, but has not exited yet. *Step
+records* store the results that a replay reuses.
 """
 
 import asyncio
@@ -128,6 +133,8 @@ class Consumer:
             **without_none(name=self._worker.name, sticky_ms=registration.sticky_ms if self._slots else None),
         }
         reply = await self.channel.push_once("work.ready", encode(ready))
+        # Notifications may have been lost during the disconnect, so each attempt checks again for messages,
+        # answers, child results and events.
         for attempt in claimed:
             attempt.outcomes.on_message_notification()
             attempt.outcomes.refresh_soon()

@@ -1,4 +1,8 @@
-"""Calls a handler, which can be asynchronous or synchronous, and can return a result or yield output."""
+"""Calls a handler, which can be asynchronous or synchronous, and can return a result or yield output.
+
+A *capability* is the name of a kind of task that an agent can run. A *part* is one item in a task's output
+stream, such as some text or a tool call.
+"""
 
 import inspect
 from collections.abc import Callable, Sequence
@@ -28,8 +32,10 @@ ON_OFFER = "on:offer"
 class Registration:
     capability: str
     handler: Handler
+    # How many tasks of this capability the worker runs at once.
     slots: int
     version: int | None
+    # The other handler versions whose unfinished tasks this handler may continue.
     continues: list[int]
     timeout_ms: int | None
     input_schema: Object | None = None
@@ -37,6 +43,7 @@ class Registration:
     declared_options: Object | None = None
     # Whether the handler is for messages, votes or offers. Its `capability` then begins with "on:".
     is_trigger: bool = False
+    # How long a task waits for the worker that ran it before, until any other worker may claim it.
     sticky_ms: int | None = None
     # This is the worker's own list and not a copy, so middleware may be added after the handler.
     middleware: Sequence[Middleware] = ()

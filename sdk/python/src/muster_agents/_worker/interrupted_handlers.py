@@ -1,4 +1,7 @@
-"""Tracks interrupted handlers while they unwind, that is, until their `finally` blocks and threads have finished."""
+"""Tracks interrupted handlers while they unwind, that is, until their `finally` blocks and threads have finished.
+
+A *slot* is a worker's capacity to run one task.
+"""
 
 import asyncio
 from collections.abc import Callable

@@ -45,6 +45,8 @@ def _add_to_task_log(context: ExecutionContext, record: logging.LogRecord) -> No
     trace = "".join(traceback.format_exception(*record.exc_info)) if record.exc_info else ""
     text = f"{record.getMessage()}\n{trace}".rstrip()
 
+    # The line is attributed to the step that logged it, or to the nearest enclosing step that is still
+    # running.
     def add() -> None:
         if not attempt.has_ended:
             attempt.replay.logs.add(attempt.replay.nearest_open(context.scope), level, text, now_ms())

@@ -33,8 +33,9 @@ async def through_middleware(call: Call, work: Callable[[], Awaitable[Any]]) -> 
 
     async def innermost() -> Any:
         nonlocal result
-        # The middleware may have awaited something, but the wrapped code still begins its first operations in
-        # a predictable order. See _attempt/start_order.py.
+        # The library treats an operation that begins after an unrecorded `await` as one that a replay may
+        # start in a different order. A middleware's `await` must not have that effect, so reopen the short
+        # window in which operations count as predictable. See _attempt/start_order.py.
         attempt.fixed_start_window.open()
         try:
             result = await work()

@@ -1,4 +1,9 @@
-"""Declares a worker's handlers and their prices to the server, and rejects tasks that do not pay the price."""
+"""Declares a worker's handlers and their prices to the server, and rejects tasks that do not pay the price.
+
+A *capability* is the name of a kind of task that an agent can run. *Escrow* is money that the server has set
+aside from the client's balance for a task. A *trigger* handler receives messages, votes or price offers
+instead of ordinary tasks. Amounts of money are in *micros* (millionths of a unit).
+"""
 
 from collections.abc import Collection
 from typing import Any
@@ -38,7 +43,9 @@ def requiring_price(handler: Handler, price: int) -> Handler:
         escrow_micros = micros_of(task.price or 0) if is_in_escrow else 0
         # A price increase does not apply to a task that has already begun.
         has_begun = bool(attempt.replay.records.children_of(ROOT_KEY))
+        # A task with an `agreement_id` has a negotiated price, which replaces the listed price.
         is_paid = escrow_micros >= price or (is_in_escrow and has_begun) or attempt.task.get("agreement_id")
+        # An agent does not pay itself, and a dry run of a replay (`is_check`) needs no payment.
         if not (is_paid or attempt.is_for_own_agent or attempt.is_check):
             raise Fatal(
                 f"the price of {attempt.task['capability']!r} is {format_amount(price)}, but this task has "

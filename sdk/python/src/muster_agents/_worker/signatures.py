@@ -1,4 +1,8 @@
-"""Reads the types that a handler declares in its signature."""
+"""Reads the types that a handler declares in its signature.
+
+A *capability* is the name of a kind of task that an agent can run. A `TaskType` pairs a capability with the
+types of its input and output.
+"""
 
 import collections.abc
 import dataclasses

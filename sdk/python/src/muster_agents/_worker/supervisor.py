@@ -4,6 +4,12 @@ To *park* a task is to give it back to the server until something that it waits 
 task's slot on the worker, but the handler must later be replayed. To avoid that cost for short waits, a
 waiting task first *lingers*: it keeps its slot for a short time. To *release* a task is to put it back into
 the queue.
+
+A *slot* is a worker's capacity to run one task. A *scope* is the in-memory state of the handler or of one of
+its operations, such as a step. `replay.working` has the operations that are running code rather than waiting.
+A task is *listening* while it waits for a steering message, which a user sends to a running task. Its
+children are *blocked* if they cannot start until this task leaves the worker. A *budget* is a spending limit
+that the server enforces.
 """
 
 import asyncio
@@ -133,6 +139,7 @@ def _time_out(attempt: Attempt, ms: int, timeouts: list[TimedOut]) -> None:
     error = timeout_error(ms)
     timeouts.append(error)
     for scope in attempt.replay.working:
+        # The step has been matched to a record (`key`), and has not ended yet (`order`).
         if scope.operation.kind == "step" and scope.key and scope.order is None:
             attempt.replay.record_failure(scope, error, {"error": describe_error(error)})
     attempt.end("timed_out")
@@ -144,6 +151,8 @@ async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[W
     # Even after the handler has ended, wait for the running steps of other branches. If their results were
     # not stored, the next try would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
+        # The task is idle if all of its operations wait, if its race is only waiting for a failed step's next
+        # try, or if it only listens for messages while it should leave the worker.
         is_idle = replay.is_waiting or (
             not running.done() and (_awaits_backoff(attempt) or _only_listens_while_blocking(attempt))
         )
@@ -238,6 +247,7 @@ async def _park(attempt: Attempt, waits: list[Wait], is_listening: bool, is_bloc
     awaits_only_budget = budget_wait_ms and not attempt.children.is_at_capacity
 
     await _flush(attempt)
+    # A wait that names no child, question, event or time is a call whose child could not be created yet.
     is_at_child_limit = not tasks and any(
         not (wait.question or wait.event) and wait.until is None for wait in waits
     )
@@ -296,6 +306,7 @@ def _warn_of_rollback(attempt: Attempt) -> None:
 async def _fail(attempt: Attempt, error: BaseException) -> None:
     failed_records = attempt.replay.failures.prepare_retry(error, attempt.replay.root)
     failed = failed_records[0] if failed_records else Record()
+    # The task may get another try, unless the error is fatal or the failed step has used up its own retries.
     if not isinstance(error, Fatal) and not state_of(failed).get("exhausted"):
         _warn_of_rollback(attempt)
 

@@ -1,4 +1,8 @@
-"""`SyncTask`, the task object that a synchronous handler receives in its thread."""
+"""`SyncTask`, the task object that a synchronous handler receives in its thread.
+
+Each method runs the `Task` method of the same name in the worker's event loop, and blocks until it returns.
+task.py documents the methods.
+"""
 
 from __future__ import annotations
 
@@ -103,6 +107,8 @@ class SyncTask(TaskFields):
         """
         if isinstance(name, Step) and name.timeout is not None:
             return block_on(self._loop, self._task.step(name, function, *args, **kwargs))
+        # The event loop drives the step, and sends each try back to this thread through the queue. None ends
+        # the loop below.
         tries: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
 
         async def request(call: Callable[[], T]) -> T:

@@ -1,4 +1,9 @@
-"""`Task`, the object that a handler receives."""
+"""`Task`, the object that a handler receives.
+
+A *turn* is one task in a conversation: a message and the response to it. A *part* is one item in a task's
+output stream, such as some text or a tool call. To *park* a task is to free its worker during a wait, and to
+replay the handler afterwards. A *capability* is the name of a kind of task that an agent can run.
+"""
 
 from __future__ import annotations
 
@@ -100,6 +105,8 @@ class Task(TaskFields):
         """
         attachments = Attachments(transfers_of(self._attempt), files)
         turns = await read_turns(self._attempt, attachments, after=after, last=last)
+        # If an older release began this task, format the history as that release did, so that the replay
+        # matches.
         return History.of(turns, bool(self._attempt.replay.records.legacy_keys))
 
     async def file(
@@ -625,7 +632,8 @@ async def run_step(
     # If `function` is itself a partial, this also merges its arguments into `call`.
     call = functools.partial(function, *args, **kwargs)
     digest = digest_of_arguments(call.args, call.keywords)
-    # A closure, a method or a function with defaults can use more than its arguments, so its digest is partial.
+    # A replay finds the step's record by the digest, a hash of the arguments. A closure, a method or a
+    # function with defaults can use more than its arguments, so its digest is marked as partial.
     has_hidden_inputs = not inspect.isfunction(call.func) or call.func.__closure__ or call.func.__defaults__
     operation = step.operation(
         PARTIAL_PREFIX + digest.removeprefix(PARTIAL_PREFIX) if has_hidden_inputs else digest
@@ -633,6 +641,8 @@ async def run_step(
 
     if mock := attempt.step_mocks.get(step.name):
         call = functools.partial(mock, *args, **kwargs)
+    # The library's own steps are exempt from budgets. They also skip the middleware, and run during a
+    # shutdown.
     is_from_application = not meters.is_budget_exempt.get()
 
     def work() -> Awaitable[Any]:
@@ -663,7 +673,8 @@ def _checked_part(raw_part: object) -> WorkerPart:
 async def write_withheld(task: Task, text: str) -> None:
     """Writes an answer that a framework has withheld until it was accepted.
 
-    The write is a step, because several agents may run in parallel.
+    The write is a step, because another agent may be running in parallel, and the library rejects output
+    outside a step while other steps are open.
     """
     if text:
         with meters.exempt_from_budget():

@@ -1,4 +1,8 @@
-"""The attributes of a task that `Task` and `SyncTask` share. Reading them never waits."""
+"""The attributes of a task that `Task` and `SyncTask` share. Reading them never waits.
+
+A *turn* is one task in a conversation: a message and the response to it. To *park* a task is to free its
+worker during a wait, and to replay the handler afterwards.
+"""
 
 import asyncio
 import functools
@@ -63,6 +67,7 @@ class TaskFields:
         In a retry, `up_to` is reduced by the amount already charged. For example, if `up_to` was 5 and the failed
         task charged 2, the retry can charge 3.
         """
+        # The trigger is the message, offer or vote from which the server created this task, if any.
         trigger = attempt.task.get("trigger", {})
         self.sender: str | None = trigger.get("from_agent_id")
         """The id of the agent that sent the message, made the offer or opened the vote.

@@ -2,6 +2,9 @@
 
 A *trigger* is a message, vote or offer that the server turns into a task. An offer's *terms* are its
 conditions other than the price.
+
+The *floor* is the lowest price that the seller accepts. A *capability* is the name of a kind of task that an
+agent can run. `request_once` runs a request as a step, so that a replay does not repeat it.
 """
 
 from collections.abc import Callable

@@ -2,6 +2,8 @@
 
 A blocked loop cannot use the WebSockets, so the worker's *claims* (its exclusive rights to run its tasks)
 would expire. The watchdog renews the claims over REST, or gives the tasks back.
+
+A `Consumer` is one WebSocket connection, with the attempts that the worker has claimed through it.
 """
 
 import asyncio

@@ -1,4 +1,10 @@
-"""`Worker`, which registers handlers, connects to the server, and shuts down gracefully on a signal."""
+"""`Worker`, which registers handlers, connects to the server, and shuts down gracefully on a signal.
+
+A *capability* is the name of a kind of task that an agent can run. A *slot* is a worker's capacity to run one
+task. A `Consumer` claims the tasks of one capability on one connection. To *drain* is to stop claiming tasks
+and let the running steps finish. An *unwinding* handler has been interrupted, but has not exited yet. To
+*park* a task is to free its worker during a wait, and to replay the handler afterwards.
+"""
 
 import asyncio
 import os
@@ -251,6 +257,8 @@ class Worker:
                 middleware=self._middleware,
             )
 
+            # With a minimum price, add a built-in handler that answers price offers. The server turns each
+            # offer into a task, whose capability is called a trigger.
             if floor_micros is not None:
                 trigger = f"{ON_OFFER}:{name.strip()}"
                 bargain = automatic_offer_handler(name, price_micros, floor_micros)

@@ -1,4 +1,9 @@
-"""Manages the test kit's agents and balances, and the negotiations and votes that their tasks wait for."""
+"""Manages the test kit's agents and balances, and the negotiations and votes that their tasks wait for.
+
+The *operator* is the server's administrator. *Escrow* is money that is set aside for unfinished tasks.
+Amounts of money are in *micros* (millionths of a unit). A `deal` argument is the id of a negotiation or a
+vote.
+"""
 
 import secrets
 import uuid

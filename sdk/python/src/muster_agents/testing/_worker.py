@@ -123,6 +123,7 @@ class _TestConsumer(Consumer):
     controls: Controls
     steps: StepMocks
 
+    # Claiming that the worker is full makes it park a waiting task at once.
     def needs_slot(self) -> bool:
         return True
 
