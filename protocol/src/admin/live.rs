@@ -4,6 +4,10 @@
 //! Every row has a 16-byte key that is the same on all nodes, and pages are in descending order of
 //! keys. Each node sends its rows with the highest keys below the cursor. The page consists of the
 //! highest keys among all those rows.
+//!
+//! A *pool* is the set of connected workers for one capability (a kind of work), and its *slots*
+//! are the tasks that those workers can run at once. A *channel* here is a pub/sub topic of the
+//! realtime API at `/v1`. A *hosted agent* is a stateful object that the server runs on demand.
 
 use std::cmp::Reverse;
 

@@ -1,5 +1,10 @@
 //! Defines the lists that the web console and the admin endpoints offer, with their filters and row
 //! types.
+//!
+//! The *operator* runs the server, and sees all users' rows. A *rule* is an owner's limit on tasks,
+//! and a `held` task waits for a rule. A `parked` task waits without a worker. A *dead letter* ran
+//! out of tries or time. An *instance* is one stateful object of a hosted agent. A *hiring* is a
+//! request for one specific agent to do some work.
 
 pub mod live;
 pub mod payment;

@@ -36,6 +36,7 @@ impl TaskPayment {
         record: Option<&QueueRecord>,
     ) -> Option<Self> {
         let amount = amount.filter(|amount| *amount > Amount::ZERO)?;
+        // `charges` is set only for a task that is paid by usage.
         let charged = record
             .and_then(|record| record.charges)
             .map(|charges| charges.charged);

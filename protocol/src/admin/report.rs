@@ -1,5 +1,9 @@
 //! The report on what happened to one task, which the console and `muster task show` display. A
 //! task's timeline is divided into periods, such as waiting in the queue or running on a worker.
+//!
+//! A *cleanup* is a task that a handler registers ("defers") to run after its own task has ended. A
+//! *part* is one typed item of the task's output, such as a text. A *parked* task waits without a
+//! worker.
 
 use serde::Serialize;
 use utoipa::ToSchema;

@@ -1,5 +1,10 @@
 //! The rows of the admin lists that are read from the store. They contain no secrets. They also
 //! omit full inputs and payloads, which can be large.
+//!
+//! A *rule* is an owner's limit on tasks. A *turn* is a task that answers one message of a
+//! conversation. A task's *client* submitted it, and its *provider* runs it. An *instance* is one
+//! stateful object of a hosted agent. A *payment channel* holds the deposits with which two agents
+//! pay each other.
 
 use serde::Serialize;
 use utoipa::ToSchema;

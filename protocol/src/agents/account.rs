@@ -2,6 +2,9 @@
 //!
 //! Only the hash of a credential's secret is stored. `Secret` has no `Display`, so it cannot reach
 //! a log, a metric or an error by accident.
+//!
+//! The *operator* is whoever runs the server. A *tenant* is the account against which quotas are
+//! counted. A *callback URL* lets an external service send an event to a task.
 
 use std::fmt;
 

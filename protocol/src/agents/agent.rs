@@ -3,6 +3,10 @@
 //! An agent cannot do business with itself (see [`check_not_self`]). A task, handoff, negotiation
 //! or payment channel with itself would count as work done and money earned, and would let the
 //! agent inflate its reputation.
+//!
+//! A *capability* is the name of a kind of work that the agent can do. Its *handlers* are the
+//! functions that its workers have declared, each of which may have a price. An *audience* is an
+//! access list. A *handoff* is a task that one agent offers to another.
 
 use crate::limit;
 use serde::{Deserialize, Serialize};

@@ -4,6 +4,9 @@
 //! Most handlers are named after a capability, and may have options such as a price. A handler
 //! whose name starts with `on:` is a *trigger handler*. Only the server creates tasks for it, when
 //! the agent receives a message, a price offer or a request to vote.
+//!
+//! A *capability* is the name of a kind of work. A *handoff* is a task that another agent offers to
+//! this agent. An *agreement* is the result of a price negotiation.
 
 use std::collections::BTreeMap;
 

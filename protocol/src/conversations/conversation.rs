@@ -6,6 +6,11 @@
 //! * The *head* is the turn that a new turn follows by default.
 //! * An *instruction* is a turn whose message comes from the backend or from another task, such as
 //!   a reminder. The end user does not see that message.
+//!
+//! The *backend* is the application's server, which submits turns through a *client* agent.
+//! `external_client` is the id of one of its end users. A *context* is a list of imported earlier
+//! messages. A *job* is a task with its queue state, and a *signal* is an internal notification to
+//! a job.
 
 use serde_json::json;
 
@@ -382,6 +387,8 @@ impl Conversation {
             &json!({ "type": "superseded", "message": "a newer turn replaced this turn" }),
         );
         let limit = limit!(limits, open_turns_max);
+        // Another turn is still open, so apply the new turn's policy. `previous == self.head` means
+        // that the new turn continues the current branch. Only instructions use `Wait`.
         match turn.if_busy {
             TurnBusyPolicy::Reject => Err(ErrorCode::ConversationBusy.into()),
             TurnBusyPolicy::Queue

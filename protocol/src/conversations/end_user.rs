@@ -5,6 +5,11 @@
 //! * A *turn* is the task that answers one chat message.
 //! * A *target* is a capability or an agent to which the user may send turns.
 //! * The *backend* is the application's server. It can set fields that the user must not see.
+//!
+//! A turn's input has a message, *options* (JSON settings for the handler) and a *context*
+//! (imported earlier messages). An *instruction* is a message that only the worker sees. A request
+//! is *forwarded* if the backend passed it on from an end user's page. A *provider* is the agent
+//! that runs a task, except in `IdentityProvider` and `TokenIssuer`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -330,6 +335,8 @@ impl EndUser {
     /// Builds the request for a turn's task from the app's settings and the target that the user
     /// chose, if any.
     pub fn task_request(&self, turn: &TurnRequest) -> Result<TaskRequest, Refusal> {
+        // `first_term` names the first task option, such as a price or a budget, that the request
+        // sets.
         if let Some(field) = turn.first_term() {
             return Err(Refusal::field(
                 ErrorCode::Forbidden,
@@ -448,6 +455,8 @@ pub fn without_backend_fields(mut task: Task) -> Task {
 
     let input = if task.has_chat_input() {
         let mut input = TurnInput::from_task(&task);
+        // Hide the message if it is an instruction. Also hide it if it is a copy of the context's
+        // last message, which may be a system message.
         if input.repeats_context() || task.is_instruction() {
             input.text = String::new();
             input.message = None;

@@ -1,5 +1,7 @@
 //! The quotas of one end user, for stored bytes and open conversation turns. They keep a single
 //! user from exhausting the quotas of the app's owner.
+//!
+//! A *turn* is the task that answers one chat message. It is *open* until that task has ended.
 
 use super::end_user::EndUserSettings;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -76,7 +78,10 @@ impl EndUserUsageEstimate {
         addition: EndUserUsage,
         now_ms: u64,
     ) -> bool {
+        // Allow for the answers to the turns that were added since the last count.
         let bytes = addition.bytes + self.open_turns.added() * ANSWER_BYTES;
+        // `is_near` is true once the additions since the last count would use more than a quarter
+        // of the capacity that was left at that count.
         let is_near = self.bytes.is_near(bytes, quota.bytes.value)
             || self
                 .open_turns

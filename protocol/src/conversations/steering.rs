@@ -3,6 +3,10 @@
 //!
 //! If the turn ends before its worker has read these messages, they are not lost. They are combined
 //! into one new turn. If the turn was cancelled, they stay in its history instead.
+//!
+//! The *client* is the agent that submitted the turn. A *part* is one typed item of a task's
+//! output, and a `PartFolder` combines the output's chunks into complete parts. A *job* is a task
+//! with its queue state.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -97,6 +101,8 @@ impl SteeredTurn {
             ..TurnInput::from_text(text)
         };
 
+        // Copy the ended turn's queue options, as a retry would. Then clear the fields that say
+        // where the ended turn came from, because the new turn comes from the client's messages.
         let mut record = ended.record()?.for_retry(old.id, old.created_at, now);
         record.retry_of = None;
         record.is_instruction = false;
@@ -121,10 +127,13 @@ impl SteeredTurn {
             ..old.retry(id, now)
         };
 
+        // Apply the tags and the budget of whoever sent the newest steering message.
         if let Some(sender) = &ended.state.steered_by {
             sender.apply_to(&mut task);
         }
 
+        // The new turn has the same price. Check that the client can put that price in escrow, and
+        // that the price is within the budget's limit on payments (`paid_limit`).
         let escrow_micros = if payment.escrow == EscrowState::Held {
             payment.price.unwrap_or_default().micros()
         } else {
@@ -162,6 +171,7 @@ impl SteeredTurn {
     /// Returns the ids of the unread steering messages, and their texts joined together.
     fn unread_messages(&self, ended: &Job) -> Option<(Vec<MessageId>, String)> {
         let read_ids = read_message_ids(&self.parts);
+        // Messages that arrived in this transaction are not in the store yet.
         let unstored = ended.effects.iter().filter_map(JobEffect::task_message);
         let texts: HashMap<MessageId, &str> = self
             .messages

@@ -4,6 +4,8 @@
 //! References are recognised by their exact bytes, without decoding JSON escapes. A sender could
 //! use escapes to hide a reference from the permission check. That gains nothing, because the code
 //! that signs download URLs uses this module too, and overlooks the same reference.
+//!
+//! A message's `file` *part* is one such object.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -1,5 +1,9 @@
 //! Connects messages to message handlers. If the recipient has registered a handler, a message
 //! becomes a task, and the outcome of that task acknowledges or rejects the message.
+//!
+//! Such a task is a `TriggeredTask`, which the server creates on the recipient's behalf. Its
+//! `Trigger` records which message caused it. A *dead letter* is a task that ran out of tries or
+//! time.
 
 use super::message::{AgentMessage, DeliveryGuarantee, MessageVerdict};
 use crate::agents::handlers::Handlers;

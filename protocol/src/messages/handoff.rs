@@ -15,6 +15,8 @@
 //! * The server always checks that the recipient has the required capabilities (`check_recipient`).
 //!   For an ordinary task, it checks only if `tasks.verify_capabilities` is set. That setting is
 //!   off by default, because many clients use the capability as a free-form label.
+//!
+//! A *capability* is the name of a kind of work. A task's *provider* is the agent that runs it.
 
 use serde::{Deserialize, Serialize};
 

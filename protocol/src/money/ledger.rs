@@ -6,6 +6,11 @@
 //!
 //! This module builds the entries. The store applies each entry in the same transaction as the
 //! change that caused it, such as the completion of a task.
+//!
+//! A task's price is held in *escrow* until the task ends. It comes from the *client*, which
+//! submitted the task, and goes to the *provider*, which runs it. A *payment channel* holds the
+//! deposits of two agents, in one account (*side*) for each, so that they can pay each other with
+//! signed transfers. The *operator* is whoever runs the server.
 
 mod payment;
 

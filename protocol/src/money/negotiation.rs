@@ -13,6 +13,9 @@
 //!   bad signature cannot end a negotiation.
 //! * A repeated offer changes nothing. A repeated acceptance fails with `session_not_open`. If the
 //!   request has an idempotency key, the service returns the agreement instead of that error.
+//!
+//! The *client* is the buyer, and the *provider* is the seller. A *statement* is the exact text
+//! that an agent signs. Each offer is one *round*.
 
 pub mod agreement;
 mod opening;
@@ -603,6 +606,9 @@ impl Negotiation {
             .offers
             .last()
             .is_some_and(|latest| latest.agent_id == by);
+        // An agent normally cannot accept directly after its own offer. Even with
+        // `allow_self_accept`, it cannot if the other agent's offer has `after_round`, because that
+        // offer was made only in response to one specific earlier offer.
         if made_last_offer && (!settings.allow_self_accept || other_offer.after_round.is_some()) {
             return Err(ErrorCode::CannotAcceptOwnMove.into());
         }

@@ -11,6 +11,11 @@
 //! * A *turn* is a task that answers one message of a conversation.
 //! * A *suspect* is a job that may have crashed its last worker. A worker may run only a limited
 //!   number of suspects at once.
+//!
+//! A *rule* is an owner's limit on tasks, and `admission` enforces the rules. A job that exceeds a
+//! limit moves to a separate queue, called a *wait lane*. A *signal* is an internal notification to
+//! a related task. A task's *provider* is the agent that runs it. `job.as_created` is set only for
+//! a task that is not stored yet.
 
 mod external_events;
 mod rules;
@@ -351,6 +356,8 @@ impl<'a> Assigner<'a> {
             return None;
         }
 
+        // In a handoff, one agent offers the task to another, which must accept it first. A turn
+        // can be claimed only if this transaction has locked its conversation.
         let is_handoff_pending = job
             .record()
             .is_some_and(|record| record.handoff == Some(HandoffStage::Offered));

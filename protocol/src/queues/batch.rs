@@ -5,6 +5,9 @@
 //! * A *lane* is one queue of jobs that need the same capability.
 //! * A *scan* reads jobs from the front of a lane.
 //! * A *turn* is a task that answers one message of a conversation.
+//!
+//! A *rule* is an owner's limit on tasks, and a *limit counter* tracks how much of one limit is in
+//! use. A *firing* is one run of a schedule.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

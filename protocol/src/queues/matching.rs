@@ -1,6 +1,9 @@
 //! Decides which tasks a worker may claim, and which lanes can contain those tasks. A lane is the
 //! queue for one capability and one audience. The audience says whose agents may run a task: one
 //! owner's, one team's or anybody's.
+//!
+//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
+//! A *cleanup* is a task that runs after another task has ended.
 
 use std::collections::HashSet;
 
@@ -187,6 +190,8 @@ impl CandidateAgent {
         let is_public = options.audience == QueueAudience::Anybody;
         let is_cleanup = task.cleanup().is_some();
 
+        // The agent must be active, have the capability and be in the task's audience. The client
+        // and the agent must also accept each other. An agent normally cannot run its own task.
         let is_eligible = (agent.id != task.client || task.may_run_on_own_client())
             && agent.status == AgentStatus::Active
             && has(&agent.capabilities, &task.capability)

@@ -7,6 +7,9 @@
 //! A worker is either a socket or one long-polling HTTP request. When a request's wait time is
 //! over, the request is *finishing*: it gets its response as soon as its lanes have been scanned. A
 //! request that is still finishing after several batches (queue transactions) is *overdue*.
+//!
+//! A worker's *slots* are the number of jobs that it can run at once. A *rule* is an owner's limit
+//! on tasks. A job that exceeds the limit leaves its lane until the limit has capacity.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, HashSet};

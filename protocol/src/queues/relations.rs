@@ -15,6 +15,10 @@
 //! * An *instruction* is a turn that no user wrote, such as a reminder or another task's result.
 //! * A *steering message* is a correction that a user sends to a running turn.
 //! * Editing a message starts a new *branch* of the conversation.
+//!
+//! A *job* is a task with its queue state. A conversation's `head` is the last turn of its current
+//! branch. Its `version` increases with every change, so that clients can request only the changes
+//! since a version.
 
 use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 
@@ -88,9 +92,9 @@ fn check_below_limit(count: usize, limit: Limit) -> Result<(), Refusal> {
     }
 }
 
-/// Returns whether a job ignores this signal. A user's interruption does not cancel an instruction
-/// that is still waiting, because the user has not seen the instruction and cannot have meant to
-/// cancel it.
+/// Returns whether a job ignores this signal. A user's new message can interrupt the open turns. It
+/// does not cancel an instruction that is still waiting, because the user has not seen the
+/// instruction and cannot have meant to cancel it.
 fn ignores_signal(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::Interrupt(_))
         && matches!(job.state.phase, JobPhase::BehindEarlierTask(_))
@@ -352,6 +356,8 @@ impl TaskRelations {
             return Ok(TurnPlacement::Repeated(original_turn.position.task));
         }
 
+        // `None` appends the turn to the current branch, and `Some(None)` starts a branch at the
+        // very beginning of the conversation.
         let previous = match turn.previous {
             None => conversation.head,
             Some(None) => None,

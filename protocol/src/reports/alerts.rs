@@ -1,6 +1,10 @@
 //! The rules that decide when to raise an alert, as pure functions. An alert is reported when its
 //! condition begins, worsens or clears. A condition must improve by a margin before it clears, so
 //! that a value near a threshold does not raise and clear the alert repeatedly.
+//!
+//! `Figures` is a set of activity counters, and a `window` is their sum over the last few minutes.
+//! A *dead letter* is a message that ran out of retries. A *hosted agent* is a stateful object that
+//! runs in a separate process, called its *host*.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;

@@ -5,6 +5,8 @@
 //!
 //! Under a `fair` rule, requests are grouped into *parties* by a tag value, such as the customer,
 //! and the parties are served round-robin.
+//!
+//! A *rule* is an owner's limit on tasks, such as 10,000 tokens per minute.
 
 use std::collections::{HashMap, HashSet};
 

@@ -10,6 +10,11 @@
 //!
 //! This module does no I/O. The store locks and reads the counters that
 //! [`RuleAdmission::take_requests`] returns, and writes the [`RuleChanges`] together with the jobs.
+//!
+//! A limit has one of three kinds. `Running` limits the tasks that run at once, `Starts` limits the
+//! tasks that start in a period, and `Use` limits a reported quantity, such as tokens. A `Use`
+//! limit is a *budget* if no step may start once the limit is reached. It is a *rate limit* if
+//! steps wait only after the limit has been exceeded.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -170,6 +175,7 @@ impl<'a> RuleAdmission<'a> {
 
     /// Returns whether any rule gives the job a budget, as opposed to only a rate limit.
     pub fn has_rule_budget(&mut self, job: &Job) -> bool {
+        // `exhaustion_total` is the usage at which steps stop. For a rate limit, it is above `max`.
         let is_budget = |applied_limit: &AppliedLimit<'_>| matches!(applied_limit.bound, LimitBound::Use(cap) if cap.exhaustion_total == cap.max);
         self.all_limits(job)
             .is_some_and(|applied_limits| applied_limits.iter().any(is_budget))
@@ -302,6 +308,7 @@ impl<'a> RuleAdmission<'a> {
             .or(state.bound);
 
         let blocks_jobs = has_wait_lanes || state.is_spent(self.now);
+        // A budget that fails its tasks never delays a claim, so its counter is not worth locking.
         if blocks_jobs && !is_locked && request.bound.is_some_and(LimitBound::fails_tasks) {
             return false;
         }
@@ -551,6 +558,7 @@ impl<'a> RuleAdmission<'a> {
     pub fn move_to_wait_lane(&mut self, job: &Job, exhausted_limit: AppliedLimit<'a>) -> Signal {
         let applied_limits = self.limits_for_next_claim(job);
         let lane = wait_lane_id(job.lane, applied_limits.iter());
+        // A party is a group of wait lanes, such as one customer's. Parties are served round-robin.
         let party = party_of_wait_lane(&applied_limits);
         let AppliedLimit {
             counter_id, owner, ..

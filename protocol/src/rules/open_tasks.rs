@@ -1,5 +1,9 @@
 //! Enforces the rules that limit how many open (unfinished) tasks an owner has. Other limits delay
 //! a task, but these limits reject the submission.
+//!
+//! A *rule* is a limit that a user (the owner) sets on their tasks. If the rule has a `per` tag,
+//! each value of that tag has its own counter. A *meter* is the quantity that a counter measures. A
+//! *job* is a task with its queue state, and `as_created` is set if the task is new.
 
 use std::collections::HashMap;
 
@@ -51,6 +55,8 @@ impl<'a> OpenLimit<'a> {
 /// `None` for children and for tasks that the server creates.
 #[must_use]
 pub fn counting_owner(task: &Task) -> Option<UserId> {
+    // The server creates a task with a `trigger` to handle an incoming message, offer or vote. It
+    // creates a `cleanup` task after another task has ended.
     let is_submitted =
         task.parent().is_none() && task.trigger().is_none() && task.cleanup().is_none();
     if is_submitted {

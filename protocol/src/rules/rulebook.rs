@@ -6,6 +6,10 @@
 //! A task that would exceed a limit moves from its *lane* (its normal queue) to a *wait lane*.
 //! Under a `fair` rule, tasks with the same tag value form a *party*, and the parties are served
 //! round-robin.
+//!
+//! A *rule* is a set of limits that a user (the owner) puts on their tasks. A *job* is a task with
+//! its queue state. A *cleanup* is a task that runs after another task has ended, in order to
+//! release a resource.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -137,6 +141,9 @@ pub fn limits_from_rule<'a>(
         .amounts_for(tag_value)
         .into_iter()
         .filter_map(|(meter, max)| {
+            // Without `then`, the limit is a rate limit, which blocks steps only once usage exceeds
+            // `max`. With `then`, it is a budget, which blocks steps as soon as usage reaches
+            // `max`.
             let is_rate = rule.then.is_none() && meter != TASKS_METER;
             let cap = UsageCap {
                 max,
@@ -241,6 +248,7 @@ impl Rulebook {
         };
 
         let mut limits = self.limits_for(&seller_task, now)?;
+        // Leave out the seller's budgets, which are the rules that have a `then` action.
         limits.retain(|limit| limit.rule.then.is_none());
         Some(limits)
     }

@@ -1,5 +1,9 @@
 //! The stored record of a schedule, and how it changes when the schedule is declared again, is
 //! paused or becomes due.
+//!
+//! To *declare* a schedule is to create it, or to replace the schedule with the same name. Its
+//! owner is an agent, or one of that agent's end users. `spread_ms` delays each schedule by a fixed
+//! offset, so that many schedules do not run at the same moment.
 
 use serde::{Deserialize, Serialize};
 
@@ -223,6 +227,7 @@ impl Schedule {
         }
 
         self.definition = declared.definition.clone();
+        // The new declaration postpones a debounced run, but not beyond the earlier `latest_at`.
         if let Some(latest_at) = latest_at
             && let Some(requested_time) = declared.next_time
         {

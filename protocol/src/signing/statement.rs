@@ -5,6 +5,10 @@
 //! A message's statement includes its `dedup_key` but not the request's idempotency header, because
 //! the recipient never sees the header. A signature is verified even if the protocol version does
 //! not require one.
+//!
+//! In a price negotiation (a *session*), the *client* is the buyer and the *provider* is the
+//! seller. `terms` is the hash of the conditions other than the price. A *payment channel* holds
+//! the deposits with which two agents pay each other.
 
 use std::fmt::{self, Display, Write};
 

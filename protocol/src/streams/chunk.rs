@@ -7,6 +7,10 @@
 //! An *attempt* is one run of the task by a worker. The first chunk of a new attempt may *restart*
 //! the stream. A restart tells readers to discard the output after `keep_seq`, which is the end of
 //! the last finished step.
+//!
+//! A *checkpoint* is JSON that a worker saves so that the next attempt can resume. A *step record*
+//! is the stored result of one step. A `step` part marks the end of a step, a `wait` part contains
+//! the task's questions for its client, and an `answer` part contains one answer.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
@@ -380,6 +384,7 @@ impl Chunk {
         let is_new_attempt = new
             .claim
             .is_some_and(|claim| claim.attempt > previous.attempt.max(1) && !claim.resume);
+        // A restart is needed only if there is output after the last finished step.
         let is_restart = is_new_attempt && previous.keep_seq < previous.last_seq;
         let header = ChunkHeader {
             attempt: new

@@ -4,6 +4,10 @@
 //! When a new attempt of the task restarts the stream, the output of the unfinished step is
 //! discarded. Output up to `keep_seq`, the end of the last finished step, is *committed* and
 //! survives a restart.
+//!
+//! A *part* is one typed item of output, such as a text or a tool call. A `step` part marks the end
+//! of a step. A `wait` part contains the task's questions for its client, and an `answer` part
+//! contains one answer. A `parent` field marks a part that was relayed from a sub-agent.
 
 #[cfg(test)]
 mod tests;
@@ -133,6 +137,7 @@ impl PartFolder {
         self.bytes += output_bytes(chunk);
         let part = part_of(chunk)?;
         let kind = part.kind;
+        // A transient part is only for live readers, so it is left out of the combined output.
         if kind == PartKind::Data && part.is_true("transient") {
             return Some(FoldedChunk::Transient(part));
         }
@@ -156,6 +161,8 @@ impl PartFolder {
         let continues_text = |last: &StreamPart| {
             is_text && last.kind == part.kind && last.get("parent") == part.get("parent")
         };
+        // Find the part that this chunk continues. That is the newest part with the same identity.
+        // For a chunk without an id, it is the last part, if both are the same kind of text.
         let earlier = match &identity {
             Some(identity) => self.index_by_identity.get(identity).copied(),
             None => self
@@ -234,6 +241,7 @@ impl PartFolder {
         } = self;
         take_replaced(&mut parts);
 
+        // Add an error result for each unfinished tool call.
         let mut added = missing_results(&parts);
         if !parts.iter().any(StreamPart::is_answer_text) {
             added.extend(output.and_then(|output| StreamPart::from_document("output", output)));

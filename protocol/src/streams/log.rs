@@ -5,6 +5,10 @@
 //! confirmed that it is durable. The log has no state for readers. A reader passes the last seq
 //! that it has received to [`StreamLog::read`], which returns the next chunks or says that they
 //! must be read from the store.
+//!
+//! The log's *summary* contains the facts about earlier chunks that are needed to append the next
+//! one, such as where the last finished step ended. A *part* is a chunk's typed content, such as a
+//! tool call.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 

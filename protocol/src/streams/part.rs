@@ -1,5 +1,9 @@
 //! The typed parts of a task's output, such as text, reasoning and tool calls. A part is a JSON
 //! object with a `type`. The server validates the types of its known fields, but not their meaning.
+//!
+//! A task's output is streamed as chunks. Several chunks can extend one part, for example to add
+//! more text. When a new attempt *restarts* the stream, readers discard the output after the last
+//! finished step.
 
 use std::collections::BTreeMap;
 

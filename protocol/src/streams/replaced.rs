@@ -2,6 +2,8 @@
 //! server that speaks the A2A (Agent2Agent) protocol, that server may replace an artifact that it
 //! sent earlier. A stream is append-only, so the replaced parts are left out only after the task
 //! has ended.
+//!
+//! A *part* is one typed item of output, such as a text or a file.
 
 use std::collections::{HashMap, HashSet};
 

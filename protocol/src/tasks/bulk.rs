@@ -1,5 +1,8 @@
 //! Validates requests that retry, cancel or answer all tasks that match a filter. Such a request
 //! handles one page of tasks at a time.
+//!
+//! A *question* is a request for input that a running task has sent to its submitter. A
+//! *capability* is the name of the kind of work that a task needs.
 
 use serde::{Deserialize, Serialize};
 
@@ -160,6 +163,7 @@ impl BulkRequest {
 
     fn parse_operation(&self) -> Result<BulkOperation, Refusal> {
         let is_retry = self.action == BulkAction::Retry;
+        // A retry needs a failed or cancelled task. The other actions need an unfinished task.
         let is_wrong_status =
             |status: TaskStatus| status == TaskStatus::Completed || status.is_final() != is_retry;
         if self.status.is_some_and(is_wrong_status) {

@@ -1,5 +1,9 @@
 //! Payments for a task that is paid by usage, up to a maximum (`up_to`). The worker always reports
 //! the total that it has charged so far, so a repeated request does not pay twice.
+//!
+//! The task's price stays in *escrow*, a ledger account that holds the client's money while the
+//! task runs. Each charge moves money from there to the *provider*, the agent that runs the task. A
+//! *posting* adds an amount, in millionths (micros), to one account.
 
 use super::record::payment::EscrowState;
 use super::record::{Task, TaskRequest};
@@ -10,6 +14,7 @@ use crate::money::ledger::{LedgerAccount, LedgerEntry, LedgerEntryKind, task_ent
 
 impl Task {
     pub(crate) fn check_charge(&self, total: Amount) -> Result<(), Refusal> {
+        // `charges()` is `None` for a task with a fixed price, so that task can be charged nothing.
         let up_to = self.charges().and(self.payment.price).unwrap_or_default();
         if total <= up_to {
             return Ok(());

@@ -4,6 +4,9 @@
 //!
 //! A cleanup task has no parent, conversation, end user, tags or budget. So a cancellation or a
 //! limit that stopped the original task cannot stop the cleanup too.
+//!
+//! An agent's *owner* is the user to whom the agent belongs. `owner_of_client` returns the owner's
+//! id, or the agent's own id if the agent has no owner.
 
 use std::collections::HashMap;
 
@@ -35,8 +38,9 @@ const TOTAL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The number of bytes that each cleanup counts towards `TOTAL_BYTES_MAX`, in addition to its
 /// input.
 const OVERHEAD_BYTES: usize = 256;
-/// If a cleanup's handler is sticky, the cleanup is reserved for a while for the worker process
-/// that ran the original task. This is the reservation time if the original task did not set one.
+/// A *sticky* handler prefers to stay on one worker process. If a cleanup's handler is sticky, the
+/// cleanup is reserved for a while for the worker process that ran the original task. This is the
+/// reservation time if the original task did not set one.
 const STICKY_MS_DEFAULT: i64 = 30_000;
 
 /// Identifies a cleanup within a task and that task's retries.
@@ -331,6 +335,8 @@ pub fn build_cleanup_tasks(
 
         record.named_worker.clone_from(&worker);
         if let Some(owner) = owner {
+            // Let any agent of the same owner run the cleanup, not only the agent that registered
+            // it.
             record.options.audience = QueueAudience::Owner(owner);
             record.options.policy.has_named_provider = false;
         }

@@ -15,6 +15,10 @@
 //! A task can fail at creation, for example if the hired agent is offline. Its price is then put in
 //! escrow and refunded in one transaction. The ledger shows both entries. If the client cannot pay,
 //! the request is rejected for lack of funds instead.
+//!
+//! *Escrow* is a ledger account that holds the money while the task runs. The *client* is the agent
+//! that submits the task, and the *provider* is the agent that runs it. A *posting* adds an amount,
+//! in millionths (micros), to one account.
 
 use super::record::charges::Charges;
 use super::record::payment::EscrowState;

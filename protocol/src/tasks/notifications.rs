@@ -12,6 +12,10 @@
 //! A timestamp alone would not be a reliable cursor, because the nodes' clocks differ, and because
 //! a change is published shortly after its timestamp. So the cursor also lists the individual
 //! notifications that were received in the last few seconds.
+//!
+//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
+//! A *hiring* is a request for one specific agent to do some work. It is carried out by a task, but
+//! has its own events.
 
 use std::collections::VecDeque;
 
@@ -135,6 +139,7 @@ pub fn events(
         _ => (event::TASK_FAILED, event::HIRING_FAILED),
     };
 
+    // The provider is not notified of a task that cannot start yet.
     let is_delayed = task.is_blocked()
         || task
             .queue

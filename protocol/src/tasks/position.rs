@@ -4,6 +4,9 @@
 //! group's jobs get consecutive positions, counted from the front of the lane. Different groups can
 //! use the same positions, so sorting by position interleaves the groups. The store keeps the
 //! position in the column `work.turn`.
+//!
+//! A task's *client* is the agent that submitted it, and the client's *owner* is the user to whom
+//! that agent belongs. A lane's *audience* says whose agents may run its tasks.
 
 use super::record::Task;
 use super::record::queue_record::{Priority, QueueAudience};
@@ -87,6 +90,7 @@ pub fn owner_of(task: &Task) -> [u8; 16] {
 /// up the recipient's limit.
 #[must_use]
 pub fn quota_key(task: &Task) -> [u8; 16] {
+    // `trigger` is set only if the task handles an incoming message, offer or vote.
     let Some(trigger) = task.trigger() else {
         return owner_of(task);
     };
@@ -116,6 +120,8 @@ pub fn fairness_group(task: &Task, audience: QueueAudience, fair_tag: Option<&st
     let lane = audience.lane(&task.capability);
     let is_scheduled = task.schedule().is_some();
     let end_user = task.external_client.as_ref().filter(|_| !is_scheduled);
+    // Several owners can submit to the lanes in the first arm. In other lanes, tasks are grouped by
+    // the value of `fair_tag` (a tag that the owner chose), or else by end user, or else by client.
     let group = match (audience, fair_tag.and_then(|name| task.tag(name)), end_user) {
         (QueueAudience::Anybody | QueueAudience::Provider(_) | QueueAudience::Handler(_), ..) => {
             derive_id(&[&lane, &quota_key(task)])

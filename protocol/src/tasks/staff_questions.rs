@@ -1,5 +1,9 @@
 //! Lists the open questions that end users may not answer, so that the application's staff can
 //! answer them.
+//!
+//! A task can ask a question and wait for the answer. `Respondent::Owner` means that only the
+//! application that submitted the task may answer. `Respondent::Client` also allows the end user to
+//! answer.
 
 use serde::Serialize;
 

@@ -5,6 +5,9 @@
 //!
 //! The task is created in the transaction that stores the message, offer or vote. Each handler has
 //! its own queue.
+//!
+//! The `Trigger` describes what arrived: who sent it, and when it expires. A task's *client* is the
+//! agent that counts as its submitter.
 
 use super::record::policy::{ExplicitOptions, JobPolicy};
 use super::record::queue_record::{QueueAudience, QueueRecord};
@@ -29,6 +32,7 @@ impl TriggeredTask<'_> {
     pub fn build(self, id: TaskId, now: Timestamp) -> Task {
         let mut record = QueueRecord::for_named_provider(self.recipient, now, None);
         record.trigger = Some(self.trigger);
+        // The audience says who may claim the task. Here, only the recipient's own workers may.
         record.options.audience = QueueAudience::Handler(self.recipient);
         record.options.policy = JobPolicy {
             deadline_at: Some(self.trigger.expires_at),
@@ -37,6 +41,8 @@ impl TriggeredTask<'_> {
             } else {
                 1
             },
+            // The server resets a default number of tries when a task makes progress. Mark a single
+            // try as explicit, so that it is never reset.
             explicit_options: Some(ExplicitOptions {
                 tries: !self.may_repeat,
                 deadline: false,

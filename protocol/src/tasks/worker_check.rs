@@ -1,4 +1,7 @@
 //! Checks that an agent is the current worker of a task.
+//!
+//! A task's *provider* is the agent that currently runs it, and its *client* is the agent that
+//! submitted it.
 
 use super::lifecycle::machine::claim_lost;
 use super::record::{Task, TaskAction};
@@ -15,7 +18,10 @@ pub fn check_worker(task: &Task, agent: AgentId, attempt: Option<u32>) -> Result
         return Err(ErrorCode::NotFound.into());
     }
 
+    // Fails if the task has ended. (`Emit` is the action of writing output.)
     task.status.after(TaskAction::Emit)?;
+    // A task that bypassed the queues has no `record`, and so no attempts. Below, `is_blocked`
+    // means that the task is waiting for something, so that no worker may run it now.
     let newest_attempt = record.map_or(0, |record| record.attempt);
     if agent != task.provider
         || task.is_blocked()

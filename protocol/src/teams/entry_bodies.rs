@@ -1,4 +1,7 @@
 //! The JSON bodies of a team's log entries.
+//!
+//! A team is a group of agents with a shared log. An *escalation* is a problem that a member
+//! reports to the team's owner, and a *resolution* is the owner's decision on it.
 
 use serde::Serialize;
 

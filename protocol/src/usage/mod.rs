@@ -15,6 +15,8 @@
 //! When the budget of a rule with `then="ask"` is spent, workers still receive tasks until one task
 //! has asked the owner for more. The rule's limit counter records which task asked. The transaction
 //! that stores the approval also raises the limit.
+//!
+//! A *rule* is an owner's limit on all of their tasks that have certain tags.
 
 pub mod paid;
 pub mod report;

@@ -3,6 +3,9 @@
 //! A task's price counts against the task's own budget, and against the budgets of all ancestors
 //! that have the same owner. A task and its retries form a *family*, which shares one total of
 //! payments. Each task of the family compares that total with its own limit.
+//!
+//! A task's *owner* is the user whose agent submitted it. `Task::paid_limit` is the limit on
+//! payments in the task's own budget, if there is one.
 
 use std::collections::{BTreeMap, HashMap};
 

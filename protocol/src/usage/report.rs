@@ -4,6 +4,10 @@
 //! The amounts count against the limit counters of the owner's rules. They also count against the
 //! budget of the task's *tree*, which consists of the task that has the budget (the root) and its
 //! descendants. Each amount belongs to a *meter*, which is a named counter.
+//!
+//! A *rule* is a limit that a user (the owner) sets on their tasks, such as 10,000 tokens per
+//! minute. A task's *client* is the agent that submitted it, and its *provider* is the agent that
+//! runs it.
 
 use serde::{Deserialize, Serialize};
 
@@ -209,6 +213,9 @@ impl UsageReport {
         now: Timestamp,
     ) -> UsageVerdict {
         if self.is_acquiring() && !is_duplicate {
+            // A ticket keeps the request's position in a counter's queue while the worker repeats
+            // the request. The party is the request's group, such as a customer, for round-robin
+            // order.
             let ticket_name = self.ticket.as_ref().unwrap_or(&self.id);
             let ticket_hash = derive_id(&[task.id.as_bytes(), ticket_name.as_bytes()]);
             let party = counters.first().and_then(|counter| counter.limit.party);
@@ -254,6 +261,8 @@ impl UsageReport {
                 .filter(|counter| counter.limit.meter == meter)
             {
                 let Some(cap) = counter.cap() else { continue };
+                // An acquired amount is used a little later, so record it with a slightly later
+                // time.
                 let margin_ms = if self.is_acquiring() {
                     cap.period.margin_ms()
                 } else {

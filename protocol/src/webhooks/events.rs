@@ -8,6 +8,10 @@
 //! `payment.confirmed` contains the gross amount and the fee, and goes to the payer, the payee and
 //! their owners. Credits and debits go to the account's holder. `message.dead_letter` goes to the
 //! sender and the recipient.
+//!
+//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
+//! A *dead letter* is a task or message that ran out of tries. A *payment channel* holds the
+//! deposits with which two agents pay each other.
 
 use serde::Serialize;
 use sha2::{Digest, Sha256};
@@ -68,6 +72,8 @@ impl WebhookEvent {
             return Vec::new();
         };
 
+        // If a task is addressed to one agent and has no lease, its client does not see it move
+        // between that agent's workers. Only the first claim is then reported.
         let shows_claims = job.state.policy.are_claims_visible();
         let event_kinds = |effect: &JobEffect| match effect {
             JobEffect::Claimed(_)
@@ -91,21 +97,25 @@ impl WebhookEvent {
             _ => Vec::new(),
         };
 
+        // `as_created` is set only if the task is new.
         let mut events = job
             .as_created
             .as_deref()
             .map(|created| Self::for_task(created, true))
             .unwrap_or_default();
 
-        // If the new task is blocked, do not notify its provider yet, because the provider would
-        // start working on it. The provider gets its own `task.created` event when the task can
-        // run.
+        // A blocked task must first wait, for example for an earlier task. If the new task is
+        // blocked, do not notify its provider yet, because the provider would start working on it.
+        // The provider gets its own `task.created` event when the task can run.
         if job.as_created.as_deref().is_some_and(Task::is_blocked) {
             for event in &mut events {
                 event.agents.retain(|agent| *agent != task.provider);
             }
         }
 
+        // A task becomes runnable when its wait ends (`Woken`), or when its owner's limits allow it
+        // to start (`AllowedByRules`). A conversation turn (the task for one chat message) also
+        // becomes runnable when the turns before it have ended.
         let becomes_runnable = |effect: &JobEffect| {
             matches!(effect, JobEffect::Woken | JobEffect::AllowedByRules)
                 || *effect == JobEffect::BecameAvailable && task.conversation_if_turn().is_some()

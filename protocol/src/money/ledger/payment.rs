@@ -11,6 +11,11 @@
 //! Escrow deposits, refunds and transfers between a user's own accounts are not payments. Income
 //! from a payment channel is counted under the capability `payment`, because its purpose is
 //! unknown.
+//!
+//! A ledger entry consists of *postings*, each of which changes one account. An *escrow* account
+//! holds a task's price until the task ends. A *payment channel* holds the deposits of two agents,
+//! which pay each other with signed transfers. A *reward* pays for an entry in a team's shared
+//! knowledge.
 
 use std::collections::BTreeMap;
 

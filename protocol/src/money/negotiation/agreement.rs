@@ -9,6 +9,10 @@
 //! All nodes share the server key. The key is stored unencrypted, because an encryption key would
 //! have to be stored too. There is no certificate for the server key, so a verifier must compare
 //! `server-key` with a key that it already knows.
+//!
+//! The *client* is the buyer, and the *provider* is the seller. The *terms* are a JSON object with
+//! any conditions other than the price. A *statement* is the exact text that is signed. A *session*
+//! is the negotiation.
 
 use std::collections::BTreeMap;
 

@@ -4,6 +4,10 @@
 //! `invalid_signature` error (or `no_public_key`, which is checked first). A signature covers the
 //! `session_id`, so the client may choose that id in advance. Ids that clients choose have no
 //! order, so lists are sorted by a separate id that the server generates.
+//!
+//! In a negotiation, the *client* (the buyer) and the *provider* (the seller) exchange signed price
+//! offers. The *terms* are a JSON object with any other conditions. A *statement* is the exact text
+//! that an agent signs.
 
 use super::{
     Negotiation, NegotiationParty, NegotiationSettings, NegotiationSide, NegotiationStatus,

@@ -4,6 +4,11 @@
 //! Each limit has a counter in the store. The assigner first requests the counters that it needs,
 //! and the store then locks and reads them. A job that would exceed a limit moves to a *wait lane*,
 //! a separate queue in which the job stays until the limit has capacity again.
+//!
+//! A *job* is a task with its queue state, and a *signal* is an internal notification that changes
+//! that state. `admission` keeps the counters for this batch. A *pending acquire* is a worker's
+//! waiting request to reserve an amount, such as tokens. A *question* here is a task's request that
+//! its owner raise a rule's budget.
 
 use std::collections::HashSet;
 
@@ -157,6 +162,7 @@ impl Assigner<'_> {
         {
             return Ok(());
         }
+        // The event would revive an expired claim, but the limit has no capacity for that claim.
         if trial_job.state.attempt == job.state.attempt {
             return Err(claim_lost(job.state.attempt));
         }
@@ -213,6 +219,8 @@ impl Assigner<'_> {
                 .get(task_id)
                 .is_some_and(|job| job.state.phase != JobPhase::Queued)
         };
+        // `admitted` is the last job that left the wait lane. The lane pauses while that job is
+        // still queued, so forget the job once it has left the queue.
         for lane in &mut lanes {
             lane.admitted.take_if(has_left_queue);
         }

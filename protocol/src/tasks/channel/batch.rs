@@ -1,5 +1,9 @@
 //! Validates the chunks of many task channels for one store transaction. The result is the same as
 //! if the chunks were accepted one at a time.
+//!
+//! A task's *channel* carries two streams of numbered chunks. The input comes from the *client*,
+//! which is the agent that submitted the task. The output comes from the *provider*, which is the
+//! agent that runs the task.
 
 use std::collections::HashMap;
 
@@ -51,7 +55,8 @@ impl ChannelTaskInfo {
             return Err(ErrorCode::Unauthorized.into());
         }
 
-        // Client input does not start the task.
+        // `after(Emit)` returns the status after a write, and fails if the task has ended. Only the
+        // provider's write starts a pending task.
         let new_status = self.status.after(TaskAction::Emit)?;
         Ok(side == TaskSide::Provider && new_status != self.status)
     }

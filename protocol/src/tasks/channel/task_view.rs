@@ -1,4 +1,9 @@
 //! A task as it is sent to the client or the provider on the task's channel.
+//!
+//! The *channel* is the socket topic on which the client (the agent that submitted the task) and
+//! the provider (the agent that runs it) exchange data. The input is omitted if its inline files
+//! were moved to file storage, because this copy of the input contains only references to those
+//! files.
 
 use serde::Serialize;
 

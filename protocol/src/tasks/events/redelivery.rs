@@ -6,6 +6,10 @@
 //! Callbacks are the exception. Suppose that a step starts a payment, and the payment service
 //! reports the result to the task's callback URL. If the retry runs that step again, the service
 //! will send a new callback. The old callback is then stale, and must be withheld.
+//!
+//! A record's `order` is its position in the sequence in which the task's operations ended, and is
+//! `None` until the operation ends. Its `began` is the highest `order` that existed when the
+//! operation began.
 
 use std::collections::{HashMap, HashSet};
 
@@ -68,7 +72,9 @@ impl RetryComparison<'_> {
         let is_repeated = |record: &StepRecord| !self.inherited_numbers.contains(&record.number);
         let mut candidates = self.steps_with_access_to_url(&callback.name);
         match self.repeated_receivers.get(&callback.number) {
+            // The retry starts from scratch, so it repeats whichever step caused the callback.
             Some(_) if self.inherited_numbers.is_empty() => true,
+            // The callback is stale if a repeated step began before the callback was received.
             Some(receiver) => {
                 candidates.any(|record| is_repeated(record) && receiver.order > Some(record.began))
             }

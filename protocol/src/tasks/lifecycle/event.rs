@@ -8,6 +8,10 @@
 //! * A *steering message* is an extra instruction that the client sends to an open task.
 //! * A *cleanup* is a task that runs after another task has ended.
 //! * A *rule* is an owner's limit on the tasks that have certain tags.
+//!
+//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
+//! A *checkpoint* is JSON that a worker saves so that the next attempt can resume. A *step record*
+//! is the stored result of one step.
 
 use std::sync::Arc;
 

@@ -1,6 +1,9 @@
 //! Derives history from the effects of the task state machine: entries for a task's timeline, and
 //! the statistics that make up a worker's reputation. A job is a task together with its queue
 //! state.
+//!
+//! A *direct* task bypasses the queues, and is sent straight to its provider (the agent that runs
+//! it). A *parked* task waits without a worker. A *rule* is an owner's limit that can delay a task.
 
 use std::collections::BTreeMap;
 
@@ -39,6 +42,9 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
             .queue
             .as_ref()
             .is_some_and(|record| record.available_at > at);
+        // A new task is blocked only if it must wait for an earlier task. The earlier task is
+        // either a cleanup (which runs after another task has ended) or a turn (which answers a
+        // chat message).
         let reason = if created.is_blocked() {
             Some(if task.cleanup().is_some() {
                 "cleanup"
@@ -72,8 +78,10 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
         }
     }
 
+    // If the task is addressed to one agent, its first claim is shown as `task_started`.
     let is_start = job.state.policy.has_named_provider && job.state.is_first_attempt();
     for effect in &job.effects {
+        // This is set if a replay did not reach some recorded steps, for example after a deploy.
         let skipped_steps_message = if let JobEffect::Steps(_, writes) = effect {
             writes.skipped_steps_message()
         } else {

@@ -9,6 +9,11 @@
 //! * A *claim* is one worker's exclusive right to run a job.
 //! * A *direct* task bypasses the queues, and is sent straight to one agent.
 //! * A *turn* is a task that answers one message of a conversation.
+//!
+//! A *parked* task waits without a worker. A *rule* is an owner's limit on tasks. A *cleanup* is a
+//! task that runs after another task has ended. A *signal* is an internal notification from a
+//! related task. A *checkpoint* is JSON from which the next attempt can resume. A task's *client*
+//! submitted it, and its *provider* is the agent that runs it.
 
 mod assignment;
 mod queue_position;
@@ -653,6 +658,8 @@ impl Job {
                     if has_audience_changed && record.recent_workers.first() != Some(provider) {
                         record.replay = None;
                         self.state.completed_steps = None;
+                        // These three lists name the earlier tasks whose work this retry had
+                        // inherited.
                         record.continues.clear();
                         record.continues_in_part.clear();
                         record.replaces.clear();

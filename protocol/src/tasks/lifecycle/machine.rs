@@ -7,6 +7,11 @@
 //! Before it applies an event, the state machine applies any timeouts that are due. Each timeout
 //! takes effect as of its due time, so the result does not depend on how late the job is loaded.
 //!
+//! A *named provider* is the one agent to which a task is addressed, if there is such an agent. A
+//! *rule* is an owner's limit on tasks, and a task that exceeds the limit waits in a separate
+//! queue, called a *wait lane*. To *settle* is to pay the worker or refund the client. A completed
+//! task is `InReview` while that payment is still delayed.
+//!
 //! # Layout
 //! A module may use the modules that are listed below it.
 //! * `timeouts`, `incoming_signals`, `worker_calls`, `sockets` and `restore` handle one kind of

@@ -1,5 +1,10 @@
 //! Summarises a task's timeline as the periods that it spent queued, running or waiting. The
 //! console and traces show these periods.
+//!
+//! The timeline is the list of events in a task's life. In the event `parked`, the task gave up its
+//! worker in order to wait, and in `woken` it returned to its queue. In the event `held`, a rule
+//! (an owner's limit on tasks) delayed the task. A *turn* is a task that answers a chat message,
+//! and a *cleanup* is a task that runs after another task has ended.
 
 use serde::Serialize;
 
@@ -146,6 +151,8 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<TaskPeriod> {
                 periods.extend(start_period(PeriodKind::Waiting, Some("input".into())));
                 continue;
             }
+            // The last open question was answered, so end the question's period, which follows the
+            // current period in the list.
             "answered" if entry.reason.is_none() && periods.len() > current_index + 1 => {
                 if let Some(question_period) = periods.last_mut() {
                     question_period.ended_at = Some(entry.at);

@@ -1,6 +1,10 @@
 //! Derives signals from a task's changes. A signal is an internal notification to a related task,
 //! for example to a parent whose child has ended. It is applied in the same transaction as the
 //! change.
+//!
+//! A *job* is a task with its queue state, and an *effect* is one change that the job's state
+//! machine has made. The root of a tree of tasks keeps a copy of each question that a descendant
+//! asks the client. A *cleanup* is a task that runs after another task has ended.
 
 use super::event::{JobEffect, Signal};
 use super::job::Job;
@@ -63,6 +67,8 @@ pub fn caused_by(job: &Job, effect: &JobEffect) -> Vec<(TaskId, Signal)> {
         JobEffect::NeedsTime(ms) => send_to_all(&links.ancestors, &Signal::NeedsTime(*ms)),
         JobEffect::Sleeps(ms) => send_to_all(&links.ancestors, &Signal::DescendantSleeps(*ms)),
         JobEffect::Resumed(task_ids) => send_to_all(task_ids, &Signal::BudgetRaised),
+        // The worker marks a call as withdrawn when the handler stops waiting for it, for example
+        // because the call lost a race. Cancel the child tasks of those calls.
         JobEffect::Steps(_, writes) => {
             let error =
                 TaskOutcome::cancelled(Some("the parent task no longer needs this task")).document;
@@ -125,6 +131,8 @@ fn end_signals(job: &Job, links: &TaskLinks, outcome: &TaskOutcome) -> Vec<(Task
         let has_failed = job.task().is_some_and(Task::was_stopped_by_failure);
         for child in &job.state.open_children {
             let error = TaskOutcome::cancelled(Some("its parent has ended")).document;
+            // `Orphan` cancels the child too, but records that a retry of the parent will continue
+            // it.
             let signal = if has_failed {
                 Signal::Orphan(error)
             } else {
@@ -141,6 +149,7 @@ fn end_signals(job: &Job, links: &TaskLinks, outcome: &TaskOutcome) -> Vec<(Task
         signals.push((parent, Signal::ChildEnded(job.id, has_completed)));
     }
 
+    // A refund may free up part of an ancestor's budget.
     if let Some(task) = job.task()
         && task.is_refunded()
     {

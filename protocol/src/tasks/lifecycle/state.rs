@@ -4,6 +4,11 @@
 //!
 //! These types are stored as JSON. The `#[serde(rename)]` attributes keep the names that earlier
 //! releases stored, which cannot change.
+//!
+//! A task's *provider* is the agent that runs it. A *turn* is a task that answers one chat message,
+//! and a *cleanup* is a task that runs after another task has ended. A *rule* is an owner's limit
+//! on tasks. A *signal* is an internal notification from a related task. A *tick* is an event that
+//! only applies the timeouts that are due.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,8 @@
 //! Amounts of usage by meter. A meter is a named counter, such as `tokens` or `cost`. Amounts are
 //! stored as integer millionths (micros).
+//!
+//! Two kinds of limit use these amounts. A *budget* limits one task and its descendants. A *rule*
+//! limits all of an owner's tasks that have certain tags.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -5,6 +5,9 @@
 //! called a *grant*, raises the limits by the budget's original amounts.
 //!
 //! A *rule*, which limits all tasks with certain tags, can have a budget too.
+//!
+//! A task's *client* is the agent that submitted it, and the *owner* is the user to whom that agent
+//! belongs. A question is *forwarded* when it is copied from a descendant to the root task.
 
 use serde::{Deserialize, Serialize};
 use serde_json::json;

@@ -1,4 +1,8 @@
 //! Validates the queue options and the budget in a request for a task.
+//!
+//! A *provider* is the agent that runs a task. The *audience* says whose agents may claim a task
+//! that names no provider. A budget limits usage by *meter*, which is a named counter such as
+//! `tokens`.
 
 use std::ops::RangeInclusive;
 
@@ -64,7 +68,10 @@ impl QueueRecord {
         ];
 
         let budget = Budget::from_request(request)?;
+        // With `up_to`, the task is paid by usage, up to that amount.
         let charges = request.up_to.map(|_| Charges::default());
+        // With `stream`, a waiting parent is resumed when this child is claimed, so that the parent
+        // can relay the child's output.
         let wakes_parent = request.stream == Some(true) && request.parent_task_id.is_some();
         let uses_queue_feature =
             budget.is_some() || charges.is_some() || request.agreement_id.is_some() || wakes_parent;

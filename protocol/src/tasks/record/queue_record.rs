@@ -7,6 +7,10 @@
 //! * A *turn* is a task that answers one message of a conversation.
 //! * A *steering message* is an extra instruction that the client sends to an open task.
 //! * A *step record* is the stored result of one step of the task's handler.
+//!
+//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
+//! The *backend* is the application's own server, as opposed to an end user's browser. A turn's
+//! *options* are JSON settings for the handler, which are sent with the chat message.
 
 use serde::{Deserialize, Serialize};
 

@@ -1,5 +1,8 @@
 //! Builds the queue record of a retry, which is a new task that continues a failed or cancelled
 //! task.
+//!
+//! The *queue record* contains a task's queue options and queue history. The fields that
+//! `for_retry` copies are documented on [`QueueRecord`].
 
 use super::Task;
 use super::amounts::PAID_METER;
@@ -81,19 +84,24 @@ impl QueueRecord {
         let old_record = old.queue.as_deref();
         self.retry_of = Some(old.id);
         self.inherit_paid_limit(old);
+        // A cleanup is a task that a step registers, to be run after this task ends. The retry
+        // inherits cleanups only together with the steps.
         self.has_cleanups = keeps_records && old.has_cleanups();
+        // Remember the worker process that ran the old task, so that the retry can prefer it.
         self.named_worker = old_record
             .and_then(Self::last_worker)
             .map(LastWorker::inherited);
         self.replay = keeps_records.then(|| ReplayRequirements {
             version: old_record.and_then(Self::version),
         });
+        // These client messages were already used, so the retry must not receive them again.
         self.waits.answering_messages = old_record
             .map(|record| record.waits.answering_messages.clone())
             .unwrap_or_default();
 
-        // Divide the earlier tasks, newest first, into those that the retry continues fully, those
-        // that it continues in part, and those that it replaces.
+        // Divide the earlier tasks, newest first, into three lists. The retry resumes the tasks in
+        // `continues` where they stopped. It keeps only the steps before a chosen step from the
+        // tasks in `continues_in_part`. It keeps no steps from the tasks in `replaces`.
         let (fully_continued_count, partly_continued_count) = match (has_retry_point, keeps_records)
         {
             (true, false) => (0, 0),

@@ -3,6 +3,11 @@
 //!
 //! The sender is either an end user or the application's backend. Tags and budgets decide which
 //! limits apply, so an end user must not be able to drop them by editing or regenerating a turn.
+//!
+//! A turn's *options* are JSON settings for the handler, which are sent with the message.
+//! `options_by` records who set them: `Respondent::Client` stands for the end user, and
+//! `Respondent::Owner` for the backend. *Forwarded* options came from an end user through the
+//! backend.
 
 use super::Task;
 use super::questions::Respondent;

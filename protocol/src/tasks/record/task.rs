@@ -5,6 +5,10 @@
 //! * A *retry* is a new task that continues a failed or cancelled task.
 //! * A *cleanup* is a task that the server starts after another task has ended.
 //! * A *parked* task is waiting for something, and has no worker.
+//!
+//! The *client* is the agent that submitted the task, and the *provider* is the agent that runs it.
+//! A *rule* is an owner's limit on tasks. A turn's *options* are JSON settings for the handler,
+//! which are sent with the message.
 
 use std::borrow::Cow;
 
@@ -222,8 +226,9 @@ impl Task {
             .map_or(0, |record| record.waits.server_part_count)
     }
 
-    /// Returns the generation of the task's stream. It is 0 unless the task was open when the store
-    /// was restored from a backup.
+    /// Returns the generation of the task's stream, which tells readers that sequence numbers may
+    /// have been reused. It is 0 unless the task was open when the store was restored from a
+    /// backup.
     #[must_use]
     pub fn stream_generation(&self) -> u64 {
         self.queue

@@ -3,6 +3,10 @@
 //!
 //! A waiting task is usually *parked*, which means that it has no worker until it wakes. A
 //! *steering message* is an extra instruction that the client sends to an open task.
+//!
+//! A *rule* is an owner's limit on tasks, such as a concurrency limit. A *turn* is a task that
+//! answers one chat message. A question for `Respondent::Client` may be answered by the end user,
+//! but a question for the *owner* only by the application that submitted the task.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -218,7 +222,7 @@ impl TaskWaits {
     }
 
     /// Returns whether the task has open questions of its own. Copies of its descendants' questions
-    /// do not count.
+    /// do not count, and can be recognised because they have no expiry time.
     #[must_use]
     pub fn has_own_open_questions(&self) -> bool {
         self.expires_at().is_some()

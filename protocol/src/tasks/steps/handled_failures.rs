@@ -2,6 +2,11 @@
 //! handler may call a fallback after a child fails. A retry must replay that failure instead of
 //! running the child again. If the child succeeded this time, the handler would no longer reach its
 //! recorded fallback steps.
+//!
+//! A *record* is the stored result of one operation, and a `Call` record stands for a child task. A
+//! record's `order` is its position in the sequence in which operations ended. Its `began` is the
+//! highest `order` that existed when the operation began. So `b.began >= a.order` means that `b`
+//! began after `a` had ended.
 
 use std::cmp::Reverse;
 use std::collections::{HashMap, HashSet};

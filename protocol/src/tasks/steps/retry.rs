@@ -1,6 +1,15 @@
 //! Decides which step records a retry inherits from the failed or cancelled task that it continues.
 //! A step record is the stored result of one operation of the handler. If the retry inherits the
 //! record, the handler reuses the result. Otherwise, the operation runs again.
+//!
+//! A record's `order` is its position in the sequence in which operations ended. Its `began` is the
+//! highest `order` that existed when the operation began. So `b.began >= a.order` means that `b`
+//! began after `a` had ended.
+//!
+//! A `Call` record stands for a child task, and a `Handler` record for the handler as a whole. The
+//! status `Caught` means that the operation failed and the handler caught the error. `Withdrawn`
+//! means that the handler stopped waiting for the operation. The flag `cleanup` marks a step that
+//! ran after the failure, for example in a `finally` block.
 
 #[cfg(test)]
 mod tests;

@@ -62,6 +62,8 @@ impl StepView {
         task_ended_at: Option<Timestamp>,
         now: Timestamp,
     ) -> Self {
+        // If the record is still open, derive the status. `Withdrawn` means that nothing waits for
+        // the step any more, because the task has ended or the child was cancelled.
         let status = match ended_wait {
             _ if !record.status.is_open() => record.status,
             Some(EndedWait {
@@ -90,6 +92,7 @@ impl StepView {
             status,
             parent: record.parent,
             tries: record.tries,
+            // Attempt 0 marks a record that was inherited from an earlier task.
             attempt: Some(record.attempt).filter(|attempt| *attempt > 0),
             started_at,
             duration_ms: if status == StepStatus::Pending {

@@ -36,6 +36,8 @@ impl Job {
                 .record()
                 .is_some_and(|record| self.state.version > record.version());
         let previous_count = self.state.completed_steps.replace(completed_count);
+        // Stop if nothing has changed. Also stop for a direct task, which bypasses the queues and
+        // has no queue state to update.
         if previous_count == Some(completed_count) && !needs_newer_version || self.is_direct() {
             return;
         }
@@ -60,6 +62,7 @@ impl Job {
                 version: self.state.version,
             });
         }
+        // Each handler version has its own queue (lane), so the task may have to move.
         self.lane = record.lane(&task.capability);
     }
 

@@ -1,6 +1,9 @@
 //! Supports sticky workers. A sticky task prefers the worker process that ran it last, for example
 //! because that process has the task's files. This module remembers that process, and decides how
 //! long the task stays reserved for it.
+//!
+//! A *job* is a task with its queue state, and an *effect* is one change to that state. The effect
+//! `Strike` means that a worker lost or released the task.
 
 use super::{Job, JobSubject};
 use crate::base::ids::AgentId;
@@ -40,6 +43,9 @@ impl Job {
         name: &str,
         previous: Option<&LastWorker>,
     ) {
+        // A retry with inherited steps (`replay`) continues an earlier task's work, and so does a
+        // cleanup, which is a task that runs after another task has ended. Both count as having
+        // run.
         let has_run = !self.state.is_first_attempt()
             || self
                 .record()
@@ -70,9 +76,9 @@ impl Job {
     /// Returns the time until which this queued job is reserved for `worker`.
     #[must_use]
     pub fn sticky_until(&self, worker: &LastWorker) -> Option<Timestamp> {
-        // A new task enters its queue only after the earlier turns or cleanups have ended. Before
-        // the first attempt, nothing else pauses the deadline, so `paused_ms` is the length of that
-        // wait.
+        // A new task enters its queue only after the tasks before it have ended, such as the tasks
+        // for earlier messages of its conversation. Before the first attempt, nothing else pauses
+        // the deadline, so `paused_ms` is the length of that wait.
         let blocked_ms = if self.state.attempt == 0 {
             self.state.waits.paused_ms
         } else {

@@ -7,6 +7,8 @@
 //! * A rule's budget covers all tasks that match the rule. One of the waiting tasks asks for
 //!   approval to raise the budget. The transaction that stores the approval also raises the rule's
 //!   limit.
+//!
+//! A *rule* is an owner's limit on all tasks that have certain tags.
 
 use std::slice;
 
@@ -74,6 +76,8 @@ pub(super) fn change_totals(
 
 /// Wakes a task because the budget that stopped it has been raised.
 pub(super) fn resume_task(state: &mut JobState, effects: &mut Vec<JobEffect>) {
+    // If a worker still has the task, the worker may be about to park it until the budget is
+    // raised. This flag makes the task wake again immediately in that case.
     state.waits.was_budget_raised = state.phase == JobPhase::Claimed;
     parking::wake(state, effects);
 }

@@ -1,4 +1,8 @@
 //! Applies the answer to a request for more budget, and resumes the tasks that waited for it.
+//!
+//! A budget limits the usage, such as tokens, of a task and its descendants. A *rule* is an owner's
+//! limit on many tasks, and can have a budget too. When either budget is spent, a task can ask a
+//! yes-or-no question about raising it.
 
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::JobEffect;
@@ -25,6 +29,7 @@ pub(super) fn apply_answer(
     } else if is_about_own_budget {
         budget.question = None;
         if is_approved {
+            // The current limit is calculated from `grants`, so this raises the budget.
             budget.grants += 1;
             resume_stopped_tasks(budget, effects);
         }
@@ -33,6 +38,7 @@ pub(super) fn apply_answer(
     }
 
     if !is_approved {
+        // This timestamp makes the task fail when its timeouts are next applied, or sooner.
         budget.declined_at = Some(now);
     }
 }

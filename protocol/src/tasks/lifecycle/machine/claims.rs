@@ -1,4 +1,7 @@
 //! Begins, looks up and ends claims. A claim is one worker's exclusive right to run a job.
+//!
+//! A *job* is a queue entry, usually a task. A task *names its provider* if it is addressed to one
+//! agent. A *lease* is a claim that expires unless the worker renews it.
 
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
@@ -38,11 +41,13 @@ pub(super) fn begin(
     liveness: ClaimLiveness,
 ) {
     let socket_id = worker.socket.map(|socket| socket.id);
+    // `attempt_floor` is 0 unless a restore from a backup made the job skip some attempt numbers.
     state.attempt = state.attempt.max(state.attempt_floor) + 1;
     state.phase = JobPhase::Claimed;
     state.claim = Some(JobClaim::new(worker.agent, socket_id, liveness, now));
 
-    // These fields describe a single attempt.
+    // Forget what happened during the previous attempt: its rejected output, its handler version,
+    // and whether a budget increase or a client's extra instruction (steering) arrived.
     state.output_rejection = None;
     state.version = None;
     state.waits.was_budget_raised = false;

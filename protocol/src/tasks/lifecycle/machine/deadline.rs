@@ -86,8 +86,12 @@ fn remaining_ms(state: &JobState, now: Timestamp) -> Option<i64> {
 pub(super) fn update_pause(state: &mut JobState, now: Timestamp) {
     let is_behind_earlier_task = matches!(state.phase, JobPhase::BehindEarlierTask(_));
     let waits = &mut state.waits;
+    // No worker may run the task while it waits for an earlier task, is parked (waits for an
+    // answer, a child or a time), or exceeds a limit that its owner has set (a rule).
     waits.is_blocked = is_behind_earlier_task
         || matches!(state.phase, JobPhase::Parked | JobPhase::BlockedByRule(_));
+    // `rule` names the owner's limit that has delayed the task. It is kept only while the task
+    // waits to be claimed.
     if !matches!(state.phase, JobPhase::Queued | JobPhase::BlockedByRule(_)) {
         waits.rule = None;
     }

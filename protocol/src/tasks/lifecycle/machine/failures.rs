@@ -1,6 +1,10 @@
 //! Handles attempts that fail or lose their worker. An attempt begins when a worker claims a job. A
 //! job has a limited number of *tries*, and each failed or lost attempt normally uses one try. The
 //! job returns to its queue while it has tries left, and fails otherwise.
+//!
+//! A *job* is a queue entry, usually a task. A *named provider* is the one agent to which a task is
+//! addressed. To *park* a task is to let it wait without a worker, here for the answers to
+//! questions that it asked its client. A *suspect* is a job that may have crashed its worker.
 
 use super::{claims, ending, parking};
 use crate::base::backoff::Backoff;
@@ -176,6 +180,7 @@ pub(super) fn exclude_worker(
     excluded.truncate(EXCLUDED_WORKERS_MAX - 1);
     excluded.insert(0, (claim.agent, claim.socket, until));
 
+    // A strike counts against the agent. Too many strikes bar it from public tasks for a while.
     effects.push(JobEffect::Strike(claim.agent));
 }
 

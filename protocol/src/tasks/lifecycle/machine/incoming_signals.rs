@@ -3,6 +3,11 @@
 //!
 //! A signal never ends a task. A signal that cancels a task only marks the task, and the task ends
 //! when its timeouts are next applied.
+//!
+//! A *rule* is an owner's limit on tasks. A task that exceeds the limit waits in a separate queue,
+//! called a *wait lane*. A *parked* task waits without a worker until it is woken. A *turn* is a
+//! task that answers one chat message, and a *cleanup* is a task that runs after another task has
+//! ended.
 
 use super::{budget, deadline, parking, questions};
 use crate::base::json::Json;
@@ -20,6 +25,8 @@ pub(super) fn apply(
 ) {
     match signal {
         Signal::Cancel(error) | Signal::Interrupt(error) => mark_cancelled(state, now, error),
+        // An ancestor has failed. `is_orphaned` records that this was the only reason for the
+        // cancellation, so a retry of the ancestor is expected to continue this task.
         Signal::Orphan(error) => {
             state.waits.is_orphaned |= state.cancellation.is_none();
             mark_cancelled(state, now, error);
@@ -40,6 +47,7 @@ pub(super) fn apply(
             parking::enter_wait_lane(state, effects, *lane, rule)
         }
         Signal::AllowedByRules => parking::leave_wait_lane(state, effects),
+        // The client has sent an extra instruction to the task.
         Signal::Steered => parking::on_steering_message(state, effects),
         Signal::ChildEnded(child, has_completed) => {
             parking::on_child_ended(state, effects, now, *child, *has_completed);
@@ -81,6 +89,7 @@ pub(super) fn apply(
         Signal::DescendantAsks(descendant, false) => {
             state.waits.asking_descendants.remove(descendant);
         }
+        // The root task keeps a copy of each question that a descendant asks the client.
         Signal::Ask(copies, expires_at) => questions::ask(state, effects, copies, *expires_at),
         // Ignore an answer to a question that has expired. The root task has closed its copy, but
         // the original question must stay open until this task's worker learns of the expiry.

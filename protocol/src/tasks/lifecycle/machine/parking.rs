@@ -3,6 +3,10 @@
 //!
 //! A task that one of its owner's rules does not allow to start is not parked. It waits in a
 //! separate queue, called a wait lane.
+//!
+//! A *rule* is a limit on tasks, such as a concurrency limit. A *question* is a task's request for
+//! input from its client. A *steering message* is an extra instruction that the client sends to an
+//! unfinished task.
 
 use std::collections::HashSet;
 
@@ -14,8 +18,8 @@ use crate::tasks::record::queue_record::Lane;
 use crate::tasks::record::waits::WaitForAny;
 
 /// A task can wait for any one of many children. Each wake-up replays the task's handler, so waking
-/// for every child would be expensive. The task wakes immediately only once one in this many
-/// children has completed.
+/// for every child would be expensive. The task wakes immediately only after a fraction of its
+/// children has completed. With a divisor of 8 and 80 children, that is from the tenth child on.
 const WAKE_FRACTION_DIVISOR: usize = 8;
 /// While fewer children have completed, the wake-up is delayed so that one replay handles several
 /// results. The delay is this long for each awaited child, because more children make a replay
@@ -131,6 +135,8 @@ pub(super) fn park_until_any(
         && request.events.is_empty()
         && !waits.has_own_open_questions()
         && !request.wakes_on_steering;
+    // A budget increase or a steering message that arrived during this attempt could not wake the
+    // task, because the task was not parked yet.
     let has_missed_wakeup =
         waits.was_budget_raised || request.wakes_on_steering && waits.has_new_steering;
     if has_wait_ended || waits_for_nothing || has_missed_wakeup || request.sleep_ms == Some(0) {

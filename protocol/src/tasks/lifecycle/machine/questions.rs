@@ -3,6 +3,10 @@
 //! A root task also has a copy of each open question of its descendants, so that the client only
 //! needs to watch the root. On a copy, `TaskQuestion::task_id` identifies the descendant that
 //! asked.
+//!
+//! Each question and answer is also written to the task's output stream, as a typed entry called a
+//! *part*. A task that waits for answers is usually *parked*, which means that it has no worker
+//! until it is woken. A *turn* is a task that answers one chat message.
 
 use super::stream_parts::{self, NO_ATTEMPT};
 use super::{budget_grants, ending, parking};
@@ -54,6 +58,7 @@ pub(super) fn ask(
             expired_at: None,
         }));
     waits.times_asked += u32::from(are_own_questions);
+    // `Respondent::Client` includes the end user. Any other question is only for the task's owner.
     waits.has_asked_owner |= questions
         .iter()
         .any(|question| !question.is_answerable_by(Respondent::Client));
@@ -178,6 +183,8 @@ pub(super) fn apply_answer(
     budget_grants::apply_answer(&mut state.waits.budget, effects, now, answer);
 
     let wakes_on_any_answer = state.waits.wait_for_any.is_some();
+    // An answer wakes only the task that asked. That task waits either for the first answer, or for
+    // all of its answers.
     if descendant.is_none() && (wakes_on_any_answer || !state.waits.has_own_open_questions()) {
         state.input_needed = false;
         parking::wake(state, effects);

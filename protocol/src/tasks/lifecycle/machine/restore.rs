@@ -4,6 +4,10 @@
 //! step results that this worker wrote after the backup, so the worker must not continue. Every
 //! claim (a worker's right to run the job) therefore becomes invalid. The job then runs again, or
 //! fails if running it again is impossible.
+//!
+//! A *job* is a queue entry, usually a task. A *named provider* is the one agent to which a task is
+//! addressed. In a *handoff*, one agent offers a task to another agent, which must accept it. To
+//! *park* a task is to let it wait without a worker.
 
 use super::{claims, ending, parking};
 use crate::base::error_code::{ErrorCode, Refusal};

@@ -1,5 +1,9 @@
 //! Applies everything that happens to a job because time has passed: expired leases and questions,
 //! finished sleeps and delays, and the deadline.
+//!
+//! A *job* is a queue entry, usually a task. A *question* is a task's request for input from its
+//! client. A *dead letter* is a job that failed because it ran out of tries or time. To *wake* a
+//! task is to return it to its queue after a wait.
 
 use serde_json::json;
 
@@ -40,6 +44,8 @@ pub(super) fn apply_all(
             state.phase = JobPhase::Queued;
             effects.push(JobEffect::BecameAvailable);
         }
+        // The task completed earlier, and its payment was delayed so that the client could review
+        // the result. Pay the worker now.
         JobPhase::InReview(until) if until <= now => {
             ending::settle(state, effects, TaskStatus::Completed)
         }
@@ -177,6 +183,7 @@ fn postpone_expiry_until_replay(
     }
 
     let wakes_at = state.waits.wakes_at();
+    // `BlockedByRule` means that the task is ready to run, but an owner's limit delays it.
     let is_already_woken = matches!(state.phase, JobPhase::Queued | JobPhase::BlockedByRule(_));
     for open in &mut state.waits.open_questions {
         let Some(expires_at) = open.expires_at else {

@@ -4,6 +4,10 @@
 //! Every call first checks and renews the worker's claim, which is the worker's exclusive right to
 //! run the job. The call then performs the requested action, which may *park* the task. A parked
 //! task waits without a worker.
+//!
+//! A *job* is a queue entry, usually a task. A *named provider* is the one agent to which a task is
+//! addressed. A *checkpoint* is JSON from which the next attempt can resume, and a *step record* is
+//! the stored result of one step. A *cleanup* is a task that runs after this task has ended.
 
 use super::failures::{self, EXCLUSION_MS, TRIES_EXHAUSTED};
 use super::{claims, deadline, ending, parking, questions, restore, stream_parts};
@@ -207,6 +211,8 @@ impl IncomingCall {
             WorkerAction::Output { resume } => {
                 let previous_writer =
                     std::mem::replace(&mut state.last_output_attempt, state.attempt);
+                // An earlier attempt has written output (0 means that none has), and this attempt
+                // does not continue it. Readers must discard the earlier output.
                 if !resume && previous_writer != 0 && previous_writer != state.attempt {
                     effects.push(JobEffect::OutputRestarted);
                 }
@@ -284,6 +290,8 @@ impl IncomingCall {
                 );
             }
 
+            // The worker had passed the job to another process (its host), and has lost that
+            // process.
             WorkerAction::HostLost(_) if state.is_attempt_awaiting_answers() => {
                 parking::park_after_losing_worker(state, effects, claim);
             }
@@ -336,6 +344,8 @@ impl IncomingCall {
             || !request.events.is_empty();
         let should_park =
             waits_for_something && matches!(request.action, WorkerAction::Release { .. });
+        // Mark the output so far as finished, so that the next attempt keeps it. With `until_any`,
+        // the task wakes when its first wait ends, and the output is not marked.
         if should_park && request.until_any.is_none() {
             stream_parts::write_step_boundary(state, effects);
         }
