@@ -5,6 +5,14 @@
 //! conversation's version, and the node that made the change announces the new version to all
 //! followers. If a follower resumes or misses a version, it reads from the store the turns that
 //! have changed since its last version. No log of changes is needed.
+//!
+//! Terms used here:
+//!
+//! * A *turn* is the task that answers one message of a conversation.
+//! * An *end user* is a person who uses an app that is built on this server, and has no account of
+//!   their own.
+//! * `patched_version` is the version at which the conversation itself, such as its title, was last
+//!   edited. A turn's *siblings* are the alternatives that editing or regenerating it has created.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -212,6 +220,8 @@ impl ConversationFollower {
         let Some(conversation) =
             found.filter(|found| self.created_at.is_none_or(|at| at == found.created_at))
         else {
+            // A conversation that has not been created yet is no error. One that this follower has
+            // seen before must have been deleted.
             return if self.version == 0 && self.created_at.is_none() {
                 Ok(())
             } else {

@@ -6,6 +6,17 @@
 //! Editing or regenerating a turn starts a new branch of the conversation, so the turns form a
 //! tree. The path to a turn is the chain of turns that leads to it. The head is the last turn of
 //! the current branch.
+//!
+//! Terms used here:
+//!
+//! * A *turn* is the task that answers one message of a conversation.
+//! * *Parts* are the typed items of a task's output, such as text and tool calls.
+//! * A new attempt can *restart* the stream, which tells readers to discard the unfinished output
+//!   of the earlier attempt.
+//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
+//!   them into tasks.
+//! * A turn's *siblings* are the turns that follow the same previous turn. A `HistoryWindow` limits
+//!   how far back the history goes.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -360,6 +371,8 @@ impl Conversations {
     /// Folds all chunks of a task. Also returns whether the chunks still exist.
     async fn fold_all(&self, task: &Task, fold: PartFolder) -> Result<(PartFolder, bool), Refusal> {
         let (mut fold, has_all_chunks) = self.streams.fold(task, fold).await?;
+        // Add the user's corrections (steering messages) that the handler never read, so that they
+        // appear in the history.
         if steering::keeps_unread_messages(task) {
             steering::append_unread_messages(
                 &mut fold,

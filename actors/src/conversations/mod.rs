@@ -16,6 +16,15 @@
 //! A turn's output is written as small chunks. Combining the chunks into complete parts is called
 //! folding. A turn is folded at the first read after it has ended, or just before its chunks
 //! expire, so writing a chunk involves no folding.
+//!
+//! Terms used here:
+//!
+//! * An *end user* is a person who uses an app that is built on this server, and has no account of
+//!   their own.
+//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
+//!   them into tasks.
+//! * The store's *journal* is its temporary storage for new chunks of output. It must be cleared to
+//!   remove the last copies of erased data.
 
 pub mod events;
 mod history;

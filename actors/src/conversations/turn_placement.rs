@@ -1,5 +1,7 @@
 //! Finds turns by the ids that chat clients use for them, and decides where a new message belongs
 //! in a conversation.
+//!
+//! A *turn* is the task that answers one message of a conversation.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -49,6 +51,8 @@ impl Conversations {
         }
 
         let previous = replaced.as_ref().map(|turn| turn.previous);
+        // Only the first turn of a conversation carries the context, such as the system prompt.
+        // `Some(None)` means that the new turn replaces the first turn.
         let context = if conversation.is_none() || previous == Some(None) {
             message.context()?
         } else {

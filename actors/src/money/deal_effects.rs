@@ -3,6 +3,9 @@
 //! A new offer or vote creates a task for each agent that has registered a handler for it. A
 //! response or a result wakes the task that is waiting for the deal. This module only prepares
 //! these writes. They are stored in the same transaction as the change to the negotiation or team.
+//!
+//! In a negotiation, the *client* is the buyer and the *provider* is the seller. A task's `Trigger`
+//! records whose offer or vote the task handles.
 
 use std::sync::Arc;
 

@@ -7,6 +7,13 @@
 //! A negotiation is hidden from all other agents. They get `unauthorized` on a socket, and 404 over
 //! REST. If a caller picks an id that belongs to someone else's negotiation, the error says only
 //! that the id is not available.
+//!
+//! Terms used here:
+//!
+//! * A `SessionRouter` runs one actor for each record that is in use. The actor applies commands
+//!   one at a time, by calling the `decide`, `save` and `notify_parties` methods of `SessionRules`.
+//! * `counterpart` loads the other agent, and checks that the caller may deal with it.
+//! * An *agreement* is the result of a price negotiation between two agents.
 
 use std::sync::Arc;
 
@@ -513,6 +520,8 @@ impl Negotiations {
         let limit = limit!(self.context.limits, negotiations_open_per_agent_max);
         let effects = &self.sessions.rules().effects;
         let mut writes = Box::pin(effects.writes_for_negotiation(&negotiation)).await?;
+        // The caller's task waits for this negotiation. Record that, so that a response wakes the
+        // task.
         if let Some(task) = request.waiting_task_id {
             self.context.upgrades.require(Feature::Handlers).await?;
             let deal = Deal::Negotiation(negotiation.id);

@@ -10,6 +10,15 @@
 //! `limits.payment_channels_per_agent_max` limits the number of unfinished channels. Only the
 //! channels that an agent has opened count against its limit. Otherwise, a stranger could use up
 //! the limit by opening channels to the agent.
+//!
+//! Terms used here:
+//!
+//! * A `SessionRouter` runs one actor for each record that is in use. The actor applies commands
+//!   one at a time, by calling the `decide`, `save` and `notify_parties` methods of `SessionRules`.
+//! * `counterpart` loads the other agent, and checks that the caller may deal with it.
+//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
+//! * A transfer takes two actions: one agent *proposes* it, and the other *acknowledges* it. A
+//!   *receipt* is the stored record of an executed transfer.
 
 use std::sync::Arc;
 

@@ -1,6 +1,14 @@
 //! Passes requests about a queued task, such as renewing a claim or completing the task, to the
 //! dispatcher. The dispatcher is the actor that applies many such requests in one transaction,
 //! called a batch.
+//!
+//! Terms used here:
+//!
+//! * A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
+//! * *Server parts* are the entries that the server itself adds to a task's output stream, such as
+//!   the task's questions and their answers.
+//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
+//! * A *permit* is a reservation of bytes from an agent's quota for pending requests.
 
 use std::sync::Arc;
 
@@ -256,6 +264,7 @@ impl TaskCalls {
             // When a later attempt completes the task, discard any unfinished output of earlier
             // attempts, so that it does not become part of the result.
             let restarts_stream = attempt > 1 && matches!(action, WorkerAction::Complete(_));
+            // `is_last` marks this as a flush request. `resume` keeps the earlier attempts' output.
             let claim = ChunkClaim {
                 attempt,
                 resume: !restarts_stream,

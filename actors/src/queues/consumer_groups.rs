@@ -4,6 +4,9 @@
 //!
 //! Every node knows all groups, so a group's messages are queued even while none of its members is
 //! connected.
+//!
+//! An *app* is a customer's product, and has its own channels and quota. `hints` holds this node's
+//! list of groups, and announces changes to the other nodes.
 
 use std::sync::Arc;
 

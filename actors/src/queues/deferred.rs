@@ -4,6 +4,9 @@
 //!
 //! Deferred commands are added to later batches ahead of newer commands, so each task's events stay
 //! in order.
+//!
+//! A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine. A
+//! *turn* is the task that answers one message of a conversation.
 
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
@@ -76,13 +79,15 @@ impl DeferredCommands {
                 continue;
             }
 
-            // Do not defer these events, because that would block the sweeper (the periodic job
-            // that sends them). The sweeper will find the task again on its next run.
+            // Do not defer a timeout check (`Tick`) or the report of a dead node. The sweeper, the
+            // periodic job that sends these events, waits for the reply and would be blocked. It
+            // will find the task again on its next run.
             if matches!(event, JobEvent::Tick | JobEvent::NodeLost { .. }) {
                 reply.send(Err(ErrorCode::StoreUnavailable.into()));
                 continue;
             }
 
+            // Drop a duplicate event if nobody waits for its reply.
             let is_redundant = reply.requester().is_none() && self.has_event(*task_id, event);
             if is_redundant {
                 continue;
@@ -148,8 +153,9 @@ impl DeferredCommands {
             .map(|(task_id, _)| task_id)
             .collect();
 
-        // A request to end a claim marks the claim as ending. If that request times out, the mark
-        // must be removed. Confirming the claim with the store does that.
+        // When a worker asks to end a claim, the worker table marks the claim as ending. If that
+        // request times out, the mark must be removed. `confirm_claim` does that by comparing the
+        // claim with the store.
         for task_id in &timed_out {
             workers.confirm_claim(*task_id);
         }

@@ -4,6 +4,19 @@
 //!
 //! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
 //! capability.
+//!
+//! Terms used here:
+//!
+//! * The *planner* tracks the free slots of this node's workers, and decides which lanes to *scan*
+//!   (search in the store) for jobs. A job's *position* is its sort key within its lane.
+//! * A *turn* is the task that answers one message of a conversation.
+//! * A *rule* limits the tasks that have certain tags, and a *limit counter* tracks how much of
+//!   that limit is used.
+//! * A *hint* tells all nodes about new or changed work in the queues, so that they need not wait
+//!   for their next poll.
+//! * The *holder id* identifies this node's heartbeat row in the store. To *confirm* a claim is to
+//!   check with the store that it is still valid.
+//! * A *sticky* worker has asked to receive the same tasks again when they resume.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -185,6 +198,8 @@ impl QueueDispatcher {
         // know about.
         let last_batch_failed = std::mem::take(&mut workers.has_unconfirmed_batch);
         if last_batch_failed {
+            // Switch to a new heartbeat row. The unknown claims keep the old row, and are later
+            // recovered like the claims of a dead node.
             workers.replace_holder(new_random_id(&context.environment));
         }
 
@@ -358,6 +373,8 @@ impl InboxProcessor for QueueDispatcher {
 
             match result {
                 Ok(result) => {
+                    // The store leaves out (defers) the commands whose tasks another transaction
+                    // has locked. Keep those for a later batch.
                     if !(batch.deferred.is_empty() && result.deferred.is_empty()) {
                         self.deferred.lock().defer(
                             &batch,

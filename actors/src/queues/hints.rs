@@ -6,6 +6,14 @@
 //!
 //! A *lane* is one queue of tasks that need the same capability. A *batch* is one transaction over
 //! many queued tasks.
+//!
+//! Terms used here:
+//!
+//! * A task's *position* is its sort key within its lane, and its *provider* is the agent that runs
+//!   it.
+//! * A *consumer group* is a set of subscribers of a realtime channel, only one of which should
+//!   process each message.
+//! * The *sweeper* is the periodic job that handles timeouts and other due work.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock};
@@ -100,6 +108,8 @@ impl QueueHints {
         for (lane, position) in message.queued {
             self.state
                 .send(DispatcherCommand::JobQueued(lane, position));
+            // `LANE_START` is used for tasks that are addressed to one agent. Only the other tasks
+            // are offered to the online agents.
             if position > LANE_START.0 {
                 self.lanes_to_offer.add(lane);
             }
@@ -220,6 +230,7 @@ impl QueueHints {
 
     /// Notifies an agent's workers that a new task is addressed to the agent.
     pub(crate) fn task_addressed_to(&self, agent: AgentId) {
+        // Each agent has a lane of its own, whose id is the agent's id.
         self.job_queued(*agent.as_bytes(), LANE_START.0);
     }
 

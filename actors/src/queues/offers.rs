@@ -4,6 +4,10 @@
 //! for the entire cluster.
 //!
 //! A *lane* is one queue of tasks that need the same capability.
+//!
+//! A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//! agent that runs the task. A *candidate* is an agent, together with the facts that determine
+//! which tasks it may claim.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -137,6 +141,7 @@ impl TaskOffers {
                     .retain(|_, history| now_ms < history.next_round_ms + HISTORY_RETENTION_MS);
             }
 
+            // Only one node in the cluster runs the singleton jobs, which include these offers.
             if !self.online.runs_singleton_jobs() {
                 continue;
             }

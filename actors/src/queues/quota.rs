@@ -1,6 +1,9 @@
 //! Limits how many open (unfinished) jobs each owner has in the queues. Counting them in the store
 //! takes linear time, so each node keeps an estimate: its last count, plus the changes that it has
 //! made since.
+//!
+//! A *job* is a queue entry: a task, or a realtime message. An *owner* is the id of the account
+//! that the job counts against, such as a user or an app.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -64,6 +67,8 @@ impl OpenJobQuota {
     /// Returns whether the caller must count an owner's open jobs again. A count is needed each
     /// time that this node has used a quarter of the remaining quota.
     pub(super) fn begin_count_if_needed(&self, owner: [u8; 16]) -> bool {
+        // Below the limit, count again once a quarter of the remaining quota is used. At the limit,
+        // count again at most every `RECOUNT_INTERVAL_MS`.
         self.begin_count_if(owner, |estimate, now_ms| {
             if estimate.counted() < self.open_max {
                 estimate.is_near(0, self.open_max)

@@ -4,6 +4,10 @@
 //! Schedules and external events use separate batches. So does any child task or conversation turn
 //! that the store might reject or be slow to write. In a shared batch, such a task could fail or
 //! delay other tasks.
+//!
+//! A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine. A
+//! *hint* tells all nodes about new or changed work in the queues, so that they need not wait for
+//! their next poll.
 
 use std::sync::Arc;
 
@@ -29,6 +33,8 @@ impl SeparateBatches {
         self.apply_with_origin(batch, None)
     }
 
+    /// Like [`Self::apply`]. `origin` is the request to hire an agent, or the message that offers
+    /// it a task, which created the batch's child task. It is stored in the same transaction.
     pub async fn apply_with_origin(
         &self,
         mut batch: Batch,
@@ -37,6 +43,7 @@ impl SeparateBatches {
         batch.now = self.state.now();
         batch.serving = self.state.serving();
         batch.limits = self.state.context.limits.clone();
+        // Pass the lowest known position (sort key) in each new job's lane (queue) to the store.
         batch.min_positions = batch
             .added_jobs()
             .map(|job| {

@@ -3,6 +3,15 @@
 //! Most tasks join the dispatcher's next batch (one transaction over many tasks), in which a free
 //! worker can claim them as they are written. A task that the store might reject, or that is slow
 //! to write, gets its own transaction, so that it cannot fail or delay a batch.
+//!
+//! Terms used here:
+//!
+//! * A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
+//! * A `Tick` event only makes a job apply its due timeouts and any pending cancellation.
+//! * A *turn* is the task that answers one message of a conversation.
+//! * A *lane* is one queue of tasks that need the same capability (kind of work).
+//! * `store_alone` and `add_child_alone` give a task its own transaction. `streams.on_task_changed`
+//!   discards the stream state that was prepared for a task, in case the task was not stored.
 
 use std::sync::Arc;
 
@@ -382,12 +391,16 @@ impl Submissions {
 /// Returns whether the store might reject the task because of a balance, an agreement or another
 /// task's budget.
 fn may_be_refused(task: &Task) -> bool {
+    // A priced child is paid from its ancestors' budget, and a retry may share a limit on payments
+    // with the task that it retries.
     let shares_budget =
         (task.payment.is_priced() && task.parent().is_some()) || retried_payer(task).is_some();
     task.payment.escrow != EscrowState::None || task.agreement().is_some() || shares_budget
 }
 
 fn may_join_batch(job: &Job) -> bool {
+    // `inheritance` holds the step records that a retry copies from the earlier task, which can be
+    // many.
     let is_large = job.input_bytes > BATCHED_INPUT_BYTES_MAX || job.inheritance.is_some();
     !job.task().is_some_and(may_be_refused) && !is_large
 }

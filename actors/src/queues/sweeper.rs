@@ -4,6 +4,15 @@
 //!
 //! A *job* is a queue entry, usually a task. A *lane* is one queue of jobs that need the same
 //! capability.
+//!
+//! Terms used here:
+//!
+//! * A *rule* limits the tasks that have certain tags, and a *limit counter* tracks how much of
+//!   that limit is used.
+//! * A *candidate* is an agent, together with the facts that determine which tasks it may claim.
+//! * A *holder id* identifies a node's heartbeat row in the store. An *orphaned* claim belongs to a
+//!   node whose heartbeat has stopped.
+//! * *Singleton jobs* are the periodic jobs that only one node of the cluster runs.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -333,6 +342,7 @@ impl Sweeper {
             checked.inspect_err(|_| self.state.changed_agents.lock().extend(changed_agents))?;
         }
 
+        // The reputation of these agents has changed, because one of their tasks has ended.
         let rated_agents = std::mem::take(&mut *self.state.rated_agents.lock());
         let rated_agents: Vec<AgentId> = rated_agents
             .into_iter()

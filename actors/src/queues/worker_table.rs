@@ -7,6 +7,14 @@
 //! A *job* is a queue entry, usually a task, and a *lane* is one queue of jobs. The *holder id*
 //! identifies this node's heartbeat row in the store. Each stored claim includes that id, so that
 //! other nodes can recover the claim if this node dies.
+//!
+//! Terms used here:
+//!
+//! * The *planner* tracks the free slots of this node's workers, and decides which lanes to *scan*
+//!   (search in the store) for jobs. A job's *position* is its sort key within its lane.
+//! * A *candidate* is an agent, together with the facts that determine which tasks it may claim.
+//! * A worker's *load* counts its claims, and those among them that are *suspect* because their job
+//!   may have crashed an earlier worker.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
@@ -409,6 +417,8 @@ impl WorkerTable {
                 .is_some_and(|socket| socket.id == claim.worker_id)
             && attempt.is_none_or(|attempt| attempt == claim.attempt)
         {
+            // The worker passed the job on to another process (a host), and lost that process.
+            // Report the load as for a crashed worker.
             if let WorkerAction::HostLost(load) = action {
                 *load = claim.peak_load;
             }

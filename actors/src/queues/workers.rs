@@ -1,5 +1,13 @@
 //! Registers a worker with the queues, either for the life of a socket or for one HTTP request. A
 //! *lane* is one queue of tasks that need the same capability.
+//!
+//! Terms used here:
+//!
+//! * A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
+//! * A *candidate* is an agent, together with the facts that determine which tasks it may claim.
+//! * A *trigger* is an agent's handler for incoming messages, offers or votes. The `private_lane`
+//!   holds the tasks that are addressed to one agent, or the messages of one consumer group
+//!   (subscribers that share the messages of a realtime channel).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -187,6 +195,7 @@ impl WorkerHandle {
         lost_task_ids: &[TaskId],
     ) -> HashMap<TaskId, ClaimEndReason> {
         let mut reasons = HashMap::new();
+        // A `Tick` only applies due timeouts. It is used here to get each task's current state.
         for result in self
             .calls
             .apply_all(

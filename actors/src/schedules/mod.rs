@@ -19,6 +19,9 @@
 //! In a conversation, a scheduled turn has an *instruction* instead of a user's message. Only
 //! workers and the backend see the instruction. `without_backend_fields` hides it from end users,
 //! and `Turn::from` hides it from protocol endpoints.
+//!
+//! A *turn* is the task that answers one message of a conversation. An *end user* is a person who
+//! uses an app that is built on this server, and has no account of their own.
 
 pub mod delegation;
 mod firing;

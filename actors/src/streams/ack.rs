@@ -189,6 +189,8 @@ const ACKS_PER_MESSAGE_MAX: usize = 64;
 impl AckBatch {
     pub fn ok(&mut self, ack: ChunkAck, seq: u64) {
         if let Some(AckRecipient::Peer { peer, number }) = ack.reply.requester() {
+            // Start a new message if this acknowledgement is for another recipient, or if the
+            // current message is full.
             if !self
                 .peer
                 .as_ref()

@@ -14,6 +14,15 @@
 //! partitioned owner may have been replaced without knowing it. If it delivered uncommitted chunks,
 //! the new owner could give the same seqs to different chunks. Readers resume after the last seq
 //! that they received, so they would never notice the mismatch.
+//!
+//! Terms used here:
+//!
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * *Server parts* are the entries that the server itself adds to a task's output stream, such as
+//!   the task's questions and their answers.
+//! * A stream's *head* is its stored state and newest chunks. `follow` is the number of one
+//!   subscription of a follower to the owner.
 
 mod appending;
 mod claims;
@@ -103,7 +112,8 @@ pub(super) struct State {
     fresh: Vec<Chunk>,
     /// Whether the next append also moves the task from pending to in progress.
     begins_task: bool,
-    /// The checkpoint and the step records to commit together with the `fresh` chunks.
+    /// The checkpoint (state that the worker saves for later attempts) and the step records to
+    /// commit together with the `fresh` chunks.
     saved: Option<Box<StepData>>,
     /// The number of appends that the store has not finished yet.
     appends_pending: usize,
@@ -207,6 +217,8 @@ impl State {
     /// Takes all commands from the inbox and processes them. If that settles which node owns the
     /// stream, the deferred commands are processed too.
     async fn work(&mut self, myself: &ActorRef<Wake>) {
+        // If the stream has many readers, wait briefly for more chunks, so that they can be sent
+        // together.
         self.linger().await;
         let mut commands = self.handle.inbox.take();
         if self
@@ -255,6 +267,8 @@ impl State {
     /// the store as one append.
     async fn run(&mut self, myself: &ActorRef<Wake>, mut commands: Vec<StreamCommand>) {
         if !self.registry.context.cluster.is_alone() {
+            // Count which node the chunks come from, and convert the chunks that other nodes have
+            // forwarded to local `Emit` commands.
             commands
                 .iter()
                 .for_each(|command| self.producer.count(command, self.epoch));
@@ -286,6 +300,8 @@ impl State {
                 continue;
             };
 
+            // First append any missing server parts, and load the facts about older chunks that the
+            // command needs.
             if self.must_prepare(&command) {
                 Box::pin(self.prepare()).await;
             }
@@ -324,9 +340,11 @@ impl State {
 
         self.submit_new_chunks().await;
         self.deliver_committed();
+        // Hand the stream over to the node that has been receiving the worker's chunks.
         if let Some(node) = self.producer.take_due_move() {
             Box::pin(self.move_to(node)).await;
         }
+        // If a handover to another node is waiting for the last commit, complete it.
         self.let_go_when_stored(myself);
     }
 
@@ -355,6 +373,8 @@ impl State {
                 epoch,
                 result,
             } => {
+                // `Fenced` means that the store no longer accepts this node's writes. The queue may
+                // have ended the task, so reload it.
                 if result == Err(StoreError::Fenced) && self.task.queue.is_some() {
                     self.reload_task().await;
                 }
@@ -389,6 +409,7 @@ impl State {
             StreamCommand::Peer { node, follow, what } => {
                 self.handle_peer_message(myself, node, follow, what).await
             }
+            // Check whether another node should now own the stream.
             StreamCommand::MembersChanged => self.examine(myself),
             StreamCommand::NodeChanged(node) => self.gone(myself, &node),
             StreamCommand::Claimed { follow, result } => {
@@ -418,6 +439,7 @@ impl State {
         }
 
         for mut reader in self.readers.take() {
+            // Without `released`, dropping the reader would report a crash to its client.
             reader.released = true;
             reader.subscriber.fail(refusal.code.reason());
         }
@@ -516,6 +538,8 @@ impl State {
             None => self.registry.settings.idle_unload_ms,
         };
 
+        // On a follower, unsubscribe from the chunks if no reader is left, and repeat the request
+        // to follow the owner.
         self.mind_readers(myself);
         self.remind_owner(myself);
         if idle_ms < keep_ms || !self.end_if_unused(myself) {

@@ -1,6 +1,9 @@
 //! The commands for the actor of a task's output stream. A `seq` is a chunk's sequence number. In a
 //! cluster, one node *owns* the stream and writes it, and the `epoch` increases whenever the owner
 //! changes.
+//!
+//! A task's *provider* is the agent that runs it. `follow` is the number of one attempt of a node
+//! to subscribe to the owner, or to become the owner.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;

@@ -2,6 +2,13 @@
 //! permission and the chunk's format, and then queues the chunk for the stream.
 //!
 //! The rate limit of a stream is counted separately on each node that receives its chunks.
+//!
+//! Terms used here:
+//!
+//! * A task's *provider* is the agent that runs it. A `Principal` is the authenticated caller, and
+//!   its `tenant` determines the caller's rate limits.
+//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
+//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 
 use std::sync::Arc;
 
@@ -169,6 +176,8 @@ impl StreamService {
             // for ordinary chunks.
             None => (None, Box::pin(self.parties(task)).await?),
         };
+        // A task from a queue accepts chunks only from the worker that has claimed it. `resume`
+        // means that this attempt continues the output of the earlier attempt.
         let chunk = if parties.is_some_and(|parties| parties.is_queued) {
             let attempt =
                 Box::pin(self.renew_worker_claim(principal, worker, task, chunk.attempt)).await?;
@@ -192,6 +201,7 @@ impl StreamService {
             chunk.into_chunk(key, &registry.context.limits)?
         };
 
+        // A `part` is typed output, such as a tool call or a file, as opposed to plain text.
         if let Some(typed) = &chunk.part {
             registry.context.upgrades.require(Feature::Waits).await?;
             if PartKind::from_encoded(typed.part.as_bytes()) == Some(PartKind::File) {

@@ -3,6 +3,13 @@
 //! * To *fold* a stream, which combines its chunks into complete parts.
 //! * To resend text after a restart of the stream. A restart discards only unfinished output, but
 //!   simple readers discard everything, and need the surviving text again.
+//!
+//! Terms used here:
+//!
+//! * *Parts* are the typed items of a task's output, such as text and tool calls.
+//! * A `seq` is the sequence number of a chunk of the task's output.
+//! * A *turn* is the task that answers one message of a conversation.
+//! * `keep_seq` is the seq of the last chunk that survives a restart.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -93,6 +100,8 @@ impl StreamService {
         task: &Task,
         mut fold: PartFolder,
     ) -> Result<(PartFolder, bool), Refusal> {
+        // First wait until the stream contains the entries that the server itself adds, such as the
+        // task's questions.
         self.wait_for_server_parts(task).await?;
         let limit = limit!(self.registry.context.limits, turn_output_bytes_max);
         let last_seq = self

@@ -3,6 +3,14 @@
 //!
 //! The next events are read only when the consumer polls for them, so a slow consumer buffers at
 //! most one read.
+//!
+//! Terms used here:
+//!
+//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
+//!   them into tasks.
+//! * A `seq` is the sequence number of a chunk of the task's output.
+//! * A task's *provider* is the agent that runs it. The stream's `tail` is a watch channel that
+//!   changes when there is more to read.
 
 use std::time::Duration;
 
@@ -78,6 +86,8 @@ impl StreamService {
                 .await?
                 .ok_or(ErrorCode::NotFound)?;
             if identity.may_read_stream(&parties) {
+                // Access through an ancestor cannot be checked against this task's own agents
+                // later, so return `GRANTED`, which passes every such check.
                 return Ok(if task_or_ancestor == task {
                     identity
                 } else {

@@ -18,6 +18,17 @@
 //! task's stream. These *server parts* are first committed to the table `server_parts`, together
 //! with the change to the task. The stream's owner then appends them before it accepts another
 //! chunk or reader (`actor::server_parts`). The stream therefore still has only one writer.
+//!
+//! Terms used here:
+//!
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * A new attempt can *restart* the stream, which tells readers to discard the unfinished output
+//!   of the earlier attempt.
+//! * An *unopened* stream is one that this node has just created with its task, and that nobody has
+//!   used yet.
+//! * A stream's *head* is its stored state and newest chunks. Its *epoch* increases whenever a node
+//!   takes ownership in the store.
 
 pub mod ack;
 mod actor;
@@ -86,6 +97,7 @@ struct StreamHandle {
     task: TaskId,
     parties: RwLock<TaskParties>,
     inbox: Inbox<StreamCommand>,
+    /// The stream's state while no thread is processing its commands.
     parked: Mutex<ParkedStream>,
     /// Whether the actor is waiting for a commit. If so, the commit's callback must trigger the
     /// processing of the inbox.
@@ -209,6 +221,7 @@ impl StreamService {
             after: reader.after,
         };
 
+        // The actor has stopped in the meantime, so reopen the stream and try again.
         while let Err(PushError::Closed(rejected) | PushError::Full(rejected)) =
             handle.inbox.push_always(command)
         {
@@ -556,6 +569,8 @@ impl StreamService {
 
         // An ended stream is immutable, so every node serves it from the store.
         let has_ended = head.task.status.is_final();
+        // If no node has taken ownership since this node created the stream, this node is still the
+        // owner.
         let is_unclaimed = unopened.is_some() && head.epoch == CREATED_EPOCH;
         registry.start(head, has_ended || is_unclaimed).await
     }

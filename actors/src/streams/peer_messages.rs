@@ -3,6 +3,9 @@
 //!
 //! One node owns a stream and writes it. Other nodes *follow* the owner to receive the chunks, and
 //! ask it to *release* the stream before they take over.
+//!
+//! `follow` is the number of the subscription or release request that a message belongs to.
+//! `unopened` caches the streams that this node has created and that nobody has used yet.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;

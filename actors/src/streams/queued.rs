@@ -1,6 +1,15 @@
 //! The interface between task streams and the work queues. A worker *claims* a queued task in order
 //! to run it, and may write to the task's stream only while it has that claim. The queues notify a
 //! stream when they change its task.
+//!
+//! Terms used here:
+//!
+//! * *Server parts* are the entries that the server itself adds to a task's output stream, such as
+//!   the task's questions and their answers.
+//! * A `seq` is the sequence number of a chunk of the task's output.
+//! * In a cluster, one node *owns* a stream and writes it. `unopened` caches the streams that this
+//!   node has created and that nobody has used yet.
+//! * A `Job` is the task's queue entry, and a task's *provider* is the agent that runs it.
 
 use std::sync::Weak;
 
@@ -109,6 +118,8 @@ impl StreamService {
 
         let (ack, acknowledged) =
             ChunkAck::for_request(self.registry.context.environment.monotonic_ms());
+        // An empty chunk with the special claim `CATCH_UP` makes the owner append the pending
+        // server parts. It is acknowledged after those parts.
         self.enqueue(
             self.open(task.id).await?,
             NOBODY,
@@ -166,6 +177,10 @@ impl StreamService {
         claim: ChunkClaim,
     ) -> Result<(), Refusal> {
         let registry = &self.registry;
+        // Without `claim.resume`, the flush may also have to discard an earlier attempt's
+        // unfinished output. If the stream is not loaded here, another node may own it. That
+        // matters only for such a discard, or if chunks are acknowledged before they are stored
+        // (`Acknowledge::Memory`).
         let handle = match self.live_handle(task) {
             Some(handle) if handle.is_flushed() && claim.resume => return Ok(()),
             Some(handle) => handle,

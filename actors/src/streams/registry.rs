@@ -4,6 +4,10 @@
 //! In a cluster, one node owns a stream and writes it. A node takes ownership by *claiming* the
 //! stream in the store, which increments the stream's *epoch*. The store then rejects writes from
 //! the former owner. Before it claims a stream, a node asks the other nodes to *release* it.
+//!
+//! A stream's *head* is its stored state and newest chunks. `follow` is the number of one attempt
+//! of a node to subscribe to the owner, or to become the owner. A task is *stalled* if the agent
+//! that should run it has been offline for a long time.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -326,6 +330,8 @@ impl StreamRegistry {
                 return;
             };
 
+            // Erasing a conversation removes the link from its tasks, so a missing link means that
+            // this task was erased.
             let is_erased = match self.context.store.task_without_input(handle.task).await {
                 Ok(task) => {
                     had_conversation
@@ -363,6 +369,8 @@ impl StreamRegistry {
                     .map(|chunk| (chunk.seq, chunk.body))
                     .collect();
 
+                // This reader discards all its text when a new attempt restarts the stream, so it
+                // needs the surviving text again.
                 if !reads_parts {
                     self.insert_surviving_text(handle.task, &mut chunks).await?;
                 }

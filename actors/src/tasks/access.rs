@@ -3,6 +3,15 @@
 //!
 //! A task's client is the agent that submitted it, and its provider is the agent that runs it. The
 //! root is the top-level task of a tree of child tasks.
+//!
+//! Terms used here:
+//!
+//! * An agent's *owner* is the user to whom the agent belongs.
+//! * An *end user* is a person who uses an app that is built on this server, and has no account of
+//!   their own.
+//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
+//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
+//!   them into tasks.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,6 +52,8 @@ impl TaskRequester<'_> {
         }
     }
 
+    /// Returns the role in which the caller answers a task's questions. Some questions are only for
+    /// the app's staff (`Owner`), and an end user (`Client`) may not answer them.
     #[must_use]
     pub const fn respondent(self) -> Respondent {
         match self {

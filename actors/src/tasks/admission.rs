@@ -1,4 +1,13 @@
 //! Checks whether a client may submit a task to a provider, and decides how the client pays.
+//!
+//! Terms used here:
+//!
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * An agent's *owner* is the user to whom the agent belongs.
+//! * An *agreement* is the result of a price negotiation between two agents.
+//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
+//! * A request's `up_to` is a maximum price, as opposed to a fixed `price`.
 
 use std::sync::Arc;
 
@@ -69,6 +78,8 @@ impl TaskAdmission {
         client: &Agent,
         provider: AgentId,
     ) -> Result<Agent, Refusal> {
+        // `counterpart` loads the provider, and checks that it is active and that neither agent has
+        // blocked the other.
         counterpart(
             self.context.store.as_ref(),
             self.context.environment.now(),
@@ -170,6 +181,8 @@ impl TaskAdmission {
         uses_escrow: bool,
     ) -> Result<Payment, Refusal> {
         let payment = Payment::new(price, price_max, self.ledger.platform_fee_bps, uses_escrow)?;
+        // While some nodes are too old to count payments against budgets and usage limits, mark the
+        // payment as not counted.
         let is_unmetered =
             payment.is_priced() && !self.context.upgrades.allows(Feature::PaidWork).await?;
         Ok(Payment {

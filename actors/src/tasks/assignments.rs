@@ -1,6 +1,12 @@
 //! Loads the data that a worker receives when it claims a task, such as the input and the step
 //! records. A worker can also read this data without a claim, to test new code against parked tasks
 //! (tasks that are waiting and occupy no worker).
+//!
+//! Terms used here:
+//!
+//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
+//! * A *turn* is the task that answers one message of a conversation.
+//! * An agent's *owner* is the user to whom the agent belongs.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -62,6 +68,8 @@ impl Assignments {
             .await?;
         let record = task.queue.as_ref().ok_or(ErrorCode::NotFound)?;
         let checkpoint = store.worker_checkpoint(id).await?;
+        // `replay` is set if the task has step records. Load the first page of them, starting at
+        // record 0.
         let records = match record.replay {
             Some(_) => Some(store.step_records(id, 0, false).await?),
             None => None,

@@ -7,6 +7,17 @@
 //!
 //! A completed child is reused. A failed or cancelled child is *continued*, which means that a new
 //! task inherits its finished steps.
+//!
+//! Terms used here:
+//!
+//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
+//! * A *handoff* is a message that offers a task to another agent.
+//! * A *cleanup* is a task that starts after the task that registered it has ended.
+//! * An agent's *owner* is the user to whom the agent belongs.
+//! * `external_client` is the name of the end user on whose behalf a task was submitted.
+//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
+//! * A retry's *predecessors* are the earlier tasks in its chain of retries. A retry request can
+//!   set `from` to the first step that should run again.
 
 use std::sync::Arc;
 
@@ -396,6 +407,7 @@ impl ChildTasks {
             else {
                 continue;
             };
+            // `continues` lists the predecessors that were retried without `from`.
             if record.continues.contains(&earlier) {
                 return Ok(Some(child));
             }

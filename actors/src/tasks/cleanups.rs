@@ -1,6 +1,9 @@
 //! Registers and withdraws cleanups. A running task can register a cleanup, which is a separate
 //! task that starts after the running task has ended. The transaction that ends a task also submits
 //! its cleanups.
+//!
+//! A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
+//! `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 
 use std::sync::Arc;
 
@@ -93,6 +96,8 @@ impl TaskCleanups {
         change.check(totals)?;
 
         let bytes = change.bytes();
+        // A `WaitRequest` wraps a worker's action together with extra data to store. The action
+        // here is only a renewal, so the task does not start to wait.
         let wait = Box::new(WaitRequest {
             cleanup: Some(Arc::new(change)),
             ..WaitRequest::new(WorkerAction::Renew(ProgressReport::default()))

@@ -4,6 +4,13 @@
 //! The new task inherits the ended task's files, its step records (the stored results of the
 //! handler's steps) and its steering messages (corrections that a user sent while the task was
 //! running).
+//!
+//! Terms used here:
+//!
+//! * A *turn* is the task that answers one message of a conversation.
+//! * A *cleanup* is a task that starts after the task that registered it has ended.
+//! * A request's `from` is the first step that should run again. Without it, the new task inherits
+//!   all finished steps.
 
 use std::sync::Arc;
 
@@ -35,15 +42,20 @@ impl TaskContinuation {
         previous: &Task,
         request: &RetryRequest,
     ) -> Result<(Submission, usize), Refusal> {
+        // A cleanup that has run may have undone some steps, so the client must then say where to
+        // restart.
         if request.from.is_none() && previous.has_cleanups() {
             check_none_submitted(&self.context.store.cleanups(previous.id).await?)?;
         }
 
+        // Decide which step records the new task inherits. An outline is a record without its
+        // result.
         let records = self.context.store.step_outlines(previous.id).await?;
         let inheritance = request.plan(previous.id, previous.status, &records)?;
         if let Some(record) = &mut task.queue {
             record.continue_from(previous, inheritance.is_some(), request.from.is_some());
         }
+        // The new task does not repeat the earlier work, so it must not charge for that work again.
         if request.from.is_none() {
             task.deduct_charges_of(previous);
         }

@@ -1,5 +1,21 @@
 //! Publishes the results of a committed batch (one transaction that changes many tasks). The events
 //! go to clients, and to workers that do not receive assignments over a socket.
+//!
+//! Terms used here:
+//!
+//! * A *job* is a task's queue entry, and each `JobEffect` is one thing that the batch did to the
+//!   job. `Settle` means that the worker was paid or the client refunded.
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * A *turn* is the task that answers one message of a conversation.
+//! * A *parked* task is waiting for something, and occupies no worker.
+//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
+//! * A *handoff* is a message that offers a task to another agent.
+//! * A task has a *trigger* if the server created it to handle an incoming message, offer or vote.
+//! * A *task channel* is the topic on which a task's client and provider exchange an input stream
+//!   and an output stream of chunks.
+//! * The *hirer topic* is the topic on which a user receives events about the tasks that the user's
+//!   agents have submitted.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -142,6 +158,7 @@ impl BatchListener for EffectPublisher {
         }
 
         for conversation in changes.created.iter().chain(&changes.updated) {
+            // The latest change was an edit of the conversation itself, such as a new title.
             if conversation.patched_version == conversation.version {
                 notify_changed(pubsub, conversation.id, UPDATED_EVENT);
             }
@@ -198,6 +215,8 @@ impl BatchListener for EffectPublisher {
             JobEffect::Asked(..) => notify_client(event::TASK_INPUT_NEEDED, &|| {
                 task_payload(task, TaskSide::Client)
             }),
+            // A parked task has no worker, so close the former worker's subscription to the task
+            // channel.
             JobEffect::Parked(_) => channel::publish_reassigned(pubsub, task),
             JobEffect::Claimed(_) if policy.are_claims_visible() && task.trigger().is_none() => {
                 if !policy.has_named_provider {

@@ -3,6 +3,15 @@
 //!
 //! Each event gets its own transaction, so that a large event does not delay other tasks. That
 //! transaction stores the event and wakes the task.
+//!
+//! Terms used here:
+//!
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
+//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
+//! * An *inspector* is the caller that wants to read the events. Only events from a callback URL
+//!   have `headers`.
 
 use std::sync::Arc;
 
@@ -201,6 +210,8 @@ impl TaskEvents {
             .await?;
 
         let is_worker = matches!(inspector, TaskInspector::Agent(agent) if agent == task.provider && agent != NOBODY);
+        // The store returns a placeholder for data that is corrupt. The task cannot run without
+        // that data.
         if is_worker
             && events
                 .iter()

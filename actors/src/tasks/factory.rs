@@ -1,4 +1,17 @@
 //! Validates a task request and builds the task, without storing it.
+//!
+//! Terms used here:
+//!
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * A *turn* is the task that answers one message of a conversation.
+//! * An *agreement* is the result of a price negotiation between two agents.
+//! * A *handoff* is a message that offers a task to another agent.
+//! * `task.queue` holds a task's queue options and state, and is `None` if the task was sent
+//!   straight to an agent.
+//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
+//! * A task's `links` connect it to its parent or its conversation. A request's `up_to` is a
+//!   maximum price, and its `audience` says which agents may claim the task.
 
 use std::sync::Arc;
 
@@ -62,6 +75,7 @@ impl TaskFactory {
         } else {
             None
         };
+        // Only children and turns have links, so a task with links but no parent is a turn.
         let is_turn = links.as_ref().is_some_and(|links| links.parent().is_none());
         if is_turn && let Some(field) = negotiation_field {
             let message = "cannot be used for a conversation turn. To use a negotiated price, submit a task \

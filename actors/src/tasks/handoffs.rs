@@ -9,6 +9,9 @@
 //! message expires before the recipient has decided or started work. A silent recipient therefore
 //! cannot tie up the sender's money forever. A recipient that starts work without deciding keeps
 //! the task.
+//!
+//! A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//! agent that runs the task.
 
 use std::sync::Arc;
 
@@ -123,6 +126,7 @@ impl Handoffs {
             message.inserted_at,
         );
 
+        // The recipient's handler for this capability has opted to accept handoffs automatically.
         if recipient.handlers.options_for(&task.capability).handoffs {
             handoff.accept_for_handler(&mut task, limits);
         }

@@ -1,5 +1,9 @@
 //! Creates, retries and lists hirings. A hiring is a request to `POST /agents/<did>/hire`, which
 //! gives one agent a task at that agent's listed price.
+//!
+//! A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//! agent that runs the task. The task's provider is the hired agent. `up_to` (a maximum price) and
+//! `agreement_id` (a negotiated price) are alternatives to a fixed price.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,6 +102,7 @@ impl Hirings {
             payment,
             ..self.factory.new_task(client, request, now)
         };
+        // If a running task makes the request, the new task becomes its child.
         if let Some(parent) = parent {
             Box::pin(self.children.adopt(client, parent, &mut task)).await?;
         }

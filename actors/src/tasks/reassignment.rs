@@ -1,4 +1,13 @@
 //! Gives a pending task to another provider.
+//!
+//! Terms used here:
+//!
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
+//! * `task.queue` holds a task's queue options and state, and is `None` if the task was sent
+//!   straight to an agent.
+//! * A *handoff* is a message that offers a task to another agent.
 
 use std::sync::Arc;
 
@@ -63,6 +72,7 @@ impl TaskReassignment {
             Some(_) => self.reassign_queued(&before, provider.id).await?,
             None => self.streams.reassign(task, provider.id, client.id).await?,
         };
+        // Wake the new provider's workers.
         self.queues.hints.task_addressed_to(task.provider);
 
         // Publish this even if the provider seems unchanged, because `before` may be stale. This
@@ -70,7 +80,7 @@ impl TaskReassignment {
         channel::publish_reassigned(&self.context.pubsub, &task);
 
         // Only the new provider is notified here. The reassignment above has already notified the
-        // previous provider.
+        // previous provider. A blocked task is waiting and cannot run yet, so it is not announced.
         if !task.is_blocked() {
             let payload = task_payload(&*self.queries.with_input(&task).await?, TaskSide::Provider);
             self.context

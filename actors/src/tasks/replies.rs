@@ -3,6 +3,18 @@
 //! A task's handler can ask questions, and the questions of child tasks are forwarded to their
 //! ancestors. Some questions may be answered only by the owner of the task's client, and not by an
 //! end user.
+//!
+//! Terms used here:
+//!
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * An agent's *owner* is the user to whom the agent belongs.
+//! * An *end user* is a person who uses an app that is built on this server, and has no account of
+//!   their own.
+//! * A *turn* is the task that answers one message of a conversation.
+//! * A `Respondent` is the role in which a caller answers: `Owner` may answer every question, and
+//!   `Client` only those that are meant for end users.
+//! * `TaskRequester::Forwarded` is an app's backend that passes on an end user's request.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -117,6 +129,8 @@ impl TaskReplies {
         task: &Task,
         questions: &[&str],
     ) -> Result<Respondent, Refusal> {
+        // No check is needed if the question is already answered, was asked by this task itself, or
+        // may be answered by any client.
         let skips_owner_check = |id: &str| {
             let is_already_answered = task
                 .queue

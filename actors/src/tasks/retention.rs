@@ -41,11 +41,14 @@ impl TaskRetention {
         let Some(retention_ms) = retention_ms else {
             return Ok(());
         };
+        // Delete nothing until every node of the cluster is new enough to support erasure.
         if !self.context.upgrades.allows(Feature::Waits).await? {
             return Ok(());
         }
 
         self.context.store.index_responses().await?;
+        // `run` records that a purge is in progress, so that monitoring can tell if purging falls
+        // behind.
         let run = self.context.expiry.begin(ExpiringData::Tasks);
         while self.purge_pass(now.plus_ms(-retention_ms), stop).await? {}
         run.end();

@@ -1,5 +1,16 @@
 //! Retries a failed or cancelled task. The retry is a new task that inherits the finished steps of
 //! the original. A request can set `from` to the first step that should run again.
+//!
+//! Terms used here:
+//!
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * A *turn* is the task that answers one message of a conversation.
+//! * A *cleanup* is a task that starts after the task that registered it has ended.
+//! * An *agreement* is the result of a price negotiation between two agents.
+//! * `NOBODY` is the placeholder provider of a task that no worker has claimed.
+//! * A conversation's turns form a tree. A *branch* is one path through that tree, and the *head*
+//!   is the last turn of the current branch.
 
 use std::sync::Arc;
 
@@ -133,6 +144,8 @@ impl TaskRetries {
         });
         Box::pin(self.checks.check_task(&original)).await?;
         let parent = self.checks.parent_to_join(&original).await?;
+        // A child or a cleanup may be addressed to its own client, which `load_optional_provider`
+        // would reject.
         let named_provider = match record
             .options
             .policy
@@ -317,6 +330,7 @@ impl TaskRetries {
             ..Task::clone(&submission.task)
         });
 
+        // The followers are the turns that come after the original turn on the current branch.
         let followers = match conversation.head {
             Some(head) => self
                 .context

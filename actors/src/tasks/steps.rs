@@ -1,5 +1,8 @@
 //! Reads a task's steps, their results and the log of the task's handler, and hides the parts that
 //! the caller may not see.
+//!
+//! An *inspector* is the caller: the operator, a user or an agent. A task's *provider* is the agent
+//! that runs it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -42,6 +45,8 @@ impl StepQueries {
         let must_hide_errors = steps.iter().any(|(record, _)| is_private(record))
             && !self.access.may_see_results(task, inspector).await?;
 
+        // A step that waits for a child or for an answer is shown as ended once that wait is over,
+        // even if the worker has not updated its record yet.
         let view = |(mut record, child): (StepRecord, Option<EndedWait>)| {
             if must_hide_errors && is_private(&record) {
                 record.error = None;
@@ -73,6 +78,7 @@ impl StepQueries {
         let (mut steps, _) = self
             .list(task, StepSelection::From { number, limit: 1 }, inspector)
             .await?;
+        // A `Handler` record describes the handler as a whole, and is not a step.
         if record.kind == StepKind::Handler {
             return Err(ErrorCode::NotFound.into());
         }

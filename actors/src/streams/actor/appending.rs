@@ -1,6 +1,16 @@
 //! Appends new chunks to a stream, on the node that owns the stream. Each chunk gets the next
 //! sequence number (`seq`) and is submitted to the store. A chunk with a known idempotency key is
 //! acknowledged with its original seq instead.
+//!
+//! Terms used here:
+//!
+//! * `log` holds the stream's newest chunks in memory, and `fresh` those that were not yet
+//!   submitted to the store.
+//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
+//! * In a cluster, one node *owns* a stream and writes it, and the other nodes that use the stream
+//!   are *followers*. The stream's *epoch* increases whenever its owner changes. The store rejects
+//!   a write with an old epoch as `Fenced`.
+//! * A task's *provider* is the agent that runs it. Only the provider may write chunks.
 
 use std::collections::HashMap;
 
@@ -73,10 +83,15 @@ impl State {
         ack: ChunkAck,
         stored_seqs: &HashMap<SmolStr, u64>,
     ) {
+        // The stream still lacks data that it must load from the store before this chunk, because
+        // that read has failed.
         if self.needs_preparation_for(&chunk) {
             return ack.refuse(&ErrorCode::StoreUnavailable.into());
         }
 
+        // A chunk of a queued task carries its worker's claim. `is_last` marks a request to flush
+        // the stream, which has no content. `resume` means that this attempt continues the earlier
+        // attempt's output instead of discarding it.
         if let Some(claim) = &mut chunk.claim {
             if claim.is_last {
                 return self.flush(by, *claim, ack);
@@ -118,6 +133,8 @@ impl State {
             }
         }
 
+        // Check the limit on the output of a conversation turn, and that the task's status allows
+        // output.
         match self
             .check_turn_size(&chunk)
             .and_then(|()| self.task.status.after(TaskAction::Emit))
@@ -191,6 +208,9 @@ impl State {
         }
     }
 
+    /// Returns how urgent the commit of the chunks through `upto` is: `Unawaited` if nobody waits
+    /// for it, and `Paced` if a faster commit would not make the producer's next chunk arrive
+    /// sooner.
     fn urgency(&self, upto: u64) -> CommitUrgency {
         if !self.delivers_only_committed() && self.acks.iter().all(|(seq, _)| *seq > upto) {
             CommitUrgency::Unawaited

@@ -7,6 +7,15 @@
 //!
 //! Because the queue can end a claim at any time, the stream delivers only committed chunks to
 //! readers, and rejects chunks from earlier attempts.
+//!
+//! Terms used here:
+//!
+//! * A `seq` is the sequence number of a chunk of the task's output.
+//! * `log` holds the stream's newest chunks in memory, and `fresh` those that were not yet
+//!   submitted to the store.
+//! * In a cluster, the *owner* is the one node that writes the stream.
+//! * A `ChunkClaim` says which attempt sent a chunk. Its `is_last` flag marks a flush request. Its
+//!   `resume` flag means that the attempt continues the output of the earlier attempt.
 
 use std::time::Duration;
 
@@ -54,6 +63,9 @@ impl State {
         let (StreamCommand::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else {
             return false;
         };
+        // `CATCH_UP` is the server's own request to bring the stream up to date, so it always
+        // reloads the task. Any other chunk causes a reload if its claim looks invalid, except for
+        // a flush that cannot restart the stream.
         chunk.claim.is_some_and(|claim| {
             claim == ChunkClaim::CATCH_UP
                 || !(claim.is_last && claim.resume) && self.check_claim(*by, claim).is_err()
@@ -75,6 +87,9 @@ impl State {
             // was.
             let may_resume = self.resuming >= self.log.attempt() || self.appended_at_ms.is_none();
             let has_written_nothing = claim.attempt > self.log.attempt();
+            // `keep_seq` is the last chunk that would survive a restart, so there is unfinished
+            // output if chunks follow it. An empty `Step` part from the new attempt causes the
+            // restart.
             if !claim.resume
                 && !may_resume
                 && has_written_nothing
@@ -92,6 +107,7 @@ impl State {
                 ));
             }
 
+            // If the output ends with half of a UTF-16 surrogate pair, append U+FFFD in its place.
             self.fresh.extend(self.log.flush_surrogate(now));
         }
 
@@ -125,6 +141,7 @@ impl State {
         self.task_read(Ok(task));
         self.parties_changed();
         if has_changed {
+            // Tell the other nodes that use the stream to reload the task.
             self.tell_changed();
         }
     }

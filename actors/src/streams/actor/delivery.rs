@@ -4,6 +4,17 @@
 //!
 //! Each reader has a cursor, which is the sequence number (`seq`) of the last chunk that it was
 //! sent. `shown_seq` is the highest seq that readers may receive.
+//!
+//! Terms used here:
+//!
+//! * A new attempt can *restart* the stream, which tells readers to discard the unfinished output
+//!   of the earlier attempt.
+//! * A reader with `reads_parts` understands typed output, and keeps the text that survives a
+//!   restart. Other readers discard everything.
+//! * A stream's *generation* changes after a database restore, which invalidates the readers'
+//!   positions.
+//! * `released` marks a reader that is removed on purpose. Dropping any other reader reports a
+//!   crash to its client.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
@@ -40,6 +51,8 @@ impl State {
                     let chunks: Vec<Chunk> = chunks.into_iter().cloned().collect();
                     self.deliver_chunks(&chunks);
                 }
+                // These chunks are no longer in memory, so each reader must fetch them from the
+                // store.
                 LogRead::Stored { upto } => {
                     self.shown_seq = upto;
                     self.catch_up_all_readers();
@@ -54,6 +67,7 @@ impl State {
         let Some(last) = chunks.last() else { return };
         self.shown_seq = last.seq;
         self.tell_followers(chunks);
+        // `batch::scope` combines the writes to each connection.
         self.time_fan_out(|state| batch::scope(|| state.fan_out(chunks)));
         self.tell_tail();
     }

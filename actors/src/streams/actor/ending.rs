@@ -3,6 +3,12 @@
 //!
 //! After a reassignment, the former provider loses access to the stream. Its subscriptions are
 //! closed (`phx_close`), and its chunks that are still in flight are rejected.
+//!
+//! A task's *provider* is the agent that runs it, and its *parties* are the agents and the user
+//! that are involved in it. `by` is the agent that made the request. In a cluster, one node *owns*
+//! a stream and writes it, and the other nodes that use the stream are *followers*. The stream's
+//! *epoch* increases whenever its owner changes. The store rejects a write with an old epoch as
+//! `Fenced`.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
@@ -79,6 +85,7 @@ impl State {
         }
 
         self.task.status.after(ending.action())?;
+        // If the output ends with half of a UTF-16 surrogate pair, append U+FFFD in its place.
         if let Some(final_chunk) = self
             .log
             .flush_surrogate(self.registry.context.environment.now())
@@ -102,6 +109,7 @@ impl State {
         self.log.confirm(self.log.last_seq());
         self.deliver_committed();
         self.ending = TaskOutcome::from_task(&self.task);
+        // Tell the followers to reload the task.
         self.tell_changed();
         self.catch_up_all_readers();
         Ok(self.task.clone())
@@ -145,6 +153,7 @@ impl State {
 
         self.tell_changed();
         self.parties_changed();
+        // Wake the readers that watch for changes to the end of the stream.
         self.tell_tail();
         Ok(self.task.clone())
     }

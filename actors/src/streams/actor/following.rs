@@ -13,6 +13,15 @@
 //!   it already owns until the store rejects its writes.
 //!
 //! A client that has waited `OWNER_WAIT_MS` for an owner gets the error `owner_unreachable`.
+//!
+//! Terms used here:
+//!
+//! * A `seq` is the sequence number of a chunk of the task's output.
+//! * `follow` is the number of one subscription of a follower to the owner.
+//! * `held` contains the commands that are deferred until the stream's owner is known.
+//! * The stream's *epoch* increases whenever a node claims the stream. It is 0 if no node has
+//!   claimed it.
+//! * The *producer node* is the node that receives the worker's chunks, and is the preferred owner.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -247,6 +256,7 @@ impl State {
                 if wanted_owner
                     .is_some_and(|wanted_owner| wanted_owner != *self.registry.context.cluster.me())
                 {
+                    // Another node should own the stream, so start to hand it over.
                     self.leave(myself);
                 }
             }
@@ -296,6 +306,7 @@ impl State {
     /// has taken over.
     pub(super) fn verified(&mut self, myself: &ActorRef<Wake>, epoch: u64) {
         if matches!(self.role, Role::Owner(_)) && epoch > self.epoch {
+            // Step down, and discard the uncommitted chunks.
             self.lose(myself);
         }
     }
@@ -361,6 +372,7 @@ impl State {
     ) -> Option<StreamCommand> {
         match &mut self.role {
             Role::Owner(owning) if !owning.leaving => Some(command),
+            // This owner is handing the stream over, so writes must wait for the next owner.
             Role::Owner(_) => match command {
                 StreamCommand::Emit { .. }
                 | StreamCommand::Finish { .. }

@@ -3,6 +3,10 @@
 //!
 //! Resending is safe. Every forwarded chunk has an idempotency key, because this node adds one if
 //! the client gave none. A resent request to end or reassign the task is marked as a retry.
+//!
+//! This code runs on a *follower*, a node that uses the stream without owning it. `Phase::Settled`
+//! means that the owner has confirmed the follower's subscription. A task's *provider* is the agent
+//! that runs it.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;

@@ -4,6 +4,9 @@
 //! At first, a stream is owned by the node that stored its task, or else by the node to which the
 //! task's id hashes. Only the owner decides on a move, and it stores that decision before it gives
 //! up the stream. A node that missed the notification reads the decision from the store.
+//!
+//! The stream's *epoch* increases with each change of owner, and starts at `CREATED_EPOCH`.
+//! `favoured` is a node that has announced a takeover, and is briefly treated as the owner.
 
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::owner::owner_with_producer;
@@ -48,6 +51,7 @@ impl Producer {
     /// enough. A chunk from a local producer resets the count.
     pub fn count(&mut self, command: &StreamCommand, epoch: u64) {
         let has_moved = self.node.is_some() && epoch != CREATED_EPOCH;
+        // A flush request has no content, so it does not count as a chunk.
         let is_flush = |claim: Option<ChunkClaim>| claim.is_some_and(|claim| claim.is_last);
         match command {
             StreamCommand::Emit { chunk, .. } if !is_flush(chunk.claim) => self.streak = None,
@@ -63,6 +67,7 @@ impl Producer {
                 let before = self.streak.take().filter(|(last, _)| last == node);
                 self.is_move_due &= before.is_some();
                 let count: u64 = before.map_or(1, |(_, count)| count + 1);
+                // The first move is due after a few chunks. Later moves need many more.
                 self.is_move_due |= count == FIRST_MOVE_AFTER && !has_moved
                     || count.is_multiple_of(MOVE_AGAIN_AFTER);
                 self.streak = Some((node.clone(), count));
@@ -126,6 +131,7 @@ impl State {
             self.epoch = epoch;
             self.producer = Producer::at(Some(producer_node));
             self.favoured = None;
+            // `true` says that the former owner has already released the stream.
             self.settle_released(myself, true);
         }
     }
@@ -171,6 +177,7 @@ impl State {
         if stored.is_some() && stored.as_ref() != known && self.producer.node.as_ref() == known {
             self.producer.node = stored;
             self.favoured = None;
+            // Check again which node should own the stream.
             self.examine(myself);
         }
     }

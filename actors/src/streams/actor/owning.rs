@@ -14,6 +14,13 @@
 //! Followers report the newest epoch that they know. The owner also rereads the stored epoch when
 //! the cluster's membership changes or a connection between nodes is reset. An owner that was
 //! replaced therefore finds out even if it never writes.
+//!
+//! Terms used here:
+//!
+//! * A `seq` is the sequence number of a chunk of the task's output.
+//! * `follow` is the number of one subscription of a follower to the owner.
+//! * `log` holds the stream's newest chunks in memory, and `fresh` those that were not yet
+//!   submitted to the store.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;

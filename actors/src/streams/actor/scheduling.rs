@@ -61,6 +61,8 @@ impl StreamHandle {
         if !inline::is_open() {
             return self.inbox.push(command);
         }
+        // `push_and_claim` returns `true` if this thread is now responsible for processing the
+        // inbox. `defer` runs the pass when the inline scope ends.
         if self.inbox.push_and_claim(command)? {
             inline::defer(self.clone());
         }
@@ -106,6 +108,8 @@ impl StreamHandle {
 
 impl DeferredActor for StreamHandle {
     fn run(self: Arc<Self>) {
+        // If another thread has the state, `hand_over` wakes the actor to process the commands
+        // instead.
         let Some(mut parked) = self.parked.try_lock() else {
             return self.inbox.hand_over();
         };
@@ -208,6 +212,8 @@ impl Actor for StreamActor {
         };
         guard.handle.inbox.attach(myself.clone());
         stream.state.schedule_tick(&myself);
+        // Check whether the task's worker has been offline for long. Then find out which node owns
+        // the stream.
         Span::Task(guard.handle.task).in_scope(|| stream.state.read_stall());
         stream.state.settle(&myself);
         guard.park(stream);

@@ -5,6 +5,15 @@
 //! counts them in the task's record. The owner appends the parts as soon as it sees the new count.
 //! The parts therefore come before the chunks of any later attempt, and no reader sees the changed
 //! task without its parts.
+//!
+//! Terms used here:
+//!
+//! * The `log` holds the stream's newest chunks in memory. Its *summary* holds totals over all
+//!   chunks, such as their size and the number of server parts. The summary is incomplete until the
+//!   chunks that are only in the store have been read.
+//! * A new attempt can *restart* the stream, which tells readers to discard the unfinished output
+//!   of the earlier attempt.
+//! * A *turn* is the task that answers one message of a conversation.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::limit;
@@ -42,6 +51,7 @@ impl State {
 
     pub(super) fn must_prepare(&self, command: &StreamCommand) -> bool {
         match (command, &self.role) {
+            // The task could not be reloaded. Preparing has to wait for the scheduled retry.
             _ if self.is_outdated => false,
             (StreamCommand::Emit { chunk, .. }, Role::Owner(_)) => {
                 self.needs_preparation_for(chunk)

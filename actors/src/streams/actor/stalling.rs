@@ -1,4 +1,5 @@
-//! Notifies readers when a task stalls because its provider is offline.
+//! Notifies the readers of a task's output stream when the task *stalls*, which means that its
+//! provider (the agent that should run it) has been offline for a long time.
 
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -36,9 +37,12 @@ impl State {
             // that the task is running.
             let is_gone =
                 reader.subscriber.push(WriteClass::Stream, event, &payload) == WriteOutcome::Closed;
+            // `released` marks the removal as intended. Otherwise, dropping the reader would report
+            // a crash.
             reader.released |= is_gone;
             !is_gone
         });
+        // Also wake the readers that poll the stream instead of subscribing.
         self.tell_tail();
     }
 

@@ -1,5 +1,10 @@
 //! Acknowledges a stream's chunks directly from the callback of the store's commit, without waking
 //! the stream's actor. The actor learns of the commit the next time that it runs.
+//!
+//! A `seq` is the sequence number of a chunk of the task's output. In a cluster, one node *owns* a
+//! stream and writes it, and the other nodes that use the stream are *followers*. The stream's
+//! *epoch* increases whenever its owner changes. The store rejects a write with an old epoch as
+//! `Fenced`.
 
 use std::sync::atomic::Ordering;
 

@@ -1,6 +1,9 @@
 //! Makes this node the owner of a stream, which is the one node that writes it. Once the store has
 //! confirmed this node's claim to ownership, the actor continues from the stored chunks and runs
 //! the local requests that were waiting for an owner.
+//!
+//! A `StreamHead` is the stream's stored state and newest chunks. The *epoch* increases with each
+//! change of owner, and a `seq` is a chunk's sequence number.
 
 use std::sync::atomic::Ordering;
 
@@ -26,6 +29,8 @@ impl State {
         let Role::Follower(following) = &mut self.role else {
             return;
         };
+        // `follow` numbers this node's attempts to find or become the owner. Ignore the result of
+        // an earlier attempt.
         if following.follow != follow {
             return;
         }
@@ -56,10 +61,13 @@ impl State {
         self.ending = TaskOutcome::from_task(&self.task);
         self.stored_from = head.first_seq;
         self.go_on_from_store(head.last_seq, head.newest_chunks);
+        // The task's agents may have changed, so close the readers that have lost access.
         self.parties_changed();
         self.catch_up_all_readers();
         self.count_bytes();
 
+        // The requests that were forwarded to the former owner now run here, ahead of the other
+        // deferred (`held`) commands.
         let waiting = requests.into_iter().filter_map(Waiting::into_command);
         self.held.splice(0..0, waiting);
         self.run_held_again = true;

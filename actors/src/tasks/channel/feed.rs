@@ -10,6 +10,16 @@
 //! order of `seq`, the number that their sender chose. Chunks that are stored during the replay
 //! follow in order of arrival. A subscriber's own chunks are replayed only if it specifies a `seq`
 //! to start after.
+//!
+//! Terms used here:
+//!
+//! * A *task channel* is the topic on which a task's client and provider exchange an input stream
+//!   and an output stream of chunks.
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * A stream's `trailer` is set once its sender has completed it. `needs_notification` is true if
+//!   the agent has never received anything from the stream.
+//! * A new attempt of the task can *restart* the output, which discards the earlier output.
 
 mod live;
 
@@ -418,6 +428,7 @@ impl ChannelFeed {
         }
 
         let mut feed_state = self.state.lock();
+        // The client has missed a restart of the output. `ChannelCrash` makes it join again.
         if facts.is_on_side(self.agent, TaskSide::Client)
             && feed_state.restart_attempt != output_restart_attempt(&state.task)
         {

@@ -4,6 +4,14 @@
 //! The feed forwards live events, and replays the events that the reader missed while it was away.
 //! Once the connection has read what was sent, the feed advances the reader's cursor, so that no
 //! notification is replayed twice.
+//!
+//! Terms used here:
+//!
+//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
+//! * An *invitation* is a pending request that an agent take part in something, such as a
+//!   negotiation. Invitations are replayed after the task events.
+//! * `LISTED_MS` is how long a cursor lists recent notifications individually, because changes can
+//!   commit later than their timestamps.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};

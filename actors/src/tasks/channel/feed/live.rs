@@ -1,5 +1,14 @@
 //! Sends newly published events of a task channel to one subscriber, and starts a catch-up from the
 //! store if the subscriber has fallen behind.
+//!
+//! Terms used here:
+//!
+//! * A *task channel* is the topic on which a task's client and provider exchange an input stream
+//!   and an output stream of chunks.
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * The *feed* is the subscriber's delivery state. It has one cursor for each stream, with the
+//!   numbers of the last chunk that was sent and of the newest chunk that exists.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
@@ -21,6 +30,8 @@ impl ChannelFeed {
     fn handle_output_restart(&self, payload: &Json) {
         let mut feed_state = self.state.lock();
         let attempt = payload.parse::<FinishOptions>().unwrap_or_default().attempt;
+        // `has_begun` is false until the join has been answered. An event that arrives before then
+        // must be recovered from the store.
         feed_state.needs_reload |= !feed_state.has_begun;
         if !feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver
             || attempt <= feed_state.restart_attempt
