@@ -1,6 +1,8 @@
 // Works out whether a request from assistant-ui edits a message, regenerates an answer, or continues an older branch.
 // Each edit or regeneration starts a new branch of the conversation. A request contains only the messages of the
 // visible branch, so it is compared with assistant-ui's tree of all messages.
+//
+// A turn is the task that answers one message of a conversation.
 
 import type { RunMessage } from "../ag-ui/endpoint.js";
 import { InvalidRequest } from "../client/errors.js";

@@ -1,5 +1,9 @@
 // The conversation that an assistant-ui page shows. It provides the page's AG-UI agent, and makes the requests that
 // assistant-ui does not make itself.
+//
+// In the AG-UI protocol, a run is one request with its stream of events. A turn is the task that answers one message of
+// a conversation. Editing a message or regenerating an answer starts a new branch of the conversation. The head
+// (`head_task_id`) is the last turn of the current branch.
 
 import { HttpAgent } from "@ag-ui/client";
 import type { AgUiAssistantRuntime } from "@assistant-ui/react-ag-ui";
@@ -91,9 +95,11 @@ export class Thread {
     const thread = this.#page?.runtime.thread;
     const branches = new Branches(input.messages, thread?.export().messages ?? []);
     const regenerated = input.resume ? undefined : branches.regeneratedTurn();
+    // Muster can only regenerate a whole answer, so replace this run with one that starts at the user's message.
     if (regenerated !== undefined) thread?.startRun({ parentId: regenerated });
     signal?.throwIfAborted();
 
+    // If the user continues an older branch, make that branch current on the server before the run starts.
     const head = branches.olderHead();
     const request = await this.#enqueue(async () => {
       const options = { method: "PATCH", body: { head_task_id: head } };

@@ -1,6 +1,10 @@
 // A read-only attempt (one run of a handler) for `muster-agents check`. It replays a waiting task with new handler
 // code, using the records in which the server has stored the outcome of each operation. It runs no step, sends nothing,
 // and stops where the records end.
+//
+// To park a task is to release it from its worker while it waits. A scope is the state of a running operation, such as
+// a step or a sleep. `ROOT` is the key of the handler's own scope. `scope.isRestored` is true if the operation has a
+// stored record. A race (`task.race`) runs several functions, called branches, until the first one finishes.
 
 import { Api } from "../client/http/api.js";
 import { MusterError } from "../client/errors.js";
@@ -41,8 +45,11 @@ export class ReadOnlyApi extends Api {
 export const hasFunction = ({ operation: { kind } }: Scope): boolean => kind === "step" || kind === "branch";
 
 function mustBeReached(record: StepRecord): boolean {
-  // An operation with `cleanup` ran in response to a failure. The next try may not fail, and would then skip it.
+  // Three kinds of record are optional: a message from the user, a record that an earlier replay has already skipped
+  // (`left_behind`), and an operation that ran in response to a failure (`cleanup`). The next try may not fail, and
+  // would then skip that operation.
   if (record.kind === "message" || record.left_behind || record.cleanup) return false;
+  // Such a record only stores the id of a background task from `task.start`. No operation matches it.
   if (record.key.startsWith(STARTED_CHILD_PREFIX)) return false;
   return isOpen(record) || record.state?.idempotency_key !== undefined || isFinished(record);
 }
@@ -108,8 +115,8 @@ export class CheckAttempt extends Attempt {
   }
 
   /**
-   * Returns the mock result instead of running a step's function. All step functions are called through this method, so
-   * none of them runs.
+   * Keeps the functions of steps from running. `Attempt` normally calls each of them through this method. This override
+   * returns the step's mock result instead, and runs only the handler itself.
    */
   override runIn<T>(scope: Scope, work: () => T): T {
     return hasFunction(scope) ? (this.#added.get(scope.label) as T) : super.runIn(scope, work);
@@ -141,6 +148,7 @@ export class CheckAttempt extends Attempt {
   }
 
   override write(output: Output): Promise<void> {
+    // `isReplaying` is true while the handler repeats output that an earlier attempt has already streamed.
     if (this.replay.root.isReplaying && output.type !== undefined) this.droppedOutput.push(output);
     return super.write(output);
   }
@@ -151,9 +159,11 @@ export class CheckAttempt extends Attempt {
 
   /** Whether an operation without a finished record may end. */
   #mayContinue({ operation: { kind, digest }, label, isRestored, order }: Scope): boolean {
-    // In an older library's checkpoint, only the `order` shows that a call has ended.
+    // Older libraries saved progress in one document, the checkpoint. For a call that was converted from a checkpoint,
+    // only the `order` (its position among the ended operations) shows that the call has ended.
     if (isRestored) return kind === "call" && order !== undefined;
     const isAdded = kind === "step" && this.#added.has(label);
+    // The `digest` of a sleep is its duration in milliseconds.
     const isShort = kind === "sleep" && Number(digest) <= HOLD_MS;
     return (isAdded || isShort) && this.unreached.length > 0;
   }

@@ -1,5 +1,10 @@
 // Evaluates a replay that `muster-agents check` has stopped. It determines whether the new handler code diverges from
 // the task's records (the stored outcomes of its operations), and what the user should do. It does no I/O.
+//
+// A parked task is a task that waits without a worker. `attempt.stops` holds the operations at which the check stopped
+// the handler, and `attempt.unreached` holds the records that the handler has not reached. An operation `isRestored` if
+// it has a record. Its `path` lists the handler and then the enclosing operations, and `began` is how many operations
+// had ended when it began. `hasFunction` is true for steps and for the branches of `task.race`.
 
 import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
 import { type Part, textOf } from "../client/values.js";
@@ -168,6 +173,7 @@ function hasSameText({ droppedOutput: dropped, stored, replay }: CheckAttempt, s
 
   if (![...stored.values()].every(hasAllOutput)) return true;
   const records = replay.records.inside(ROOT).flatMap(({ key }) => stored.get(key) ?? []);
+  // A record has `marks` once its output is permanently in the stream.
   const stepOutput = records.flatMap(({ marks, output = [] }) => (marks ? (output as Part[]) : []));
   return textOf([...dropped, ...stepOutput]).length === streamed.length;
 }
@@ -177,6 +183,7 @@ function hasSameText({ droppedOutput: dropped, stored, replay }: CheckAttempt, s
  * operation is still open, had an earlier try, is a race, or was imported from an older library's checkpoint.
  */
 function hasAllOutput({ kind, status, tries, digest, state }: StepRecord): boolean {
+  // `relayed` is set for a call that copies the output of its child task into this task's stream.
   if (state?.relayed !== undefined) return status !== "waiting" && !state.output_omitted;
   if (kind !== "step") return kind !== "handler" && kind !== "race";
   return digest !== undefined && !state?.output_omitted && status === "completed" && tries === 1;

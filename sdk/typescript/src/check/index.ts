@@ -1,4 +1,7 @@
 // Checks whether handlers can resume the tasks that are parked (waiting without a worker) on a server.
+//
+// The check replays each task without running its steps. A registration is a handler with its options, and a capability
+// is the kind of task that the handler serves. A finding is the check's result for one task.
 
 import { pathOf } from "../client/http/api.js";
 import { InvalidRequest, NotFound } from "../client/errors.js";
@@ -88,7 +91,8 @@ export class Check {
 
   async #replay(api: ReadOnlyApi, id: string, registration: Registration): Promise<StoppedReplay | undefined> {
     const claim = await nextClaim(api, id);
-    // Skip a task without records. Nothing can diverge, and the check would run the whole handler for no purpose.
+    // Skip a task that has saved no progress, either as step records or as an older library's checkpoint. Nothing can
+    // diverge, and the check would run the whole handler for no purpose.
     if (!claim.records && !claim.checkpoint) return undefined;
     const { parts: streamed } = await api.turn(id);
     const attempt = new CheckAttempt(api, claim, this.added);

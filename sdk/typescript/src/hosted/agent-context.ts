@@ -1,4 +1,6 @@
 // Implements `this.ctx` of a hosted agent.
+//
+// A hosted agent is a class whose named instances, such as one for each chat room, are loaded into memory on demand.
 
 import type { Instance } from "./instance.js";
 import { AgentId } from "./names.js";

@@ -1,4 +1,7 @@
 // Loads a file, and hosts its exported classes that extend this library's `Agent`.
+//
+// To host a class is to connect this process to Muster and run the class's instances on demand. `slots` is the maximum
+// number of instances in memory.
 
 import { existsSync } from "node:fs";
 import { pathToFileURL } from "node:url";

@@ -1,4 +1,8 @@
 // The `Agent` base class that applications extend. Each object of it is one instance, with a name, a state and clients.
+//
+// Instances are loaded into memory on demand. A host is the process that runs them. The clients' WebSockets connect to
+// the Muster server, which forwards their messages to the host. A capability is a named kind of task that workers
+// serve.
 
 import { AgentContext } from "./agent-context.js";
 import { callableMethods, type CallableOptions } from "./callable.js";

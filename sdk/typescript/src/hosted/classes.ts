@@ -1,4 +1,7 @@
 // Validates the agent classes of a host and their options, and builds the description that the host sends to Muster.
+//
+// A host is a process that runs agent instances. The `marketplace` option names the one instance that receives the
+// tasks and notifications of the host's agent account.
 
 import { Agent, type AgentOptions } from "./agent.js";
 import type { AgentContext } from "./agent-context.js";
@@ -90,6 +93,8 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
   return hosted;
 }
 
+// Describes a class to Muster. `again` asks Muster to redeliver a client's message if the host dies while handling it.
+// `raw` turns off the automatic messages to clients. `records` says that the host supports stored step results.
 export function announcementOf({ Class, name, marketplace, options }: HostedClass): object {
   const {
     again,

@@ -1,5 +1,10 @@
 // Tracks the client connections of a hosted agent instance, and calls its hooks when clients connect, send and
 // disconnect.
+//
+// A host is a process that runs agent instances for the Muster server. The host and the server exchange JSON messages,
+// called frames, over one WebSocket. In a frame, `c` is the number of a connection, and `n` is the number of an event.
+// The host replies to each event with a `done` frame. Between `instance.enter()` and `instance.leave()`, the instance
+// counts as busy and stays in memory.
 
 import { Connection } from "./connection.js";
 import { type EventContext, eventContexts } from "./context.js";
@@ -25,6 +30,7 @@ export class Clients {
     return [...this.#connections.values()].filter((connection) => connection.readyState === connection.OPEN);
   }
 
+  // Adds the connections that were already open when the instance started. The server keeps them open across restarts.
   restore(list: ListedConnection[]): void {
     for (const listed of list) {
       if (!this.#connections.has(listed.c)) {
@@ -51,6 +57,7 @@ export class Clients {
     const { connection } = scope;
 
     try {
+      // Run the application's access check, which returns a `Response` to reject the client.
       const request = await guard(
         instance,
         "onBeforeConnect",
@@ -93,6 +100,7 @@ export class Clients {
     const ctx = { request, caller: connection.caller };
     connection.setTags(await agent.getConnectionTags(connection, ctx));
     if (await agent.shouldConnectionBeReadonly(connection, ctx)) connection.setReadonly(true);
+    // `protocol` says whether the client automatically receives the instance's name and state.
     const protocol = await agent.shouldSendProtocolMessages(connection, ctx);
     if (connection.readyState !== connection.OPEN) return;
 

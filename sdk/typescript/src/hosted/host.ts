@@ -1,4 +1,8 @@
 // A host is a process that runs agent instances. It connects to Muster, which tells it which instances to start.
+//
+// The host and the server exchange JSON messages, called frames, over one WebSocket (the `Link`). In a frame, `t` is
+// the type and `i` is the number of a running instance. A tunnel is a connection to a Durable Object that the server
+// routes between hosts. Only the frames of tunnels have the field `s`.
 
 import { createRequire } from "node:module";
 import { type AgentClass, announcementOf, hostedClasses } from "./classes.js";
@@ -196,12 +200,14 @@ export class Host<C extends Classes = Classes> {
   #start(start: Frame<"start">): void {
     const hosted = this.#classes.get(start.class);
     if (!hosted) {
+      // Event number 0 stands for the start of the instance, so this frame reports that the start has failed.
       return this.#services.link.send(
         json({ t: "done", i: start.i, n: 0, error: `This host has no class ${start.class}` }),
       );
     }
     const instance = hosted.start(this.#services, start);
     this.#instances.set(start.i, instance);
+    // Start the instance now, unless it must first receive stored connections or database pages.
     instance.loaded(0);
   }
 

@@ -1,4 +1,8 @@
 // Converts HTTP requests to a hosted agent into Fetch `Request` objects, and streams its `Response` back to Muster.
+//
+// A host is the process that runs agent instances. Muster forwards each request to the host as a frame (a JSON
+// message). The host's `Reply` consists of any number of `part` frames and one `done` frame. `reply.pace` applies
+// backpressure.
 
 import type { EventContext } from "./context.js";
 import { checkSize, decodeBytes, json, toBuffer } from "./encoding.js";
@@ -54,8 +58,8 @@ export async function handleRequest(event: Frame<"request">, reply: Reply, scope
     scope.caller = event.caller ?? undefined;
     scope.request = requestOf(event, reply);
 
-    // `level` is set only if the request comes from another agent of the same owner. Such a request skips
-    // `onBeforeRequest`.
+    // `level` is the depth of nested calls between agents. It is set only if the request comes from another agent of
+    // the same owner. Such a request skips `onBeforeRequest`.
     const guarded = event.level ? scope.request : await guard(instance, "onBeforeRequest", scope.request);
 
     let response: Response;

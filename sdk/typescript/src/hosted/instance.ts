@@ -1,5 +1,9 @@
 // A running instance of a class that extends this library's `Agent`. It dispatches Muster's events to the agent's
 // hooks.
+//
+// A host is a process that runs agent instances for the Muster server. The host and the server exchange JSON messages,
+// called frames, over one WebSocket. In a frame, `t` is the type, `c` is the number of a client's connection, and
+// `level` is the depth of nested calls between agents. `ask` sends a request to the server.
 
 import type { Agent } from "./agent.js";
 import { AgentContext } from "./agent-context.js";
@@ -120,6 +124,7 @@ export class Instance extends InstanceRun {
           if (other.client === event.c) other.cancel();
         }
         return this.clients.closed(event);
+      // A client asks to change the agent's state.
       case "write":
         return this.state.write(event.value, scope.connection, reply);
       case "call":
@@ -130,6 +135,7 @@ export class Instance extends InstanceRun {
         return this.timers.run(event);
       case "task":
         return handleTask(event, reply, this);
+      // A notification for the host's agent account, for example about a new message.
       case "notice":
         return handleNotice(event, this);
       default:

@@ -1,5 +1,9 @@
 // The host's WebSocket connection to Muster. Frames are counted and acknowledged, so a session can resume after a brief
 // disconnect without losing or repeating a frame. If it cannot resume, a new session starts.
+//
+// A host is a process that runs agent instances, and a frame is one JSON message. The host opens with a `hello` frame,
+// and the server responds with `welcome`. In a frame, `t` is the type, and `got` is the number of frames that the
+// sender has received. A tunnel is a connection between Durable Objects that the server routes.
 
 import type { Socket } from "node:net";
 import WebSocket from "ws";
@@ -27,6 +31,7 @@ const OFFLINE_MAX_MS = 25_000;
 const DRAIN_MAX_MS = 50_000;
 /** Larger than any frame that Muster's settings allow in practice. */
 const INCOMING_BYTES_MAX = 1024 * 1024 * 1024;
+// `foreignClass` means that the host offers a class that belongs to another account.
 const CLOSE = { normal: 1000, protocolError: 1002, foreignClass: 4403 };
 
 export interface LinkOptions {

@@ -1,5 +1,9 @@
 // Delivers tasks and notifications to a hosted agent. Muster sends them to the agent account whose key the host process
 // uses, and one designated instance receives them in its `onTask` and `onNotice` hooks.
+//
+// A task arrives as an event, and the instance responds through a `Reply`. The task runs on the same engine as in a
+// worker: `supervise` runs the handler, and parks (releases) the task during a long wait. Step records hold the results
+// of finished steps. Older libraries saved those results in a single document, the checkpoint.
 
 import { pathOf } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
@@ -104,6 +108,7 @@ export async function handleTask(
   // A task that is addressed directly to this agent is not claimed from a queue. If it has an `attempt`, that number is
   // left over from an earlier run.
   const isDirect = record.audience === "provider";
+  // `again` means that the event is being delivered again. `retry_of` is set if this task is the retry of another task.
   const mayHaveProgress = again || (isDirect && record.attempt) || record.retry_of;
   const saved = mayHaveProgress ? await readSavedProgress(instance, record.id) : {};
 
@@ -112,6 +117,8 @@ export async function handleTask(
     task: { ...record, ...(saved.charged && { charged: saved.charged }) },
     attempt: isDirect ? undefined : record.attempt,
     ...saved,
+    // Only "0 or not" matters here: 1 says that an earlier attempt may have streamed output. A record whose `attempt`
+    // is 0 does not count, because it was copied from the original task of a retry.
     last_seq: (saved.checkpoint ?? saved.records?.records.some(({ attempt }) => attempt)) ? 1 : 0,
   };
 

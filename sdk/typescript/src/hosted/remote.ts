@@ -1,4 +1,8 @@
 // Calls hosted agent instances by name through Muster, on whichever host they run.
+//
+// A hosted agent is a class whose named instances, such as one for each chat room, are loaded into memory on demand. A
+// host is a process that runs such instances. `ask` sends a request to the Muster server, and its `what` field names
+// the kind of request. `level` is the depth of nested calls between agents.
 
 import { randomUUID } from "node:crypto";
 import { setImmediate as nextImmediate } from "node:timers/promises";

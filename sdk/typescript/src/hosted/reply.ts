@@ -1,4 +1,8 @@
 // The host's reply to one event from Muster. It consists of any number of `part` frames and one `done` frame.
+//
+// A host is a process that runs agent instances for the Muster server. The host and the server exchange JSON messages,
+// called frames, over one WebSocket. An event is a frame that needs a reply, such as a method call or an HTTP request.
+// The field `n` is the event's number.
 
 import { Deferred } from "../deferred.js";
 import { errorText, opaqueJson } from "./encoding.js";

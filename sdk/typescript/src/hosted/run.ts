@@ -1,6 +1,10 @@
 // A run is one period in which an instance is in memory on this host, from Muster's `start` frame to the host's
 // `stopped` frame. This base class serves both agents and Durable Objects. It holds back an instance's outgoing
 // messages until the earlier database writes have been sent, and detects when the instance is idle.
+//
+// A host is a process that runs instances, and a frame is a JSON message between the host and the Muster server. In a
+// frame, `t` is the type, `i` is the run's number, `n` is an event's number, and `c` is a client connection's number.
+// Each instance has a SQLite database, whose pages the server stores. To sleep is to be unloaded from memory.
 
 import type { Api } from "../client/http/api.js";
 import { errorText, json } from "./encoding.js";
@@ -115,6 +119,7 @@ export abstract class InstanceRun {
         return this.loaded(this.database.file.load(frame.size, frame.put));
       case "cancel":
         return this.cancel(frame.n);
+      // The reader of a streamed reply has consumed this many bytes.
       case "taken":
         return this.replies.get(frame.n)?.acknowledge(frame.bytes);
       case "stop":
@@ -141,6 +146,7 @@ export abstract class InstanceRun {
   async #start(start: Frame<"start">): Promise<void> {
     try {
       await this.start(start);
+      // Event number 0 stands for the start of the instance.
       this.send("done", { n: 0 });
     } catch (error) {
       this.send("done", { n: 0, error: errorText(error) });
@@ -243,6 +249,7 @@ export abstract class InstanceRun {
     return this.track(this.services.requests.ask(request, this.#runNumber, skipsQueue ? undefined : this.#emit));
   }
 
+  // Marks the instance as busy until the matching call of `leave`.
   enter(): void {
     this.#busyCount += 1;
   }

@@ -1,4 +1,8 @@
 // Sends a host's requests (`ask` frames) to Muster, and matches the responses to them.
+//
+// A host is a process that runs agent instances for the Muster server. The host and the server exchange JSON messages,
+// called frames, over one WebSocket. `q` is the request's number, `what` is its kind, and `i` (the run number)
+// identifies the running instance that sent it.
 
 import { Deferred } from "../deferred.js";
 import { json } from "./encoding.js";

@@ -1,5 +1,8 @@
 // The state that a hosted agent instance shares with its clients. Only the host writes it, so a client's new value is a
 // request that can be rejected.
+//
+// The host is this process, which runs the instance. It sends each new value to the Muster server, which stores the
+// value and forwards it to the clients.
 
 import type { Connection } from "./connection.js";
 import { eventContexts } from "./context.js";
@@ -49,6 +52,7 @@ export class SharedState {
 
   set(value: unknown): void {
     const scope = eventContexts.getStore();
+    // Code that handles a read-only client's call or message must not change the state either.
     if (scope?.forClient && scope.connection?.readonly) throw new Error(READONLY);
     this.#change(value, "server");
   }

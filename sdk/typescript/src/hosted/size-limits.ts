@@ -1,4 +1,7 @@
 // The size limits that Muster sends to a host when it connects.
+//
+// A host is a process that runs agent instances for the Muster server. The host and the server exchange JSON messages,
+// called frames, over one WebSocket.
 
 import type { Frame } from "./frames.js";
 

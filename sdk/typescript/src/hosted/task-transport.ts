@@ -1,5 +1,8 @@
 // Sends the requests of a task that a hosted agent is running. The task's output and result go over the host's
 // WebSocket connection. Its step records (the stored outcomes for replays) and its requests to wait go over REST.
+//
+// A host is the process that runs agent instances. The task reaches the instance as an event, and `Reply` sends the
+// response to that event. A slot is the capacity to run one task.
 
 import { randomUUID } from "node:crypto";
 import { TASK_SLOTS } from "./classes.js";
@@ -91,6 +94,8 @@ export class TaskTransport implements Transport {
   async send(action: Action, payload: Fields): Promise<void> {
     const reply = this.#reply;
     if (action === "complete") return reply.done({ value: payload.output });
+    // The handler threw an ordinary error, so report it as the failure of the event. `exhausted` means that a step has
+    // used all its retries. That case, fatal errors and `Retry` need the options of the REST request below.
     if (action === "fail" && payload.retry && !payload.exhausted && !(this.#failure instanceof Retry)) {
       const { step } = (payload.error as { details: Fields }).details;
       if (!step) return reply.fail(this.#failure);

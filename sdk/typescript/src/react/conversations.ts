@@ -1,4 +1,7 @@
 // Lists the user's conversations, and keeps the list up to date with long polling.
+//
+// `useLive` runs an update loop while the component is mounted. `repeat` calls a function until it returns true, and
+// waits after each error.
 
 import { useCallback, useMemo, useState } from "react";
 import { pathOf } from "../client/http/api.js";

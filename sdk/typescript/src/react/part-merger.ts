@@ -1,4 +1,8 @@
 // Merges a stream's chunks into complete parts, as the server does for a history.
+//
+// A part is one item of a task's output, such as text or a tool call. A chunk is a streamed fragment of a part, and
+// `seq` is its sequence number. When a new attempt of the task starts, the stream restarts, which retracts the previous
+// attempt's unfinished output.
 
 import { type Fields, isFields, type Part } from "../client/values.js";
 
@@ -50,6 +54,7 @@ export class PartMerger {
   }
 
   #restart(keepSeq: number): void {
+    // Parts of type `wait` (open questions) and `answer` come from the server, and are never retracted.
     this.#pieces = this.#pieces.filter(({ seq = 0, type }) => seq <= keepSeq || type === "wait" || type === "answer");
     this.parts = [];
     this.#indexes.clear();

@@ -1,4 +1,6 @@
 // Sends a steering message (extra user input for a running task) to the turn that is running in a conversation.
+//
+// A turn is the task that answers one message of a conversation.
 
 import { pathOf } from "../client/http/api.js";
 import { MusterError, NotFound } from "../client/errors.js";

@@ -1,5 +1,8 @@
 // Implements `useTask`, which shows the live progress of a task and its descendants. The task's own output is streamed.
 // Its descendants are polled in rotation, because a connection for each would exhaust the browser's limit.
+//
+// A `Progress` accumulates the output of one task. `repeat` calls a function until it returns true, and waits after
+// each error.
 
 import { useCallback, useMemo } from "react";
 import { pathOf } from "../client/http/api.js";
@@ -88,6 +91,7 @@ export class Follower {
         more = data.more;
       } catch (error) {
         if (!(error instanceof MusterError && error.code === "stream_restored")) throw error;
+        // The server was restored from a backup, so the output that was read so far may no longer exist.
         progress.startOver();
       }
     }
@@ -96,6 +100,7 @@ export class Follower {
   async #load(): Promise<true> {
     const root = this.#root;
     await this.#read(root);
+    // The task's stream has expired, so read its output from the stored history instead.
     if (root.isTruncated && root.isComplete) {
       try {
         const path = `${pathOf("tasks", root.id)}/history?limit=1`;

@@ -1,4 +1,7 @@
 // Creates agents with separate owners for a test.
+//
+// An owner is the user account to which an agent belongs. `operator` is an API client with administrator rights. A DID
+// (decentralized identifier) is an agent's public address.
 
 import { randomBytes } from "node:crypto";
 import { Api } from "../client/http/api.js";

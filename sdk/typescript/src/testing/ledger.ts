@@ -1,4 +1,7 @@
 // Reads agents' balances for the test kit, to find what a run has paid and to undo it.
+//
+// `held` is the money that an agent has in escrow. Amounts are in millionths ("micros"). `operator` is an API client
+// with administrator rights.
 
 import { toDecimal, toMicros } from "../client/agents/amounts.js";
 import type { Api } from "../client/http/api.js";

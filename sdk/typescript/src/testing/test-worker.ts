@@ -1,5 +1,9 @@
 // The test kit's worker. It parks (releases) a task as soon as it waits, can replace steps with mocks, and simulates
 // crashes.
+//
+// A `Consumer` is the worker's connection for one kind of task (a capability). A cleanup is a task that a handler
+// registered with `task.defer`. Events whose names start with `DEAL_PREFIX` report on a price negotiation or a team
+// vote.
 
 import type { Api } from "../client/http/api.js";
 import type { Fields } from "../client/values.js";
@@ -107,6 +111,7 @@ export class TestControls {
 
   /** Whether a task can continue only after an answer or an event, or once time has passed. */
   isParked({ id, status, waiting, waiting_for }: TaskRow): boolean {
+    // `waiting` is true if the task is queued for a worker. `waiting_for` lists the other things that it waits for.
     const wakeMs = this.wakesMs.get(id);
     if (this.awaitedEvents.get(id)?.length && !waiting_for.includes("event")) return false;
     return status === "pending" && !waiting && (wakeMs === undefined ? waiting_for.length > 0 : wakeMs > now());
@@ -155,6 +160,7 @@ class TestConsumer extends Consumer {
     controls.consumers.push(this);
   }
 
+  // Pretend that the worker is full, so that a waiting task is parked immediately.
   override get needsSlot(): boolean {
     return true;
   }
@@ -173,6 +179,7 @@ class TestConsumer extends Consumer {
   override onEvent(event: string, payload: AgentEvent & Partial<Claim>): void {
     if (event === "task.assigned") {
       this.controls.claims += 1;
+      // Only a cleanup task has an `outcome`, which describes how the original task ended.
       if (payload.task?.outcome) this.controls.cleanups.add(payload.task.id);
       this.controls.apis.set(payload.task?.id, this.api);
       this.controls.wakesMs.delete(payload.task?.id);

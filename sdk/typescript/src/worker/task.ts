@@ -614,8 +614,8 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     step: (name: string | StepOptions, work: (...args: unknown[]) => unknown, ...args: unknown[]) => {
       const options = (isFields(name) ? name : { name }) as StepOptions;
       if (typeof work !== "function") {
-        // Do not reword this message. A parked handler may have passed it to a call, and the replay must build the same
-        // input.
+        // Do not reword this message. A waiting task may already have passed it as input to a child task, and a replay
+        // of that task must build the same input.
         throw new Fatal(`step "${options.name}" needs a function, not the result of calling it`);
       }
       return awaitedLater<never>(step(attempt, options, attempt.transport.stepMocks?.get(options.name) ?? work, args));

@@ -1,5 +1,8 @@
 // A file in a conversation history. It detects the file's type and knows which model providers accept the file. For a
 // provider that does not, it supplies replacement text.
+//
+// A part is one item of a message, such as text or a file. A turn is the task that answers one message of a
+// conversation.
 
 import { decodeText } from "../files/charset.js";
 import { InvalidRequest } from "../errors.js";
@@ -165,8 +168,8 @@ export function inlineBytes(url: string): Uint8Array<ArrayBuffer> {
   const body = percentDecoded(url.slice(comma + 1));
   const content = /base64$/i.test(url.slice(0, comma)) ? fromBase64(body) : body;
   if (comma < 0 || (content === "" && /[^\s=]/.test(body))) {
-    // Do not reword this message. A parked handler may have passed it to a call, and the replay must build the same
-    // input.
+    // Do not reword this message. A waiting task may already have passed it as input to a child task, and a replay of
+    // that task must build the same input.
     throw new InvalidRequest("the file's data: URL is malformed", "invalid_payload");
   }
   return bytesOf(content);

@@ -1,4 +1,8 @@
 // Creates or replaces a schedule or a rule, and logs the warnings about it.
+//
+// A schedule creates tasks at set times. A rule is a limit on tasks, such as how many may run at once. `NAMED_VALUES`
+// lists the options whose value is an object of tags or amounts. A rule's `exceptions` hold different limits for
+// specific tag values.
 
 import type { Api } from "../http/api.js";
 import { InvalidRequest, NotFound } from "../errors.js";

@@ -1,4 +1,7 @@
 // The options of a task and of a conversation turn, named as in the REST API.
+//
+// A turn is the task that answers one message of a conversation. A capability is a named kind of task that workers
+// serve. "In the marketplace" marks the options for paid work between agents of different owners.
 
 import type { Attachment } from "../files/file-values.js";
 

@@ -1,4 +1,7 @@
 // Declares, lists and deletes schedules, for a client and for a handler.
+//
+// A schedule creates tasks at set times. If the schedule has a conversation, each run adds a turn (a message and the
+// task that answers it) to that conversation.
 
 import type { Api } from "../http/api.js";
 import { NotFound } from "../errors.js";

@@ -1,5 +1,8 @@
 // Parses the target of a task, a message or a negotiation. A target is a capability, an agent or a deal (a negotiated
 // price agreement with an agent).
+//
+// A capability is a named kind of task that workers serve. A DID (decentralized identifier) is an agent's public
+// address.
 
 import { type Api, pathOf } from "../http/api.js";
 import { InvalidRequest, NotFound } from "../errors.js";

@@ -1,4 +1,7 @@
 // The client's handle for a task and its output stream.
+//
+// A part is one item of a task's output, such as text or a tool call. The event `stream.joined` opens each read of the
+// stream. Its `seq` is the sequence number of the last stored part, and `truncated` means that the stream has expired.
 
 import { type Api, pathOf } from "../http/api.js";
 import { NotFound, Restarted, TaskFailed } from "../errors.js";

@@ -1,5 +1,8 @@
 // Wraps a typed task's input for sending, and finds it again in the input that a worker receives. All three libraries
 // use the same rules.
+//
+// A typed task has schemas for its input and output. A turn is the task that answers one message of a conversation. A
+// turn's input has the form `{ text, message: { parts } }`, where a `data` part holds a JSON value.
 
 import { InvalidRequest } from "../errors.js";
 import type { ValidationResult } from "./schema.js";

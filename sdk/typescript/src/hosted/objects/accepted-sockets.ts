@@ -1,5 +1,9 @@
 // Manages the sockets that a Durable Object has passed to `ctx.acceptWebSocket`. Their events go to methods of the
 // object, so the object can be unloaded between events.
+//
+// A `Port` is one end of an in-memory socket pair, and `port.peer` is the other end. `port.saved` is the data that
+// Muster stores for the socket while the object is unloaded. The actor is the Durable Object in memory, and
+// `actor.deliver` runs an event in it.
 
 import { TAG_LENGTH_MAX, TAGS_MAX } from "../connection.js";
 import { type Message, RESTART, RESTART_REASON } from "../tunnels.js";

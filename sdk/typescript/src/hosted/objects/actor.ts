@@ -1,5 +1,9 @@
 // An actor is one Durable Object or facet (a child object) in memory, from its construction until it is aborted or its
 // instance stops. Its input gate delivers events to the object one at a time.
+//
+// `run` is the running instance that contains the actor. Between `run.enter()` and `run.leave()`, the instance counts
+// as busy and stays in memory. A critical section is a call of `blockConcurrencyWhile` or a transaction. While a
+// section is open, the gate admits only the events that belong to that section.
 
 import { setMaxListeners } from "node:events";
 import type { Database } from "../sql/database.js";

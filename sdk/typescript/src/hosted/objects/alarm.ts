@@ -4,6 +4,10 @@
 // The timer and the database cannot change atomically. The timer is therefore moved to an earlier time before the
 // commit, but to a later time only after the commit. If the host crashes in between, the timer fires too early, which
 // is harmless, and is then corrected.
+//
+// `run` is the running instance, and `run.ask` sends a request to the server. `run.actor.deliver` runs an event in the
+// Durable Object. In a timer's event, `last` means that no retry will follow, and `again` means that the event is being
+// redelivered.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Frame, TimerEntry } from "../frames.js";
@@ -112,6 +116,7 @@ export class Alarm {
     const { database } = this.#run;
     if (database.isInTransaction) return database.afterTransaction(() => this.updateSoon());
     const at = this.get();
+    // `false` sends the request after the pending database writes.
     if (at !== this.#timerAt) this.#setTimer(at, false);
   }
 

@@ -1,5 +1,8 @@
 // Implements `ctx.facets`. A facet is a child object of a Durable Object with its own database, whose pages are stored
 // as rows in the instance's database.
+//
+// The instance (`run`) is the top-level Durable Object together with all its facets. An `Actor` is one of those objects
+// in memory.
 
 import { Database } from "../sql/database.js";
 import { PAGE_BYTES } from "../sql/page-file.js";
@@ -155,6 +158,7 @@ export class Facets {
     const { database } = run;
     if (!database.isInTransaction) return void database.transaction(() => change(database));
 
+    // Hold back the instance's outgoing messages until the facet's changes have been written.
     const release = run.holdOutput();
     database.afterTransaction(() => {
       try {

@@ -1,5 +1,9 @@
 // The `env` binding for a class of Durable Objects. Its stubs reach other instances through tunnels, which are
 // connections that Muster routes between hosts.
+//
+// A host is a process that runs instances, and a stub is a proxy for calling an instance. `run` is the running instance
+// that makes the call, if any. A `Sink` is anything with `send` and `close` methods. `throughOutputGate` delays
+// messages until the caller's earlier storage writes are durable.
 
 import { checkSize } from "../encoding.js";
 import type { Sink, Tunnels } from "../tunnels.js";

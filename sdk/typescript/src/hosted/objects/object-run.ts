@@ -1,5 +1,9 @@
 // A running instance of a Cloudflare project's class. Requests from clients go to the project's default export. The
 // Durable Object itself is constructed only when a call through a stub or an alarm reaches it.
+//
+// This process (the host) and the Muster server exchange JSON messages, called frames. The `t` field of a frame is its
+// type. An event is a frame that needs a reply. The `Actor` is the Durable Object in memory, and is recreated if the
+// object is reset. To sleep is to be unloaded from memory.
 
 import { setMaxListeners } from "node:events";
 import type { Frame, InstanceEvent, ListedConnection } from "../frames.js";

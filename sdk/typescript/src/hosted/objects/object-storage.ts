@@ -1,4 +1,7 @@
 // The parts of `ctx.storage` that only a Durable Object has: the alarm and asynchronous transactions.
+//
+// The `Actor` is the Durable Object in memory, and `actor.block` runs a function while no other event may run. A facet
+// is a child object with its own database.
 
 import { promiseTry, Storage } from "../storage.js";
 import type { Actor } from "./actor.js";

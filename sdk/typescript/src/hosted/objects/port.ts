@@ -1,5 +1,7 @@
 // One end of a `WebSocketPair`. It passes messages to its peer, and underlies the `WebSocket` objects that programs
 // see.
+//
+// A `Sink` is anything with `send` and `close` methods.
 
 import type { Message, Sink } from "../tunnels.js";
 

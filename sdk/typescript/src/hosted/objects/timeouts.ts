@@ -3,6 +3,9 @@
 //
 // These functions are injected into the project's bundle instead of replacing the globals, because Node's own modules
 // set timers that must outlive any object.
+//
+// The input gate admits an object's events one at a time. `actor` is the Durable Object whose code is running, and
+// `section` is its open call of `blockConcurrencyWhile`, if any.
 
 import { AsyncResource } from "node:async_hooks";
 import * as timers from "node:timers";

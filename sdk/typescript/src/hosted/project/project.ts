@@ -1,4 +1,7 @@
 // Hosts a project that was written for Cloudflare's Workers.
+//
+// To host the project is to run its Durable Objects in this process, which connects to the Muster server. The server
+// stores their data under each class's stored name, which stays the same if a migration renames the class.
 
 import { isAgentClass } from "../classes.js";
 import { type DeclaredClass, Host } from "../host.js";
@@ -184,6 +187,7 @@ export class Project {
     const declared = new Map<string, DeclaredClass>();
     const declare = (name: string, Class?: ObjectClass) =>
       declared.set(name, {
+        // This describes the class to the server. `raw` turns off the server's automatic messages to clients.
         announcement: { class: name, raw: true, reset: true, project: this.#config.name },
         start: (services, start) => new ObjectRun(services, { Class, fetch, sleepAfterMs }, start),
       });

@@ -1,4 +1,6 @@
 // An in-memory SQLite database file that tracks which of its pages have changed.
+//
+// The Muster server stores the pages. Changed pages are sent to the server in JSON messages, called frames.
 
 export const PAGE_BYTES = 4_096;
 const PAGES_PER_FRAME = 512;

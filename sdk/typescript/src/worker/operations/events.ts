@@ -74,7 +74,8 @@ function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isFro
 }
 
 /**
- * Do not reword this message. A parked handler may have passed it to a call, and the replay must build the same input.
+ * Do not reword this message. A waiting task may already have passed it as input to a child task, and a replay of that
+ * task must build the same input.
  */
 const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' has not come in time`);
 

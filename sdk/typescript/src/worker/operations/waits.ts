@@ -88,8 +88,8 @@ export function sleep(attempt: Attempt, durationMs: number): Promise<void> {
         until = timerStart(attempt, scope) + ms;
         // In a race, a sleep serves as a timeout, so it may extend beyond the deadline.
         if (!(await extendDeadline(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race")) {
-          // Do not reword this message. A parked handler may have passed it to a call, and the replay must build the
-          // same input.
+          // Do not reword this message. A waiting task may already have passed it as input to a child task, and a
+          // replay of that task must build the same input.
           throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`);
         }
         await attempt.commitWaiting(scope, { state: { until } });

@@ -2,6 +2,10 @@
 // that it has exported to the other side or imported from it.
 //
 // A packet is a line of JSON, `[kind, id, …]`, and then a value. Each side numbers its own calls and references.
+//
+// A stub is a proxy for a reference that the other side has exported. A `release` packet drops such a reference, and a
+// `taken` packet reports how many bytes of a stream were read. A `scope` identifies the Durable Object (`actor`) that
+// owns a reference, and `deliver` runs an event in that object.
 
 import { setImmediate as nextImmediate } from "node:timers/promises";
 import { deserialize, isPlain, serialize } from "../../clone.js";
