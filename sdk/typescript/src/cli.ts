@@ -1,3 +1,5 @@
+// To host agents is to connect to the Muster server and run named instances of their classes in this process, which is
+// called the host. A parked task is a task that waits without a worker.
 #!/usr/bin/env node
 // The `muster-agents` command. It hosts a Cloudflare Workers project or the agents that a file exports, or checks a
 // worker.

@@ -1,4 +1,8 @@
 // The types of the API's JSON documents, and small helpers for JSON values.
+//
+// A capability is a named kind of task that workers serve. The client of a task is the agent that submitted it, and the
+// provider is the agent that runs it. `external_client` is the id of the end user. A part is one item of a message or
+// of a task's output, such as text or a tool call. A task is parked while it waits without a worker.
 
 import type { Part } from "./tasks/parts.js";
 
@@ -142,6 +146,7 @@ export const isFields = (value: unknown): value is Fields =>
 
 export const asText = (value: unknown): string => (typeof value === "string" ? value : JSON.stringify(value ?? null));
 
+// Text with a `parent` comes from a child task or a nested agent, and is not part of this task's answer.
 export const isAnswerText = (part: Part): boolean =>
   part.type === "text" && Boolean(part.text) && part.parent === undefined;
 

@@ -31,7 +31,7 @@ const OFFLINE_MAX_MS = 25_000;
 const DRAIN_MAX_MS = 50_000;
 /** Larger than any frame that Muster's settings allow in practice. */
 const INCOMING_BYTES_MAX = 1024 * 1024 * 1024;
-// `foreignClass` means that the host offers a class that belongs to another account.
+// `foreignClass` means that Muster rejects one of the host's classes, for example because another owner has its name.
 const CLOSE = { normal: 1000, protocolError: 1002, foreignClass: 4403 };
 
 export interface LinkOptions {

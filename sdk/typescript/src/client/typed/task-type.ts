@@ -1,4 +1,6 @@
 // A task type is a capability with the schemas of its input and output. A worker and its callers share it.
+//
+// A capability is a named kind of task that workers serve, such as "refund".
 
 import { TaskFailed } from "../errors.js";
 import { findInput } from "./inputs.js";
