@@ -4,6 +4,9 @@
 //!
 //! Spans are passed directly to the SDK's processor, because the SDK's tracer would choose its own
 //! span ids.
+//!
+//! A task's `caller` is the `traceparent` of the request that submitted it. Its `usage` maps each
+//! *meter* (a named counter, such as tokens or cost) to an amount in millionths.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -350,6 +353,8 @@ impl TraceExporter for OtlpExporter {
         }
 
         let span_of_step = |number: u32| span_context_for(FIRST_STEP_SPAN + u64::from(number));
+        // A step without an attempt ran in an earlier task, of which this task is a retry. It gets
+        // no span here.
         for step in steps.iter().filter(|step| step.attempt.is_some()) {
             let attributes = [
                 Some(id.clone()),

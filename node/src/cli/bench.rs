@@ -4,6 +4,9 @@
 //! Each stream has only one chunk in flight, so a slow node receives less load and no backlog
 //! builds up. `MUSTER_URL` is ignored, so that only an explicit `--url` puts load on an existing
 //! node.
+//!
+//! A *chunk* is one piece of a task's streamed output, and a *provider* is the agent that runs the
+//! task. A `Join` is a WebSocket that has joined one Phoenix topic.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

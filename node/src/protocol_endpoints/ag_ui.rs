@@ -65,7 +65,7 @@ pub async fn run(
         snapshot_task.is_some(),
         client.respondent(),
     );
-    // With `?replay=true`, tool calls are sent as events even if the snapshot could carry them.
+    // With `?replay=true`, the newest message is sent again together with its tool calls.
     encoder.replays_calls = params.replay == Some(true);
     if let Some(task) = snapshot_task {
         load_history(&client, task, &mut encoder).await?;

@@ -5,6 +5,10 @@
 //! numbered *chunks*, which add up to *parts* such as text and tool calls. The `StreamFollower`
 //! collects the parts, and has the protocol's `Encoder` turn them into events. Memory counts
 //! against the quota of the caller's *tenant* (a user with all of their agents).
+//!
+//! Some protocols (`NEEDS_HISTORY`) can correct earlier output only by sending the whole
+//! conversation again. For those protocols, the history is loaded if a later part replaces an
+//! earlier part.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

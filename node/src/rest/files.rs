@@ -1,4 +1,9 @@
 //! Endpoints for files: uploads, downloads and signed URLs.
+//!
+//! The caller is an agent (the account of a program) or an end user (a person who uses an app). An
+//! agent can name one of its end users in `external_client`. A task's *client* is the agent that
+//! submitted it. Files are transferred in fixed-size *pieces*, whose memory counts against the
+//! quota of the caller's *tenant* (a user with all of their agents).
 
 use axum::Extension;
 use axum::response::Response;

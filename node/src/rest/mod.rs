@@ -7,6 +7,11 @@
 //!
 //! The constants below describe what a route needs from the HTTP layer, such as the credentials
 //! that it accepts, its body limit, and how repeated requests are deduplicated.
+//!
+//! An *area* is a group of routes, and becomes a tag in the OpenAPI document. The *operator* is the
+//! person who runs the server, and an *end user* is a person who uses a developer's app. A *turn*
+//! is the task that answers one message of a conversation. A *hiring* is a paid task for a specific
+//! agent, and a *handoff* is a message that offers a task to another agent.
 
 pub mod accounts;
 pub mod admin;
@@ -73,6 +78,7 @@ const CLAIM: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredAtAnySize,
     ..API
 };
+// For delivering a task's output. If the request is rejected, the error is recorded on the task.
 const TASK_OUTPUT: RouteOptions = RouteOptions {
     output_target: Some(OutputTarget::TaskInPath),
     ..API
@@ -96,10 +102,12 @@ const CALLBACK_URL: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::None,
     ..API
 };
+// For another service's callback to a task. The body stays unmodified, since it may be signed.
 const CALLBACK: RouteOptions = RouteOptions {
     body: BodyLimit::AsSent,
     ..CALLBACK_URL
 };
+// For requests that may wait for an agent. They hold no permit for database access meanwhile.
 const WAITS_FOR_AGENT: RouteOptions = RouteOptions {
     duration: RequestDuration::ShortWithoutPermit,
     ..API

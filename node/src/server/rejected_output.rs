@@ -1,5 +1,8 @@
 //! Records on a task why its worker's output was rejected, so that the task's client can see the
 //! cause. This runs in the router, because some requests are rejected before they reach a handler.
+//!
+//! A task's client is the agent that submitted it. A hiring is a paid task, and a handoff is a task
+//! that was offered in a message. Their paths contain their own ids instead of the task's id.
 
 use std::net::IpAddr;
 

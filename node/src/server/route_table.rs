@@ -1,4 +1,8 @@
 //! Builds the node's route table from the routes of each API.
+//!
+//! A `Mount` is one of the URL paths at which the server accepts Phoenix sockets. An *area* is a
+//! group of routes that share a name in the metrics, and a *raw* route receives its request with
+//! the body unread.
 
 use std::sync::Arc;
 

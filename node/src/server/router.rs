@@ -4,6 +4,10 @@
 //!
 //! Admission means taking permits from pools that are divided among tenants. A tenant is one user,
 //! or one IP address for anonymous clients.
+//!
+//! The *envelope* is the JSON wrapper (`data`, `meta`, `errors`) around REST responses. A *raw
+//! handler* receives its request with the body unread, for example to upgrade it to a WebSocket. A
+//! *hosted agent* is code that a user has written, to which this server forwards requests.
 
 use std::borrow::Cow;
 use std::net::IpAddr;
@@ -299,6 +303,9 @@ async fn dispatch(
             .observe(Duration::from_millis(took_ms).as_secs_f64());
     }
 
+    // If this node rejected the request because it is shutting down, use the status that makes the
+    // load balancer retry on another node. Do not do that if the request may already have had an
+    // effect.
     if let Some(status) = draining_status
         && app.core.is_draining()
         && response.status() == StatusCode::SERVICE_UNAVAILABLE
@@ -358,6 +365,8 @@ async fn handle_buffered_request(
         None
     };
     let address = client_address(peer.address, request.headers(), &app.trusted_proxies);
+    // If the request uploads a task's output, remember its sender, so that a rejection can be
+    // recorded on the task.
     let output_request = options.output_target.and_then(|target| {
         OutputRequest::from_request(target, request.headers(), task_id, address)
     });

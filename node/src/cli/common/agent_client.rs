@@ -28,6 +28,7 @@ impl AgentServerArguments {
 pub(crate) fn agent_client(url: Option<String>, ca: Option<&Path>) -> Result<HttpClient, RunError> {
     let url = url.unwrap_or_else(settings::url);
     let key = settings::key("MUSTER_CLIENT_KEY")?;
+    // `waiting` makes the client retry refused connections, since the node may still be starting.
     Ok(HttpClient::new(&url, clean_pasted_token(key), trusted_roots(&url, ca)?).waiting())
 }
 

@@ -1,4 +1,7 @@
 //! The demo's hosted agent: a page whose visitors share a note and a counter.
+//!
+//! A hosted agent is a long-lived object whose state the server shares with every connected page.
+//! Its code runs in a *host*, which the demo starts here.
 
 use std::time::Duration;
 

@@ -2,6 +2,10 @@
 //! paid task. The demo kills the Writer's worker process, and a second worker finishes the task.
 //! The user then approves the result, and the Writer is paid exactly once. The printed lines report
 //! events that the node really sent.
+//!
+//! The price stays in *escrow* (set aside from the Planner's balance) until the Writer's task ends.
+//! A task's output arrives as a stream of *parts*. A `wait` part asks a question, and a `restart`
+//! part says that a new attempt replaces the output after `keep_seq`.
 
 use std::time::Duration;
 

@@ -1,4 +1,7 @@
 //! The demo's workers. Each worker is a separate process, so that the demo can really kill one.
+//!
+//! The Planner is an agent that buys an article from the Writer, another agent. A *capability*
+//! names a kind of task that a worker handles.
 
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -66,6 +69,7 @@ pub async fn run(name: &str) -> Result<(), RunError> {
         worker.task(PLAN_CAPABILITY, 4, |task| Box::pin(plan(task)))
     } else {
         let stalls = name == WORKER_A;
+        // Run up to 4 tasks at once, ask for 4 USD, and accept no less than 2.50 in a negotiation.
         let options = HandlerOptions::slots(4).price("4").floor("2.50");
         worker.task_with(WRITE_CAPABILITY, options, move |task| {
             Box::pin(write(task, stalls))
@@ -94,6 +98,7 @@ async fn plan(task: Task) -> muster_agents::Result<Value> {
     let prices = json!({ "asked": writer.base_price, "offered": OFFER, "agreed": deal.amount });
     task.part(json!({ "type": "data", "name": "negotiated", "data": prices }))
         .await?;
+    // Give the Writer a task at the agreed price, and pass its output on as this task's output.
     task.call_to(&deal, task.text()).stream().await
 }
 

@@ -1,6 +1,10 @@
 //! `muster init`: creates the user, app and two agents that a project needs on a node, and writes
 //! their keys to `./.env`. Anything that already exists is reused, so the command is safe to
 //! repeat.
+//!
+//! A user is a developer's account, and an agent is the account of a program. An app holds the
+//! settings for a product's end users and its publish/subscribe channels. A *DID* is an agent's
+//! unique public name. The signing key signs an agent's offers in price negotiations.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

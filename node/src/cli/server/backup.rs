@@ -1,4 +1,7 @@
 //! `muster backup`, `muster restore` and `muster store mark-restored`.
+//!
+//! The *store* is the node's database. A row is *damaged* if its stored data can no longer be
+//! decoded.
 
 use std::fs::File;
 use std::path::Path;

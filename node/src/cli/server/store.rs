@@ -1,5 +1,8 @@
 //! `muster store`: copies a store, and runs maintenance such as building indexes or finalizing an
 //! upgrade.
+//!
+//! The *store* is the node's database: embedded SQLite, or PostgreSQL. A row is *damaged* if its
+//! stored data can no longer be decoded. The *ledger* is the record of payments between agents.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -161,6 +164,7 @@ pub(crate) async fn run(command: StoreCommand) -> Result<(), RunError> {
 }
 
 async fn finalize(config: &Config) -> Result<(), RunError> {
+    // This test setting simulates a newer release, so that an operator can rehearse an upgrade.
     if config.drills.next_release {
         muster_store::act_as_next_release();
     }

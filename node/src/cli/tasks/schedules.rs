@@ -3,6 +3,11 @@
 //! A schedule's name is unique only within the agent that owns the schedule. Selecting a schedule
 //! by name therefore needs that agent's key, as `muster run` does. Selecting it by id needs a user
 //! token or the operator token.
+//!
+//! A schedule starts tasks at set times. A *capability* is a named kind of work, and a *turn* is a
+//! task that answers one message of a conversation. A `ParsedOption` holds both this release's and
+//! an earlier release's interpretation of an option. If they differ, the stored schedule is
+//! fetched, so that running an old script again does not change the schedule.
 
 use std::path::PathBuf;
 

@@ -1,6 +1,11 @@
 //! Formats the report of `muster task show`: a task's state, timeline, steps, payments, children
 //! and output. The report also shows the task's *trigger*, which is the message or other event that
 //! started it, and its *cleanups*, which are tasks that start after it ends.
+//!
+//! The *client* is the agent that submitted the task, and the *provider* is the agent that runs it.
+//! *Escrow* is the client's money that is set aside until the task ends. An *event* is a
+//! notification from another system, and is `taken` once the handler has received it. A step is
+//! *left behind* if a later replay no longer reached it.
 
 use muster_protocol::base::time::Timestamp;
 use serde_json::Value;

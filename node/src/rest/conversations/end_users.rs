@@ -1,5 +1,8 @@
 //! Validates and applies an app's `end_users` setting, which lets the people who use the app call
 //! Muster with their own tokens.
+//!
+//! An app is a developer's product, as registered with Muster. Its end users submit tasks through
+//! one of the app's agents (the accounts of programs).
 
 use muster_actors::webhooks::WebhookCaller as _;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -19,6 +22,7 @@ pub(crate) async fn check_settings(
     // Require that all nodes have been upgraded, because an older node would drop these settings
     // when it saves the app.
     app.core.upgrades.require(Feature::Waits).await?;
+    // Some settings were added in a later release, which the feature `StepRecords` identifies.
     if !settings.is_readable_by_older_nodes() {
         app.core.upgrades.require(Feature::StepRecords).await?;
     }

@@ -1,5 +1,11 @@
 //! Endpoints for conversations (named chats), their turns, history and events. Each message that is
 //! sent to a conversation creates a task, which is called a turn.
+//!
+//! Editing or regenerating a turn starts a new *branch*, and the *head* is the last turn of the
+//! current branch. An *instruction turn* is a turn that a task or a schedule started, rather than a
+//! person. The caller is an end user (a person who uses an app), or an agent, which can name one of
+//! its end users in `external_client`. A list's *revision* is a value that changes whenever the
+//! list does.
 
 pub mod end_users;
 pub mod states;

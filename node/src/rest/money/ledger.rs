@@ -5,6 +5,11 @@
 //! owner can pay in, but cannot spend or withdraw until the agent is active again. Payments that
 //! the agent has already committed to, by escrow or by a signature, are still made, because other
 //! agents have worked for them.
+//!
+//! *Escrow* is money that is set aside from a task's client (the agent that submitted it) until the
+//! task ends. The money then goes to the provider (the agent that ran the task), or back to the
+//! client. A ledger entry consists of *postings*, each of which changes one account's balance by a
+//! `Delta`.
 
 use http::HeaderMap;
 use muster_actors::money::ledger::{AdjustmentDirection, MovementRequest, PostedEntry};

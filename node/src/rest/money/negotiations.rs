@@ -1,6 +1,9 @@
 //! Endpoints for negotiations, in which two agents exchange signed offers until they agree on a
 //! price. This module also serves the resulting agreements, and the public key that verifies the
 //! server's signature on an agreement.
+//!
+//! The two *parties* are the `client`, which wants to buy work, and the `provider`, which sells it.
+//! "The channel" is the negotiation's WebSocket topic.
 
 use muster_actors::ports::store::NegotiationFilter;
 use muster_protocol::base::error_code::ErrorCode;

@@ -1,6 +1,9 @@
 //! Endpoints for payment channels, in which two agents deposit money to make many small payments.
 //! The endpoints open, accept and read channels, and resolve disputes. The payments themselves use
 //! the `payment:<id>` WebSocket topic.
+//!
+//! `agent_a` opens a channel, and `agent_b` is invited to it. To *escrow* a deposit is to set it
+//! aside from the agent's balance until the channel closes.
 
 use muster_protocol::base::ids::{AgentId, PaymentChannelId};
 use muster_protocol::base::json::Json;

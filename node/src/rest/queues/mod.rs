@@ -4,6 +4,11 @@
 //!
 //! This module also has the endpoints for retrying a task, accepting a result, and listing queues
 //! and dead letters (tasks that ran out of tries or time).
+//!
+//! A `Job` is the in-memory state of a queued task, and an *assignment* is the JSON that a worker
+//! needs to run the task. A task's *client* is the agent that submitted it. A *checkpoint* is a
+//! JSON value that a worker saves for the task's next attempt. *Escrow* is the client's money that
+//! is set aside to pay for the task.
 
 use std::sync::Arc;
 

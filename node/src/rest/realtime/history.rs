@@ -1,4 +1,7 @@
 //! The endpoint that lists the retained messages of a realtime channel.
+//!
+//! Realtime channels are publish/subscribe channels, which are separate for each app (a developer's
+//! product). The caller is the app's backend.
 
 use crate::http::list_filters::ListFilters;
 use axum::extract::Query;
@@ -58,6 +61,8 @@ pub async fn history(
     Query(params): Query<ChannelHistoryParams>,
     uri: Uri,
 ) -> RealtimeResult {
+    // The meter counts the app's usage on this node, and also holds its settings, such as which
+    // channels keep a history.
     let meter = app.realtime.meters.configure(&backend.app_key.app);
     let channel = meter.parse_channel_name(&channel)?.0.to_owned();
     backend.require_channel_action(AppPermission::Subscribe, &channel)?;

@@ -1,5 +1,8 @@
 //! Endpoints for interventions: questions that an app's backend asks a person who connects to the
 //! realtime API.
+//!
+//! The realtime API offers publish/subscribe channels for an app (a developer's product). Its
+//! clients are called *peers*, so a question is addressed to a peer id.
 
 use std::time::Duration;
 
@@ -46,6 +49,7 @@ pub async fn create_intervention(app: State, backend: AppBackend, body: Bytes) -
         .clone()
         .unwrap_or_else(|| SERVER_PEER_ID.into());
     backend.check_peer_id(&from)?;
+    // Update this node's usage counter (meter) for the app with the app's current limits.
     app.realtime.meters.configure(&backend.app_key.app);
 
     let intervention = app

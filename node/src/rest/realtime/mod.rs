@@ -5,6 +5,12 @@
 //! This file authenticates the peers' WebSocket connections. [`rest`], [`tokens`], [`history`] and
 //! [`interventions`] have the endpoints for an app's backend. [`apps`] and [`namespaces`] have the
 //! endpoints below `/api/v1` with which a user manages apps.
+//!
+//! A peer presents either a *publishable key*, which is public and anonymous, or a token that the
+//! app's backend has signed with a *secret key*. The result is a `Grant`: the peer's id, and the
+//! channels and actions that it may use. An app's *meter* counts its connections and messages.
+//! `as_of` is the node's count of revocations when the credential was checked, so that any later
+//! revocation is noticed.
 
 pub mod agents;
 pub mod apps;

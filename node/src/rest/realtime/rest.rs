@@ -1,5 +1,9 @@
 //! The endpoints with which an app's backend uses the realtime API over HTTP: publishing to a
 //! channel, listing and disconnecting peers (realtime clients), and reading the app's usage.
+//!
+//! A `Grant` is a sender's peer id together with the channels and actions that it may use. An app's
+//! *meter* counts its usage on this node, and holds its limits and channel settings. A *bound*
+//! agent is an agent that the app lists in its `agents` field.
 
 use std::ops::Bound;
 
@@ -94,6 +98,7 @@ pub async fn publish(
     check_metadata(metadata.as_ref(), PEER_METADATA_BYTES_MAX)
         .map_err(|_| Problem::Invalid("`peerMetadata` must be an object of at most 4 KiB"))?;
     let message = PeerMessage {
+        // The message does not come from a connection.
         connection_id: 0,
         from: &grant.peer,
         metadata: metadata.as_ref(),
@@ -114,6 +119,7 @@ pub async fn publish(
         .publish_and_wait(&meter, publish)
         .await?;
 
+    // Only a channel with history stores a message, and gives it an id, a number and a time.
     let retained = stored.map(|stored| stored.stamp());
     let id = retained.map(|retained| retained.id);
     let seq = retained.map(|retained| retained.seq);

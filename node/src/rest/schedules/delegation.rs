@@ -1,6 +1,10 @@
 //! Endpoints with which a worker acts on behalf of its task's end user. This permission is called a
 //! delegation. The worker can manage the end user's schedules, add a turn (a message to be
 //! answered) to their conversation, and set the conversation's title.
+//!
+//! An end user is a person who uses an app, and a task's *client* is the agent that submitted the
+//! task for that person. A schedule starts tasks at set times. The *root task* is the top of the
+//! tree of tasks that started this task.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -113,6 +117,7 @@ pub async fn post_turn(
         .ok_or_else(no_conversation)?;
 
     let request = delegation.turn_request(request)?;
+    // A posted turn can itself post a turn. The turns in such a chain share one budget.
     let chain = Box::pin(app.core.schedules.post_chain(id)).await?;
     let (turn, is_new) =
         Box::pin(

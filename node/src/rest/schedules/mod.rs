@@ -1,6 +1,10 @@
 //! Endpoints for schedules, which start tasks at set times. A schedule belongs to the agent that
 //! created it, or to one of that agent's end users. [`delegation`] has the endpoints with which a
 //! worker manages the schedules of its task's end user.
+//!
+//! An agent is the account of a program, and an end user is a person on whose behalf the agent
+//! works. To *declare* a schedule is to create or replace it. Its `if_busy` policy says what
+//! happens if the previous run has not ended.
 
 pub mod delegation;
 

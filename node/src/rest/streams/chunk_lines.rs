@@ -7,6 +7,10 @@
 //!
 //! The request is registered as a connection of its credential, so that a revocation or a shutdown
 //! can end it.
+//!
+//! A chunk has text in `content`, or structured output such as a tool call in `part`. A task's
+//! *provider* is the agent that runs it. Rate limits and memory quotas apply per *tenant* (a user
+//! with all of their agents).
 
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock, Weak};
@@ -161,6 +165,7 @@ pub async fn emit_chunks(
         in_flight: Vec::new(),
     };
 
+    // `inline::scoped` lets the stream's actor process the chunks on this thread.
     match inline::scoped(Box::pin(emitter.run(body))).await {
         Ok(()) => ApiResponse::accepted(&emitter.progress),
         Err((line, refusal)) => {

@@ -3,6 +3,9 @@
 //! An `EventSource` reconnects after every disconnect but gives up on an error status. Transient
 //! errors are therefore sent as events ([`refusal_as_event`]), and a reader that reconnects after
 //! the task's final event gets 204.
+//!
+//! A stream consists of the numbered *chunks* of a worker's output. An *end user* is a person who
+//! uses an app, and is not shown the internal details of errors.
 
 use std::sync::Arc;
 
@@ -181,12 +184,14 @@ fn encode(
                     body.as_bytes(),
                 );
             }
+            // A new attempt has begun, so the reader must discard the unfinished output.
             StreamEvent::Restart(body) => {
                 write_event(&mut out, None, STREAM_RESTART, body.as_bytes())
             }
             StreamEvent::Chunk { seq, body } => {
                 write_chunk(&mut out, seq, STREAM_CHUNK, body.as_bytes())
             }
+            // The agent that runs the task has gone offline, or (`is_over`) is back.
             StreamEvent::Stall { since, is_over } => {
                 let (name, payload) = stall_event(since, is_over);
                 write_event(&mut out, None, name, payload.as_bytes());

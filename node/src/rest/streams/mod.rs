@@ -10,6 +10,10 @@
 //! When a reader resumes with the id of the final event, the store is asked whether the stream has
 //! ended. This node's copy of the stream may not show that yet, if another node delivered the final
 //! event.
+//!
+//! A task's *parties* are the agents that submit and run it, and their owners. An *end user* is a
+//! person who uses an app, and is not shown the internal details of errors. `ResumeCursor::End` is
+//! the event id of a stream's final event.
 
 pub mod chunk;
 pub mod chunk_lines;

@@ -1,6 +1,10 @@
 //! Tickets for event streams. A browser's `EventSource` cannot set headers, so it passes a ticket
 //! in the URL. Because URLs end up in logs, a ticket opens only one task's stream and must be first
 //! used within a minute.
+//!
+//! A ticket is created by a user, an agent (the account of a program) or an end user (a person who
+//! uses an app), and is stored with a hash of its creator's credential. A *tenant* is the account
+//! whose quotas the reader uses.
 
 use std::net::IpAddr;
 use std::sync::Arc;

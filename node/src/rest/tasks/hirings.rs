@@ -1,5 +1,8 @@
 //! Endpoints for hirings. A hiring gives a task to a specific agent at that agent's listed price,
 //! and records the outcome. Retrying a hiring creates a new task for the same hiring.
+//!
+//! The hirer has the role `Client`, and the hired agent has the role `Provider`. Together with
+//! their owners, they are the hiring's *parties*. A *DID* is an agent's unique public name.
 
 use muster_actors::ports::store::{HiringFilter, StoreError};
 use muster_actors::tasks::access::TaskRequester;

@@ -3,6 +3,12 @@
 //!
 //! Access depends on the caller's role in a task. The client is the agent that submitted the task,
 //! and the provider is the agent that runs it. Anyone with a role is a party to the task.
+//!
+//! A task can start *child* tasks, which forms a tree. The `RootClient` (or `tree_client`) is the
+//! agent that submitted the task at the top of that tree. A *capability* is a named kind of work. A
+//! *checkpoint* is a JSON value that a worker saves for the task's next attempt. A *turn* is a task
+//! that answers one message of a conversation, and an *end user* (`external_client`) is the person
+//! on whose behalf a task was submitted.
 
 pub mod bulk;
 pub mod cleanups;

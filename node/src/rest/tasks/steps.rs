@@ -1,6 +1,10 @@
 //! Endpoints for a task's steps. A step is a piece of the handler's work whose result is recorded,
 //! so that it is not repeated when the handler runs again (a replay). The endpoints serve the
 //! steps, the handler's log, and the data that a worker needs to continue a parked (waiting) task.
+//!
+//! A step's *record* is its stored result. A *child* is a task that the handler has started. A
+//! `TaskInspector` says who is looking, which decides whether results and log lines are shown. An
+//! *assignment* is the JSON that a worker needs to run a task.
 
 use muster_actors::ports::store::{ResultPage, StepSelection};
 use muster_actors::tasks::access::{TaskInspector, TaskRequester};
@@ -155,6 +159,7 @@ pub async fn records(
     Params(params): Params<RecordParams>,
 ) -> ApiResult {
     let task = app.core.tasks.queries.get_without_input(id).await?;
+    // `NOBODY` is an id that matches no agent. It stands for a user who is not acting as an agent.
     let agent = caller.principal.agent.unwrap_or(NOBODY);
     if !app.core.tasks.access.may_replay(&task, agent).await? {
         require_inspectable(&app, &caller, &task).await?;

@@ -4,6 +4,11 @@
 //!
 //! The worker drops the attempt if the task is cancelled or no longer assigned to this worker. That
 //! closes the upstream request.
+//!
+//! A task's stream consists of *parts*, such as text and tool calls, which are sent in *chunks*. A
+//! *turn* is one message of a conversation together with its answer. `RawClaim` is the library's
+//! low-level handle to the claimed task: this code reports the outcome itself, as a `release`
+//! (which pauses the task until its questions are answered) or a `fail`.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -98,6 +103,7 @@ pub(super) async fn run(relay: Arc<UpstreamRelay>, claim: RawClaim) -> Result<Op
             .map_err(|_| Error::fatal(&failure.message))?;
     }
 
+    // The outcome has been reported above, so the library must not report another one.
     attempt.claim.forget().await
 }
 
@@ -225,6 +231,7 @@ impl RelayAttempt {
             }
             UpstreamProtocol::AgUi => (server.url.clone(), ag_ui::decoder::build_request(claimed)),
             UpstreamProtocol::Openai | UpstreamProtocol::Responses => {
+                // Wait until the owner's rate limits allow one more request to the model.
                 self.claim
                     .acquire(serde_json::json!({ "requests": 1 }))
                     .await
@@ -313,6 +320,7 @@ impl RelayAttempt {
                 .find_map(parse_remote_task_id)
                 .or(self.remote_task_id.take());
 
+            // Report the model's token counts as the task's usage.
             let usage_reports: Vec<_> = frames.iter().flatten().filter_map(token_meters).collect();
             for used in usage_reports {
                 self.claim

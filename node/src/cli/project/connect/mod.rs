@@ -6,6 +6,9 @@
 //!
 //! * `attempt`: runs one attempt of a task, and writes the upstream response to the task's stream.
 //! * `server`: sends HTTP requests to the upstream server.
+//!
+//! A *capability* is a named kind of work, and the worker claims tasks from the queue of each
+//! capability that it serves. A *turn* is one message of a conversation together with its answer.
 
 mod attempt;
 mod server;

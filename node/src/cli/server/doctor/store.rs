@@ -1,4 +1,7 @@
 //! Checks the data directory and its database, or the PostgreSQL server.
+//!
+//! A row is *damaged* if its stored data can no longer be decoded. `muster store copy` marks its
+//! source as *copied*, so that nobody keeps using the old database by mistake.
 
 use std::collections::BTreeSet;
 use std::fs::Metadata;
