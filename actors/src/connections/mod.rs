@@ -12,6 +12,9 @@
 //! The sweep for idle connections visits every connection once a second. As a node approaches a
 //! million sockets, the first bottlenecks are expected to be this sweep, file descriptors and the
 //! kernel's socket memory.
+//!
+//! The *principal* is the authenticated identity of a connection. A node *drains* before it shuts
+//! down: it stops accepting work and closes its connections.
 
 pub mod handler;
 mod listing;

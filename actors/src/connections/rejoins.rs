@@ -1,5 +1,8 @@
 //! Remembers which topics an agent had joined when its connection closed. After the agent
 //! reconnects, joining those topics again does not count against the rate limit for joins.
+//!
+//! To *join* a topic is to subscribe to it in the Phoenix Channels protocol. The *main socket* is
+//! the WebSocket endpoint for discovery, messages and `task:<id>` topics.
 
 use std::collections::HashSet;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,5 +1,7 @@
 //! Registers long-running HTTP requests as connections, so that they are cancelled when their
 //! credential is revoked.
+//!
+//! The *principal* is the authenticated identity of a connection.
 
 use std::sync::Arc;
 
@@ -27,6 +29,8 @@ impl ClientConnection for RegisteredRequest {
     }
 
     fn end(&self, code: CloseCode, _reason: &str) {
+        // `Restart` means that the node is about to shut down (it *drains*). That cancels only the
+        // requests that are merely waiting.
         if code != CloseCode::Restart || self.ends_with_drain {
             self.cancellation.cancel();
         }

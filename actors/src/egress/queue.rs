@@ -41,7 +41,7 @@ impl OutboundQueue {
         self.frames.push_back(frames);
     }
 
-    /// Puts back the frames that the kernel did not take.
+    /// Puts frames that the kernel did not accept back at the front of the queue.
     pub fn push_front(&mut self, frames: Bytes) {
         self.bytes += frames.len();
         if self.snapshot_bytes > 0 {

@@ -1,6 +1,9 @@
 //! Compact storage for presence topics that have no local watcher or member and only a few entries
 //! from other nodes. These are mostly the `agent:<id>` topics of agents on other nodes. A normal
 //! topic takes about a kilobyte, and a compact topic takes a tenth of that.
+//!
+//! *Presence* is the list of who is connected to a topic, which all nodes share. A *watcher* is a
+//! client that follows that list.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -47,6 +50,8 @@ impl CompactTopics {
     /// nodes. Returns `true` if the caller can now drop the normal topic. An empty topic is not
     /// stored, but also returns `true`.
     pub fn try_store(&mut self, topic: &SmolStr, presence: &TopicPresence) -> bool {
+        // The id of a remote entry combines a number for its node with that node's own number for
+        // the entry (`track_number`). The id of a local entry is the entry's number alone.
         let is_remote = |meta: &Arc<PresenceMeta>| track_number(meta.id) != meta.id;
         let metas: Vec<_> = presence.metas().take(METAS_MAX + 1).collect();
         if metas.len() > METAS_MAX || !metas.iter().all(|(_, meta)| is_remote(meta)) {

@@ -10,6 +10,10 @@
 //!
 //! A flush sends local changes to the other nodes first. Remote changes arrive as ordinary
 //! commands, apply to the same topics, and reach watchers with the next flush.
+//!
+//! A watcher's *view* is its filter on the entries, and its *viewer* is the identity that decides
+//! which entries it may see. An *observer* is a callback inside the server that receives a topic's
+//! changes. `replicas` keeps this node's entries in sync with the other nodes.
 
 mod actor;
 mod compact_topics;

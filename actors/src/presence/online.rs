@@ -11,6 +11,9 @@
 //! The node that had an agent's last connection records when the agent was last seen. If that node
 //! has failed, the remaining node whose name sorts first does so instead. Two nodes that disagree
 //! about cluster membership may both record the time, which is harmless.
+//!
+//! An agent is *published*, or *discoverable*, if searches may list it. Published agents are
+//! tracked on the topic `DISCOVERY`, and the other agents on the internal topic `UNPUBLISHED`.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

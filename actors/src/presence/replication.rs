@@ -1,6 +1,12 @@
 //! Replicates presence between nodes. Each node sends its own changes to the other nodes (its
 //! *peers*), and applies theirs. Once a second, it also sends a *digest*, which is a checksum that
 //! lets a peer detect that it has missed a change.
+//!
+//! Terms used here:
+//! * *Presence* is the list of who is connected to a topic, which all nodes share.
+//! * A *meta* is the presence entry of one connection.
+//! * A *flush* sends the pending changes to local clients and to the peers.
+//! * A *draining* node is shutting down, and a *suspect* node may have failed.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -100,7 +106,8 @@ impl PresenceActorState {
         match event {
             ReplicationEvent::Up(peer) => {
                 if !self.replicas.is_recording() {
-                    // This is the first peer, so all existing entries are local.
+                    // A node without peers does not record its entries for replication. This is the
+                    // first peer, so start recording now. All existing entries are local.
                     let entries = self.topics.iter().flat_map(|(topic, entry)| {
                         let metas = entry.presence.metas();
                         metas.map(|(key, meta)| {

@@ -1,5 +1,9 @@
 //! Manages realtime apps and their keys. Each change is also applied to the caches and the open
 //! connections of every node.
+//!
+//! An *app* is one developer's product, with its own keys, channels and limits. A *peer* is a
+//! client of the realtime (publish/subscribe) channels. An app's *meter* holds its usage counters
+//! and its cached settings.
 
 use std::sync::Arc;
 
@@ -135,6 +139,8 @@ impl AppService {
 
         let is_impostor = |peer: &dyn PeerHandle| match peer.agent() {
             Some(agent) => !agents.contains(&agent),
+            // This peer did not connect as an agent. It is an impostor if the app lets agents
+            // connect (`is_bound`) and the peer id has the format of an agent's peer id.
             None => app.is_bound && agent_of(&peer.socket().grant.peer).is_some(),
         };
 

@@ -6,6 +6,13 @@
 //! process and translates between the two protocols. The usual permissions and limits therefore
 //! apply, and streams and presence need no second implementation. The cost is the memory of up to
 //! two extra sockets per peer. [`muster_protocol::realtime::bridge`] maps the names and events.
+//!
+//! Terms used here:
+//! * A *grant* is the identity and the permissions that a peer's token gives it.
+//! * An app's *meter* holds its usage counters and its cached settings.
+//! * A *sink* is the write side of a connection, with a bounded queue.
+//! * A *mount* is one of the server's WebSocket endpoints, each of which serves its own set of
+//!   topics.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};
@@ -422,6 +429,8 @@ impl Bridge {
                     .response
                     .get("truncated")
                     .and_then(serde_json::Value::as_bool);
+                // Tell a resuming peer whether it will get all the chunks that it missed. A
+                // truncated stream has already dropped some of those chunks.
                 let recovered = match is_truncated {
                     Some(is_truncated) if is_resuming => Some(!is_truncated),
                     _ => None,
@@ -559,6 +568,8 @@ impl InProcessListener for Bridge {
                     "a server error interrupted one of this connection's channels. Reconnect",
                 );
             }
+            // An empty name means that the bridge joined this topic by itself. The peer has not
+            // subscribed to the topic, so the peer gets no presence for it.
             phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF if channel.name.is_empty() => return,
             phoenix::PRESENCE_STATE => {
                 let online_agents = channel.online_agents.get_or_insert_default();

@@ -20,7 +20,8 @@ use crate::pubsub::{Subscription, TopicListener};
 
 /// The event that carries a direct message to a peer on another node.
 const DIRECT_MESSAGE_EVENT: &str = "direct";
-/// The event that carries an encoded frame about a question to a peer on another node.
+/// The event that carries a frame to a peer on another node. The frame reports the state of a
+/// question (a request that waits for a person's answer).
 const QUESTION_FRAME_EVENT: &str = "frame";
 const PEER_PREFIX: &str = "v1-peer:";
 

@@ -1,6 +1,10 @@
 //! Checks that an end user's token is still valid. A token stays valid only while its app accepts
 //! end users, the agent that serves those users may connect, and the key that issued the token is
 //! not revoked.
+//!
+//! An *end user* is a person who uses a developer's product, and is trusted less than the
+//! developer's backend. An *app* is one developer's product, with its own keys, channels and
+//! limits.
 
 use std::sync::Arc;
 

@@ -5,6 +5,10 @@
 //! The group's messages go through a work queue, and each member is a worker on that queue. A
 //! member *claims* a message when it receives it. The message stays stored until the member
 //! acknowledges it, and goes to another member if the first member is lost.
+//!
+//! A *peer* is a client of the realtime (publish/subscribe) channels. A *sink* is the write side of
+//! a connection, with a bounded queue. A `Job` is one item of a work queue, and a `Lane` identifies
+//! the queue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -165,6 +169,8 @@ impl DeliveryClaims<'_> {
         request_id: Option<&str>,
     ) {
         let GroupDeliveryId { id, attempt } = delivery;
+        // If this connection holds the claim, a plain renewal is finished in memory. Every other
+        // request goes to the queue, which stores its effect.
         let claim_owner = self.renew(delivery);
         if claim_owner.is_some() && !action.ends_claim() {
             return peer.socket().acknowledge(request_id);

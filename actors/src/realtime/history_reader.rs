@@ -52,6 +52,8 @@ impl<'a> ChannelHistory<'a> {
             .await?;
         Ok(page
             .into_iter()
+            // A stamp holds the message's id, seq and time. `with_stamp` adds those fields to the
+            // message.
             .map(|(stamp, message)| (stamp.seq, with_stamp(&message, &stamp, None)))
             .collect())
     }
@@ -70,6 +72,7 @@ impl<'a> ChannelHistory<'a> {
 
         let to_frame = |(seq, message): (u64, Json)| {
             let mut frame = Vec::new();
+            // The `true` includes the sender's metadata in the frame.
             MessageEnvelope::parse(&message)?.write_frame(&mut frame, self.name, true);
             Some((seq, Json::from_trusted_bytes(frame.into())))
         };

@@ -1,6 +1,8 @@
 //! Stores the messages of channels that have history enabled. The pending messages of all
 //! channels share one transaction. A message is delivered and acknowledged only after it has been
 //! committed.
+//!
+//! An *app* is one developer's product, with its own keys, channels and limits.
 
 use std::sync::Arc;
 
@@ -146,6 +148,8 @@ impl HistoryCommitter {
                     encode(Some(&channel))
                 });
 
+            // Subscribers that share messages through a work queue (a `lane`) got a copy of the
+            // message in that queue. Notify each queue that it has new work.
             for copy in &publication.group_copies {
                 self.queues
                     .hints

@@ -1,6 +1,9 @@
 //! Manages interventions, which are questions that wait for a person's answer. A question is stored
 //! until it is settled: answered, cancelled or expired. It is sent to each of the person's
 //! connections, including those that open later.
+//!
+//! A *peer* is a client of the realtime (publish/subscribe) channels. An *app* is one developer's
+//! product, with its own keys, channels and limits.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,6 +81,8 @@ impl Interventions {
             now,
         )?;
 
+        // The app's meter holds its usage counters. Reserve one message of the monthly quota, which
+        // is charged below only if the question is new.
         let meter = self.meters.for_app(app);
         let reservation = meter.check_message_quota().map(|()| meter.reserve())?;
         meter.charge_storage(

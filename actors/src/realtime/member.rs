@@ -1,6 +1,12 @@
 //! One subscriber of a channel, with the messages that are buffered for it. A new subscriber first
 //! receives the member list, then the history that it requested, and then the messages that were
 //! published in the meantime. On a channel with history, each message has a sequence number (seq).
+//!
+//! Terms used here:
+//! * A *peer* is a client of the realtime (publish/subscribe) channels.
+//! * A *group* is a set of subscribers that divide a channel's messages among themselves.
+//! * A *sink* is the write side of a connection, with a bounded queue.
+//! * *Presence* is the list of who is connected to a topic, which all nodes share.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -101,8 +107,8 @@ impl RoomMember {
         &self.peer.socket().grant.peer
     }
 
-    /// Gives the member its own id and channel name, so that one connection can subscribe to a
-    /// channel more than once.
+    /// Gives the member its own id and channel name. One connection can then subscribe to a channel
+    /// more than once, for example as `jobs` and as `jobs?group=a`.
     pub fn with_alias(mut self, id: u64, label: SmolStr, is_in_group: bool) -> Self {
         let connection_id = std::mem::replace(&mut self.id, id);
         self.extras = Some(Box::new(MemberExtras {

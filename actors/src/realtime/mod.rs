@@ -5,6 +5,10 @@
 //! the ordering that these clients expect: existing members learn of a new member before its
 //! subscription is confirmed, and the member list follows the confirmation in one frame.
 //!
+//! *Presence* is the list of who is connected to a topic, which all nodes share. An app's *meter*
+//! holds its usage counters and its cached settings. A *question* is a stored request that waits
+//! for a person's answer.
+//!
 //! # Layout
 //! A module uses only modules from its own line and the lines above it.
 //! * Basics: `replay` (ranges of history), `node_requests` (requests to all nodes), [`keys`] and
@@ -233,6 +237,8 @@ impl Realtime {
                 runtime::spawn(async move {
                     // The reply carries only the connection count. The requesting node reads the
                     // message count from the store, so that count is written first.
+                    // The 0 is a connection count. Passing 0 leaves the stored peak of connections
+                    // unchanged.
                     if let Err(error) = self.meters.write_usage(app, 0).await {
                         tracing::warn!(%error, "cannot store the number of realtime messages that an app has used");
                     }

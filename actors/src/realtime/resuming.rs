@@ -6,6 +6,8 @@
 //! the sequence number (seq) of the last message that they received. The node therefore stores that
 //! seq before it closes the connection. When the same peer repeats the request, on any node, the
 //! subscription continues after the stored seq.
+//!
+//! A *peer* is a client of the realtime (publish/subscribe) channels.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,11 @@
 //! Finds and creates rooms, and lists and counts the peers in a channel. A room is this node's set
 //! of subscribers to one channel.
+//!
+//! Terms used here:
+//! * A *peer* is a client of the realtime (publish/subscribe) channels.
+//! * *Presence* is the list of who is connected to a topic, which all nodes share.
+//! * A channel with *history* stores its messages, and gives each a sequence number (seq).
+//! * An app's *meter* holds its usage counters and its cached settings.
 
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -140,6 +146,8 @@ impl ChannelRooms {
         barrier: &PresenceBarrier,
     ) -> Vec<(SmolStr, Json)> {
         let is_listed = self.recently_listed.lock().contains(&topic);
+        // The observer `()` ignores all changes. Registering it only makes the other nodes send
+        // their entries.
         let observing = (!is_listed).then(|| self.presence.observe(topic.clone(), Arc::new(())));
         let mut entries = self.presence.entries(&topic);
         for _ in 0..LIST_WAITS_MAX {

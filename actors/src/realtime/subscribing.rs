@@ -9,6 +9,19 @@
 //! is therefore sent only after a pong has shown that the confirmation was read. Channel messages
 //! and direct messages are buffered until then. An unresponsive node extends the wait by up to two
 //! seconds. If more than 1 MiB arrives during the wait, the connection is closed as too slow.
+//!
+//! Terms used here:
+//! * A *peer* is a client of the realtime (publish/subscribe) channels.
+//! * A *grant* is the identity and the permissions that a peer's token gives it.
+//! * A *room* is this node's set of subscribers to one channel.
+//! * *Presence* is the list of who is connected to a topic, which all nodes share.
+//! * A *group* is a set of subscribers that divide a channel's messages among themselves.
+//! * A channel with *history* stores its messages, and gives each a sequence number (seq).
+//! * The *bridge* serves the special channels that stand for task streams and for the list of
+//!   online agents.
+//! * An app's *meter* holds its usage counters and its cached settings.
+//! * A request's *generation* is a counter that shows whether a newer request for the same name has
+//!   replaced it.
 
 use std::sync::Arc;
 
@@ -161,6 +174,8 @@ impl ChannelSubscriber<'_> {
             None => grant.check_action_on(AppPermission::Subscribe, &request.channel)?,
         }
 
+        // `topic` is set if the channel stands for a task's stream or for the list of online
+        // agents.
         let topic = bridged_topic(&*self.peer, self.meter, &request.channel)?;
         let needs_ordinary_channel =
             options.group.is_some() || matches!(options.from, Some(ReplayStart::Last(_)));
@@ -171,8 +186,9 @@ impl ChannelSubscriber<'_> {
             ));
         }
 
-        // The only bridged channel on the main mount is the list of online agents. It has no saved
-        // position to read from the store, so the bridge can join it immediately.
+        // `Mount::Main` is the Phoenix socket endpoint that serves the list of online agents. That
+        // list has no saved position to read from the store, so the bridge can join its topic
+        // immediately.
         let stream_topic = match topic {
             Some(topic) if topic.mount == Mount::Main => {
                 grant.check_action(AppPermission::Presence)?;

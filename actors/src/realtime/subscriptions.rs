@@ -1,4 +1,8 @@
 //! The table of one realtime connection's subscriptions.
+//!
+//! A *peer* is a client of the realtime (publish/subscribe) channels. A channel with *history*
+//! stores its messages, and gives each a sequence number (seq). A *pattern* is a channel name with
+//! wildcards, such as `rooms/*`.
 
 use std::sync::Arc;
 
@@ -185,6 +189,8 @@ impl SubscriptionTable {
             let mut replaced = None;
             if let Some(membership) = entry.membership() {
                 let group_name = membership.group.as_ref().map(|group| group.name.as_str());
+                // A request with `slots` (a number of messages to process at once) asks for
+                // delivery through the group's work queue.
                 let is_same_mode = entry.group_worker().is_some() == options.slots.is_some();
                 if group_name == options.group.as_deref() && is_same_mode {
                     let room = membership.room.clone();

@@ -25,8 +25,9 @@ pub enum Feature {
     /// Idempotency keys for transfers and votes, and the ability of one agent to close a payment
     /// channel alone. An older node would drop this data when it rewrites a stored channel or vote.
     DealKeys,
-    /// The `@paid` meter, tasks that are paid under a negotiated agreement, and child tasks that
-    /// are created by a handoff. An older node would ignore their options.
+    /// The `@paid` meter (the counter that sums the prices of tasks), tasks that are paid under
+    /// a negotiated agreement, and child tasks that are created by a handoff (one agent's offer of
+    /// a task to another agent). An older node would ignore their options.
     PaidWork,
     /// This group has four features:
     ///

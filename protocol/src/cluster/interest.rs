@@ -4,6 +4,8 @@
 //! A node announces each topic that it subscribes to, and its peers acknowledge the announcement.
 //! This module records the local subscriptions, which peers have acknowledged them, and the
 //! subscriptions that the peers have announced.
+//!
+//! A *peer* is another node of the cluster. A peer is *suspect* if it has missed heartbeats.
 
 mod wildcard;
 
@@ -67,6 +69,9 @@ impl ClusterSubscriptions {
             return (Vec::new(), local.unconfirmed.is_empty());
         }
 
+        // A busy node may subscribe to all agents' topics with one wildcard (see [`wildcard`]). If
+        // the wildcard already covers this topic, the peers forward its events, and the topic can
+        // be announced later.
         let mut outgoing = self.count_join(topic);
         if self.defer_announcement(topic) {
             self.local_topics.insert(

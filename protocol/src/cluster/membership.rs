@@ -5,6 +5,9 @@
 //!
 //! A node's *incarnation* is its start time. A restarted node has a higher incarnation, so it
 //! replaces the old process immediately. Later frames from the old process are ignored.
+//!
+//! A *peer* is another node of the cluster. A node is *reached by all* if every live node reports
+//! that it receives that node's frames.
 
 use std::collections::{BTreeMap, BTreeSet};
 

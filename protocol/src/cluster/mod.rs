@@ -5,6 +5,9 @@
 //! messages may have been lost. Every protocol that is built on sessions resynchronises after a
 //! reset.
 //!
+//! A *peer* is another node of the cluster. A *hosted agent* is a long-lived object, such as a chat
+//! room, that runs on one node. A task's *provider* is the agent that runs it.
+//!
 //! # Layout
 //! * [`frame`] and [`session`] define the frame format and reliable delivery.
 //! * [`membership`] and [`reachability`] track which nodes are up and which can reach each other.

@@ -7,6 +7,8 @@
 //!
 //! It is safe for nodes to disagree about the owner. Each change of owner increments a counter in
 //! the store, the epoch, and the store rejects writes that carry an older epoch.
+//!
+//! A *hosted agent* is a long-lived object, such as a chat room, that runs on one node.
 
 use super::ClusterMember;
 use super::hash::hash;

@@ -319,8 +319,9 @@ impl PresenceReplicator {
         // This node may not have all of a peer's entries, so a count that the peer has reported
         // takes precedence. Only the entries of the remaining nodes are counted individually.
         //
-        // A track id combines a peer's origin with an entry number. The map's keys are track ids
-        // with the number set to 0, so each key identifies a peer.
+        // A track id identifies one entry. It combines the peer's origin (a number that identifies
+        // the peer in this process) with the peer's own number for the entry. The map's keys are
+        // track ids whose entry number is 0, so each key identifies a peer.
         let mut reported_counts: BTreeMap<TrackId, usize> = BTreeMap::new();
         for peer in self.peers.values() {
             if let Some(count) = channels::reported_count(peer, topic) {
@@ -501,6 +502,9 @@ impl PresenceReplicator {
 
         let first_new_change = out.changes.len();
         handle_message(message, &mut self.local, peer, &self.limits, out);
+        // A summary says how many entries the peer has in a realtime channel, and whether the peer
+        // watches that channel. Summaries are internal, so they are removed from the changes that
+        // the caller sees.
         for summary in out.changes.extract_if(first_new_change.., |change| {
             change.id.topic == SUMMARIES_TOPIC
         }) {

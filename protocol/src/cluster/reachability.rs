@@ -4,6 +4,10 @@
 //! nodes that all other nodes can reach. Those nodes are preferred as the owners of streams and
 //! hosted agents. For example, if A and B lose their connection but both reach C, then C becomes
 //! the owner. Without this rule, A and B would keep taking ownership from each other.
+//!
+//! A *peer* is another node of the cluster. A node's *incarnation* is its start time, which
+//! distinguishes a restarted node from its earlier process. A *hosted agent* is a long-lived
+//! object, such as a chat room, that runs on one node.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -210,6 +210,8 @@ impl ReliableSession {
     /// call [`Self::mark_unsent`].
     pub fn poll(&mut self, now_ms: u64, transport: ActiveTransport) -> Option<OutgoingFrame> {
         let peer_epoch = self.peer_epoch?;
+        // Setting `handed_to_transport` to 0 resends all unacknowledged frames. That is needed on a
+        // new transport, and when the retry timeout of an unreliable transport has passed.
         if self.transport_id != Some(transport.id) {
             self.transport_id = Some(transport.id);
             self.retries = 0;

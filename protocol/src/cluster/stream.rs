@@ -9,6 +9,9 @@
 //! chunks have idempotency keys, and the other requests check the task's current state.
 //!
 //! The names in `#[serde(rename)]` are older than the names in the code, and cannot change.
+//!
+//! A *chunk* is a small piece of the output, and its *seq* is its sequence number. A task's
+//! *provider* is the agent that runs it, and the *producer* is the worker that writes the chunks.
 
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;

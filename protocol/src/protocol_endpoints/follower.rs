@@ -2,6 +2,10 @@
 //!
 //! A `StreamFollower` combines ("folds") the stream's chunks into parts, such as a text or a tool
 //! call. It passes each change to an [`Encoder`], which writes the events of the client's protocol.
+//!
+//! A *turn* is the task that answers one user message in a conversation. A task asks its client
+//! questions with a `wait` part, and each reply is stored as an `answer` part. A *transient* part
+//! is sent to live readers, but is not added to the task's stored parts.
 
 use super::history::{Turn, with_unique_seqs};
 use super::object::Object;
@@ -246,6 +250,7 @@ impl<E: Encoder> StreamFollower<E> {
             Some(FoldedChunk::At(index)) => {
                 prepare_part(&mut fold.parts_mut()[index]);
                 let kind = fold.parts()[index].kind;
+                // The parts that the server writes itself include questions and their answers.
                 self.should_check_questions |= kind.is_written_by_server() && !E::IS_REPEATABLE;
                 if self.pending_part_index != Some(index) {
                     self.flush_pending_part();

@@ -4,6 +4,10 @@
 //! A turn is one task: a user's message together with the assistant's output. The first turn can
 //! also have a *context*, which is a list of earlier messages that the client supplied. This module
 //! also maps the message ids that clients send back to turns.
+//!
+//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A part's
+//! sequence number (`seq`) is its position in the task's output stream. A part's `extra` field
+//! holds the data that only one protocol understands.
 
 use serde::{Deserialize, Serialize};
 
@@ -158,6 +162,7 @@ impl Turn {
 
     /// Returns the turn's context, user message and output as a list of messages, each with an id.
     pub fn into_messages(mut self) -> impl Iterator<Item = ChatMessage> {
+        // Remove the parts that later parts have replaced.
         take_replaced(&mut self.parts);
         let task_id = self.id;
         let context = self

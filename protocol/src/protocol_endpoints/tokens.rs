@@ -1,4 +1,10 @@
 //! Converts token counts between the formats of model providers, Muster's usage meters and clients.
+//!
+//! Terms used here:
+//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
+//! * A `raw` part stores a protocol's event unchanged.
+//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
+//! * *Meters* are a task's named usage counters.
 
 use serde_json::{Value, json};
 
@@ -95,6 +101,7 @@ impl TokenCounts {
 
     /// Returns `None` if the task has reported no tokens.
     pub fn from_meters(amounts: &MeterAmounts) -> Option<Self> {
+        // A meter stores its amount in millionths of a unit.
         let units = |meter: &str| amounts.get(meter).unwrap_or(0) / MICROS_PER_UNIT;
         let input = units("input_tokens");
         let output = units("output_tokens");

@@ -10,6 +10,9 @@
 //! | `publish` there | `task.stream_chunk` |
 //! | `send` to an agent, `direct` from one | `send_message`, `new_message` |
 //! | `direct` from `server` | other events of `agent:<id>` and `messages:<id>` |
+//!
+//! An app is *bound to agents* if agents may connect to it as peers. *Presence* is the list of who
+//! is connected. A *chunk* is a small piece of a task's output.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -67,6 +70,8 @@ pub fn topic_of(channel: &str, is_agent: bool) -> Result<Option<(Mount, String)>
 
     let task: Option<TaskId> = rest.strip_suffix("/stream").and_then(|id| id.parse().ok());
     let topic = task_stream_topic(task.ok_or(Problem::ChannelNotAuthorized)?);
+    // An agent reads the stream through the agents' endpoint. Any other peer reads it through the
+    // endpoint for users (`Hirer`).
     Ok(Some((
         if is_agent { Mount::Agent } else { Mount::Hirer },
         topic,

@@ -1,5 +1,9 @@
 //! Derives the identity and permissions of a realtime connection. They come from a publishable key,
 //! from a token that was signed with a secret key, or from an agent's credential.
+//!
+//! A *peer* is a client of the realtime (publish/subscribe) channels. A *publishable key* is safe
+//! to embed in a web page, and a *secret key* stays on a backend. An app is *bound* to an agent if
+//! that agent may connect to it.
 
 use std::sync::Arc;
 
@@ -178,6 +182,7 @@ impl RealtimeTokenClaims {
         check_peer(&peer).map_err(|_| ConnectionDenial::Invalid)?;
         let expires_at = Some(expires_at);
 
+        // An end user's token (one with `targets`) gets no channels unless it lists some.
         let channels = match self.channels.or(self.targets.map(|_| Vec::new())) {
             Some(channels) if channels.len() > PATTERNS_MAX => {
                 return Err(ConnectionDenial::Invalid);

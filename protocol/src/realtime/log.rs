@@ -7,6 +7,9 @@
 //!
 //! A node may receive messages out of order, or miss some. It delivers each message once and in
 //! order. If a missing message does not arrive within 50 ms, the node reads it from the store.
+//!
+//! A channel with *history* stores its messages, and gives each a sequence number (seq). A *group*
+//! is a set of subscribers that divide a channel's messages among themselves.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -26,8 +29,9 @@ pub const CHANNEL_BYTES_MAX: u64 = 64 * 1024 * 1024;
 /// How many messages are buffered after a gap. Later messages are read from the store.
 const OUT_OF_ORDER_MAX: usize = 1_024;
 
-/// The largest expected clock difference between nodes. If a message's timestamp is more than this
-/// after the arrival of another message, the message was certainly published later.
+/// The largest expected clock difference between nodes. Suppose that this node received message A,
+/// and message B has a timestamp that is later by more than this difference. B was then certainly
+/// published after A.
 const CLOCK_SKEW_MS: i64 = 10_000;
 
 /// The id of a channel in the store.

@@ -1,5 +1,7 @@
 //! The catalog of all Phoenix sockets, topics and events. `docs/asyncapi.json` is generated from
 //! it, and a test compares it with the names that the code uses.
+//!
+//! A `Mount` is one of the URL paths at which a Phoenix socket is served.
 
 mod analytics;
 mod collaboration;

@@ -2,6 +2,10 @@
 //!
 //! Several names refer to a *hiring*, which is a request to hire an agent at its listed price. The
 //! *hirer* is the user who makes that request.
+//!
+//! A *turn* is the task that answers one user message in a conversation. A task's *client* is the
+//! agent that submitted it, and its *provider* is the agent that runs it. An agent is *unpublished*
+//! if searches may not list it.
 
 mod unmatched;
 

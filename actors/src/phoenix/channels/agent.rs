@@ -1,5 +1,13 @@
 //! The topic `agent:<id>`, on which an agent receives its own events, works on tasks and writes
 //! stream chunks. Joining the topic puts the agent online.
+//!
+//! Terms used here:
+//! * A *push* is a message that the client sends on the topic.
+//! * The *subscriber* is the handle that sends events to the joined client, and its `open` method
+//!   accepts the join.
+//! * The *principal* is the authenticated identity of a connection.
+//! * *Presence* is the list of who is connected to a topic, which all nodes share.
+//! * A *chunk* is a small piece of a task's output.
 
 mod requests;
 mod work;
@@ -37,6 +45,8 @@ impl AgentChannel {
         let core = &socket.core;
         let changes_before_read = core.online.change_count();
         let agent = current_agent(socket).await?;
+        // The agent may have missed notifications while it was offline. They are resent from this
+        // time.
         let catch_up_since = core
             .task_notifications
             .default_replay_start(agent.last_seen_at);
@@ -56,6 +66,7 @@ impl AgentChannel {
             PresenceView::Full,
             None,
         );
+        // The `true` also lists the agent in the presence of its own topic.
         let online_guard = super::mark_online(core, agent, changes_before_read, true).await?;
         subscriber.open(reference, &Json::empty_object());
         notifications.begin(catch_up_since);

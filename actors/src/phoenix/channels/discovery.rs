@@ -4,6 +4,13 @@
 //! client can therefore join without presence (`{"presence": "none"}`) or with a filter. When an
 //! agent starts to match a client's filter, the client sees the agent join. When the agent stops
 //! matching, the client sees it leave.
+//!
+//! Terms used here:
+//! * *Presence* is the list of who is connected to a topic, which all nodes share.
+//! * The *principal* is the authenticated identity of a connection.
+//! * The *subscriber* is the handle that sends events to the joined client, and its `open` method
+//!   accepts the join.
+//! * A *capability* is a named kind of work that an agent offers.
 
 use std::collections::HashSet;
 
@@ -50,6 +57,8 @@ impl DiscoveryChannel {
 
         let channel = if let Some(agent_id) = socket.principal.agent {
             let changes_before_read = core.online.change_count();
+            // Read the agent together with its block list, which determines the agents that are
+            // hidden from it.
             let watcher = core.blocks.read_watcher(agent_id).await?;
             require_may_connect(&watcher.agent)?;
             let presence_watch = core
@@ -60,6 +69,7 @@ impl DiscoveryChannel {
                 .pubsub
                 .subscribe(&discovery_topic(agent_id), subscriber)
                 .await;
+            // The `false` means that this connection is not listed on the agent's own topic.
             let online_guard =
                 super::mark_online(core, watcher.agent, changes_before_read, false).await?;
             Self {

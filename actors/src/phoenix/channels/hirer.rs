@@ -1,5 +1,8 @@
 //! The topic `hirer:<id>`, on which a user receives events about their tasks. A *hirer* is a user
 //! who has given a task to an agent, usually for a price.
+//!
+//! The *subscriber* is the handle that sends events to the joined client, and its `open` method
+//! accepts the join.
 
 use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::ids::UserId;
@@ -29,6 +32,7 @@ impl HirerChannel {
             )
             .await;
         subscriber.open(reference, &Json::empty_object());
+        // Start the delivery, and resend the recent notifications that the user may have missed.
         subscription.begin(notifications.default_replay_start(None));
         Self {
             _subscription: subscription,

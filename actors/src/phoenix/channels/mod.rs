@@ -4,6 +4,10 @@
 //! [`muster_protocol::join_rules`] decides who may join a topic. For most topics,
 //! [`JoinedChannel::join`] applies those rules. A channel that must first read from the store
 //! applies them in its own `join`.
+//!
+//! The *principal* is the authenticated identity of a connection. The *subscriber* is the handle
+//! that sends events to the joined client, and its `open` method accepts the join. A *hirer* is a
+//! user who has given a task to an agent.
 
 mod agent;
 mod analytics;
@@ -85,8 +89,9 @@ pub enum PushReply {
     Later,
 }
 
-/// The name of the event, and of the MCP tool, that panics on purpose if crash drills are enabled.
-/// It lets developers test how their client handles a server fault.
+/// The name of the event, and of the MCP tool, that panics on purpose if the server's settings
+/// allow it. Such a deliberate crash is called a *drill*. It lets developers test how their client
+/// handles a server fault.
 pub const DRILL_EVENT: &str = "muster.drill.crash";
 
 impl JoinedChannel {
@@ -104,6 +109,7 @@ impl JoinedChannel {
                 let channel = task_stream::TaskStreamChannel::join(push, task_id).await?;
                 return Ok(Self::TaskStream(channel));
             }
+            // A task's parties are the agents that submitted it and that run it.
             Topic::Task(Some(task_id)) => socket.core.streams.parties(task_id).await?,
             _ => None,
         };

@@ -1,5 +1,9 @@
 //! The topic `negotiation:<id>`, on which two agents exchange offers. Each offer is sent to the
 //! other party, and the outcome is sent to both.
+//!
+//! A *push* is a message that the client sends on the topic. The *subscriber* is the handle that
+//! sends events to the joined client, and its `open` method accepts the join. The *principal* is
+//! the authenticated identity of a connection.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::NegotiationId;
@@ -38,6 +42,7 @@ impl NegotiationChannel {
             .map(|found| [found.client.agent, found.provider.agent]);
         may_join_between(&socket.principal, parties)?;
 
+        // An agent's side is its role in the negotiation: buyer (`client`) or seller (`provider`).
         let side_of = |agent_id| {
             found
                 .as_ref()
@@ -78,6 +83,7 @@ impl NegotiationChannel {
             return Err(ErrorCode::UnknownEvent.into());
         }
 
+        // These events count against the agent's rate limit for joins.
         socket.check_control_rate()?;
         let payload = payload.json()?.as_str();
         let agent = current_agent(socket).await?;

@@ -5,6 +5,9 @@
 //! Senders do not wait for a reply before their next push. An event that ends the input, the output
 //! or the task therefore waits until the earlier chunks are stored. `error` and `cancel` are
 //! relayed to the other side. In addition, both sides receive `task_failed` or `task_cancelled`.
+//!
+//! A *push* is a message that the client sends on the topic. The *principal* is the authenticated
+//! identity of a connection. A *tenant* is the account against which limits are counted.
 
 use std::collections::VecDeque;
 
@@ -140,6 +143,8 @@ impl TaskChannel {
         ]
         .contains(&event_name);
 
+        // `claim` is set if the task came from a queue. Each event from its worker then also renews
+        // the claim.
         if is_worker_event && self.joined.claim.is_some() {
             Box::pin(self.renew(socket, event_name, payload)).await?;
         }
@@ -165,6 +170,8 @@ impl TaskChannel {
                     .await?;
                 Ok(PushReply::Now(Json::empty_object()))
             }
+            // A checkpoint is state that the worker saves, so that a later attempt can continue
+            // from it.
             event::CHECKPOINT => {
                 self.check_control_event(socket, TaskSide::Provider)?;
                 let checkpoint = parse_checkpoint(payload.json()?.as_str(), &socket.core.limits)?;
@@ -343,6 +350,7 @@ impl TaskChannel {
         payload: &OwnedPayload,
     ) -> Result<PushReply, Refusal> {
         self.check_control_event(socket, direction.sender())?;
+        // The trailer has the checksum and the size of the complete stream.
         let trailer = parse_trailer(payload.json()?.as_str())?;
         let is_duplicate = socket
             .core

@@ -1,5 +1,8 @@
 //! The topic `task_stream:<id>`, which delivers a task's output from a position that the reader
 //! chooses.
+//!
+//! The *subscriber* is the handle that sends events to the joined client, and its `open` method
+//! accepts the join. The *principal* is the authenticated identity of a connection.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -38,7 +41,10 @@ impl TaskStreamChannel {
         let reader = ReaderOptions {
             identity: reader_identity,
             after: join_cursor(params)?,
+            // Whether the reader understands typed output, such as tool calls, and not just text.
             reads_parts: join_reads_parts(params),
+            // A stream's generation changes after a database restore. 0 means that the client has
+            // sent no generation.
             generation: Some(0),
         };
 

@@ -1,4 +1,8 @@
 //! The topic `team:<id>`, on which a team's members exchange messages, vote and share knowledge.
+//!
+//! A *push* is a message that the client sends on the topic. The *subscriber* is the handle that
+//! sends events to the joined client, and its `open` method accepts the join. A *team* is a named
+//! group of agents.
 
 use std::collections::BTreeMap;
 
@@ -53,6 +57,7 @@ impl TeamChannel {
             .await;
         let subscription = core.pubsub.subscribe(subscriber.topic(), subscriber).await;
         let record = core.teams.get_for_member(team_id, agent).await?;
+        // Record that the agent works for the team. If that is new, notify the task queues.
         if core.teams.add_worker(team_id, agent).await? {
             core.queues.hints.agent_changed(agent);
         }

@@ -8,6 +8,10 @@
 //! Unlike requests and chunks, joins are counted separately on each node. An agent whose node has
 //! died must be able to rejoin everything on another node without waiting for tokens. As a result,
 //! an agent can use `limits.joins_per_agent` on every node.
+//!
+//! The *main socket* (`Mount::Main`) is the WebSocket endpoint for discovery, messages and
+//! `task:<id>` topics. A task's *client* is the agent that submitted it, and its *provider* is the
+//! agent that runs it.
 
 use std::collections::HashMap;
 

@@ -6,6 +6,16 @@
 //! invalid messages get an immediate reply, and all other messages go to their join. A join runs as
 //! an actor only while its handler is waiting for something. The socket's own actor supervises
 //! those actors. A crash of one join is reported to the client and does not affect other joins.
+//!
+//! Terms used here:
+//! * A *push* is a message that the client sends on the topic.
+//! * A *mount* is one of the server's WebSocket endpoints, each of which serves its own set of
+//!   topics.
+//! * The *principal* is the authenticated identity of a connection.
+//! * A *tenant* is the account against which limits are counted.
+//! * A *sink* is the write side of a connection, with a bounded queue.
+//! * The *session* is the table of the connection's joins, and each join's *subscriber* is the
+//!   handle that sends events to the client.
 
 mod actor;
 mod handler;

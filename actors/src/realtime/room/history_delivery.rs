@@ -1,6 +1,13 @@
 //! Delivers the messages of a channel with history. Each subscriber gets every message once and in
 //! the order of its sequence number (seq), whichever node accepted the message. Messages that this
 //! node or a returning subscriber has missed are read from the store.
+//!
+//! Terms used here:
+//! * A *room* is this node's set of subscribers to one channel.
+//! * A *sink* is the write side of a connection, with a bounded queue.
+//! * The room's *reorder buffer* holds back messages that arrive early, and its *position* is the
+//!   last seq that it has delivered.
+//! * A *gap* is a range of seqs that have not arrived.
 
 use bytes::Bytes;
 use muster_protocol::realtime::frame::MessageEnvelope;

@@ -8,6 +8,8 @@
 //! The drawback is that the node also receives events that it does not need. A *credit* tracks this
 //! trade-off: each join adds credit, and each unneeded event uses some. The node withdraws the
 //! wildcard when the credit runs out, or when the joins stop.
+//!
+//! A *peer* is another node of the cluster. A *join* is a client's subscription to a topic.
 
 use std::collections::BTreeSet;
 

@@ -7,6 +7,13 @@
 //!
 //! Nodes of older releases do not support this. While such a node is up, new entries are sent to
 //! all nodes like those of any other topic, and they stay on all nodes until they are removed.
+//!
+//! Terms used here:
+//! * A *peer* is another node of the cluster.
+//! * An entry's *meta* is its public data, and its `phx_ref` is a string that changes with every
+//!   update.
+//! * A *track id* identifies an entry among the entries of one key.
+//! * A node *watches* a channel if one of its clients needs the channel's member list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

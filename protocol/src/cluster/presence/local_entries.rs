@@ -5,6 +5,14 @@
 //! more requests a snapshot, a few pieces at a time, so that the snapshot does not fill the
 //! connection's queue. The peer applies the snapshot only once it is complete, so clients never see
 //! half of it.
+//!
+//! Terms used here:
+//! * A *peer* is another node of the cluster.
+//! * An entry's *meta* is its public data, and its `phx_ref` is a string that changes with every
+//!   update.
+//! * A node's *incarnation* is its start time, which distinguishes a restarted node from its
+//!   earlier process.
+//! * A *digest* is this node's version and a hash of its entries.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,6 +1,10 @@
 //! The receiving side of presence replication. A replica is this node's copy of one peer's presence
 //! entries (who is online in which topic). It applies the peer's changes in order, and requests
 //! missed changes or a snapshot when it falls behind.
+//!
+//! A *peer* is another node of the cluster. An entry's *meta* is its public data, and its `phx_ref`
+//! is a string that changes with every update. A *digest* is the peer's version and a hash of its
+//! entries, and a snapshot arrives in several *pieces*.
 
 use std::collections::VecDeque;
 
@@ -271,6 +275,7 @@ impl PeerReplica {
         limits: &ReplicationLimits,
         out: &mut ReplicationEffects,
     ) {
+        // The replica has capacity if it is below 90% of both limits.
         let has_capacity = self.state.len() < limits.entries_max - limits.entries_max / 10
             && self.state.bytes() < limits.entries_bytes_max - limits.entries_bytes_max / 10;
         if self.is_incomplete && has_capacity {

@@ -1,5 +1,9 @@
 //! The presence entries of one node at one version, and how two such states merge. An entry records
 //! that one connection is online in one topic.
+//!
+//! An entry's *meta* is its public data, and its `phx_ref` is a string that changes with every
+//! update. A node's *incarnation* is its start time, which distinguishes a restarted node from its
+//! earlier process.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -3,6 +3,10 @@
 //! An *artifact* is A2A's container for one output of a task. A worker's text goes into the
 //! artifact named `answer`. If `muster connect` relayed a part from another A2A server, the part
 //! stays in the artifact that this server put it in.
+//!
+//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A part's
+//! `extra` field holds the data that only one protocol understands. `muster connect`, also called
+//! the *relay*, is a worker that forwards tasks to another server.
 
 use std::collections::HashMap;
 
@@ -45,6 +49,8 @@ pub(in crate::protocol_endpoints) fn relayed_artifact(part: &StreamPart) -> Opti
 pub(super) fn artifact_fields(part: &StreamPart) -> Option<Object> {
     let extra = A2A.extra_fields(part);
     let default_fields = match part.kind {
+        // Three kinds of parts belong to no artifact: a sub-agent's output, a transient part (which
+        // only live readers receive), and the content of a status message.
         _ if !part.is_own() || part.is_true("transient") || extra.has(STATUS_KEY) => return None,
         PartKind::Text => object! { "artifactId": "answer", "name": "answer" },
         PartKind::File | PartKind::Data => {

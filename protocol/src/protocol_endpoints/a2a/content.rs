@@ -1,4 +1,8 @@
 //! Converts parts and messages between Muster's format and A2A's.
+//!
+//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A part's
+//! `extra` field holds the data that only one protocol understands. A task asks its client
+//! questions with a `wait` part, and each reply is stored as an `answer` part.
 
 use super::A2A;
 use crate::base::error_code::Refusal;
@@ -89,7 +93,7 @@ pub(super) fn write_part(part: &StreamPart) -> Option<Object> {
 }
 
 /// Returns the stored A2A fields of a part. Only the fields that A2A defines are returned, because
-/// the Python client rejects any other.
+/// the Python client rejects unknown fields.
 pub(super) fn stored_part_fields(part: &StreamPart) -> Object {
     A2A.extra_fields(part)
         .object("part")

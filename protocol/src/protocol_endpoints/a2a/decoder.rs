@@ -5,6 +5,15 @@
 //! server accepts a message, the decoder writes the id of the server's task as a `raw` part. A
 //! `step` part follows, which stops a restart of the stream from discarding the id. A later attempt
 //! finds the id and follows the server's task instead of sending the message again.
+//!
+//! Terms used here:
+//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
+//! * A *turn* is the task that answers one user message in a conversation.
+//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
+//! * A part's `extra` field holds the data that only one protocol understands.
+//! * A `raw` part stores a protocol's event unchanged.
+//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
+//!   output after the last `step` part is discarded.
 
 use std::collections::{HashMap, HashSet};
 
@@ -50,6 +59,8 @@ pub fn build_request(
 ) -> RelayRequest {
     let parts = &relayed.turn.parts;
     let remote_task_id = parts.iter().rev().find_map(parse_remote_task_id);
+    // The newest of these two kinds of parts decides what to send. If there is neither, the user's
+    // message has not been sent yet. If an answer is newest, that answer has not been sent yet.
     let last_exchange = parts
         .iter()
         .rfind(|part| part.kind == PartKind::Answer || parse_remote_task_id(part).is_some());
@@ -397,6 +408,7 @@ impl TaskDecoder {
     }
 
     fn decode_error(&self, error: &Object) -> RelayOutcome {
+        // The server rejected the request to subscribe to its task, so the relay polls instead.
         if self.is_streamed
             && !self.has_sent_message
             && error.json("code").parse().ok() == Some(UNSUPPORTED.0)

@@ -1,4 +1,13 @@
 //! Formats a Muster task as an A2A task object.
+//!
+//! Terms used here:
+//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
+//! * A part's `extra` field holds the data that only one protocol understands.
+//! * A `raw` part stores a protocol's event unchanged.
+//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
+//!   part.
+//! * A *turn* is the task that answers one user message in a conversation.
+//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
 
 use super::A2A;
 use super::artifacts::{STATUS_KEY, group_into_artifacts};
@@ -52,6 +61,8 @@ impl A2aTaskState {
     }
 
     fn for_running_task(task: &Task) -> Self {
+        // A pending task may be waiting for its next attempt. An attempt count above 0 shows that a
+        // worker has claimed the task before.
         let was_claimed = task.status != TaskStatus::Pending
             || task.queue.as_ref().is_some_and(|record| record.attempt > 0);
         if was_claimed {

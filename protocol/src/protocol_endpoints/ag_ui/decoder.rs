@@ -1,5 +1,17 @@
 //! Lets `muster connect` forward a task to an AG-UI server. It builds the request for one run, and
 //! converts the run's events into parts.
+//!
+//! Terms used here:
+//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
+//! * A *turn* is the task that answers one user message in a conversation.
+//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
+//! * A part's `extra` field holds the data that only one protocol understands.
+//! * A `raw` part stores a protocol's event unchanged.
+//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
+//!   part.
+//! * An *end user* is a person who uses a developer's product, and is trusted less than the
+//!   developer's backend.
+//! * A *run* is one AG-UI request, and an *interrupt* is a question with which a run ends.
 
 use std::collections::{HashMap, HashSet};
 
@@ -168,6 +180,8 @@ fn resume_entries(parts: &[StreamPart]) -> Vec<Object> {
             .only(&["status", "payload", "metadata"]);
         let is_approval = question.kind == QuestionKind::Approval;
         let resume_entry = match answer.get("value") {
+            // Forward an AG-UI client's original entry, unless the entry contradicts the stored
+            // approval decision.
             _ if original_entry.has("status")
                 && (!is_approval || approves(&original_entry) == answer.is_true("value")) =>
             {
@@ -222,7 +236,9 @@ struct RunDecoder {
 }
 
 impl RunDecoder {
-    /// Starts a new step if a message begins after all tool calls have received their results.
+    /// Writes a `step` part if a message begins after all tool calls have received their results.
+    /// The `step` part marks the output so far as finished, so that a later attempt does not
+    /// discard it.
     fn start_step_if_needed(&mut self, parts: &mut Vec<StreamPart>) {
         if self.open_call_ids.is_empty()
             && self.open_items.is_empty()

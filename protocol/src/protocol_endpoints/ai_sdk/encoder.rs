@@ -3,6 +3,20 @@
 //! The client divides a message into steps, and can update tool calls or discard output only in the
 //! last step. The encoder therefore starts a step only when the step has content, and only when all
 //! earlier calls have their results.
+//!
+//! Terms used here:
+//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
+//! * A part's sequence number (`seq`) is its position in the task's output stream.
+//! * A part's `extra` field holds the data that only one protocol understands.
+//! * A `raw` part stores a protocol's event unchanged.
+//! * `is_own` is false for a part that a sub-agent wrote.
+//! * A task asks its client questions with a `wait` part, and each reply is stored as an `answer`
+//!   part.
+//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
+//!   output after the last `step` part is discarded.
+//! * The *respondent* says on whose behalf the client answers questions. Some questions are
+//!   reserved for the owner of the app.
+//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -177,6 +191,8 @@ impl MessageEncoder {
             || self.step_trigger == StepTrigger::ModelOutput && is_model_output
         {
             self.step_trigger = StepTrigger::Nothing;
+            // A step can start only if no call is waiting for a result. The client's last step is
+            // reused if it is still empty.
             if self.open_call_ids.is_empty() && (self.step_start_seq.is_some() || !self.has_step) {
                 self.start_step(seq, events);
             }
@@ -402,6 +418,9 @@ impl MessageEncoder {
         }
 
         self.open_call_ids.remove(&call);
+        // If the approval is not about one of the worker's own calls, the encoder created a call to
+        // represent it. No tool will produce that call's result, so the decision becomes the
+        // result.
         if question.call.as_ref() != Some(&call) {
             self.write_result(&result.with("denied", &!answer.is_true("value")), events);
         }

@@ -2,6 +2,8 @@
 //!
 //! The server converts each step of an assistant message into a separate model message. Models
 //! require alternating roles, so the steps are adjusted too.
+//!
+//! `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
 
 use super::is_tool_part;
 use crate::protocol_endpoints::history::split_task_id;

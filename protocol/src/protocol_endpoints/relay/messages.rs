@@ -4,6 +4,14 @@
 //! The user and the assistant must alternate, beginning with the user. Each tool call needs a
 //! result, and an assistant message must follow the results. If a stopped or failed turn has left a
 //! gap, a placeholder fills the gap.
+//!
+//! Terms used here:
+//! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
+//! * A *turn* is the task that answers one user message in a conversation.
+//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
+//! * A task's *context* is the list of earlier messages that the client supplied with the request.
+//! * A *context copy* is a duplicate of the last context message, which Muster adds if a request
+//!   does not end with a user message.
 
 use std::borrow::Cow;
 
@@ -70,8 +78,8 @@ impl RelayedTask {
 /// later request repeats the history, so the same content would make all later turns fail too.
 ///
 /// No protocol reports which files a model accepts, so the cause has to be guessed. A failed turn
-/// is suspect, and so are the cancelled turns between it and the previous completed turn. In a
-/// suspect turn, files are replaced with text, and long texts are shortened.
+/// is suspect. So are the cancelled turns before the failed turn, back to the last completed turn.
+/// In a suspect turn, files are replaced with text, and long texts are shortened.
 fn drop_suspect_content(turns: &mut [Turn]) {
     let mut has_failed = false;
     for turn in turns.iter_mut().rev() {

@@ -8,6 +8,14 @@
 //! Consecutive text with the same `phase` (such as `commentary` or `final_answer`) goes into one
 //! message, because OpenAI's Agents SDK treats only the last message as the answer. The tool calls
 //! that the worker runs itself are omitted, because the client would try to run them.
+//!
+//! Terms used here:
+//! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
+//! * A part's sequence number (`seq`) is its position in the task's output stream.
+//! * `is_own` is false for a part that a sub-agent wrote.
+//! * When a new attempt takes over from a crashed worker, the stream *restarts*: the unfinished
+//!   output after the last `step` part is discarded.
+//! * To *retract* text is to tell the client to discard text that it has already received.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,8 @@
 //! Tracks the output items of one Responses API response, and writes the numbered events that build
 //! them.
+//!
+//! To *retract* an item is to tell the client to discard it, because the worker that wrote it has
+//! crashed.
 
 use std::collections::HashSet;
 

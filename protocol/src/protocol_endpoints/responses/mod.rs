@@ -3,6 +3,9 @@
 //! One task can produce several responses. A response ends each time the task asks its client a
 //! question, and the last response ends with the task.
 //!
+//! A *part* is one item of a task's output or of a message, such as a text or a tool call. `muster
+//! connect`, also called the *relay*, is a worker that forwards tasks to another server.
+//!
 //! # Layout
 //! * [`request`] parses what a client posts, `input` parses the request's items, and
 //!   [`continuation`] finds the answers among them.

@@ -1,5 +1,9 @@
 //! Parses a Responses API request, and builds the *turn* that it submits. A turn is the task for
 //! one user message in a conversation.
+//!
+//! A task's *context* is the list of earlier messages that the client supplied with the request. An
+//! *end user* is a person who uses a developer's product, and is trusted less than the developer's
+//! backend.
 
 use super::ids::ResponseId;
 use super::input::{self, as_context, parse_each, unsupported_type};
@@ -204,6 +208,8 @@ impl ResponsesRequest {
     #[must_use]
     pub fn options_for_answers(&self, is_trusted: bool, task: &Task) -> Object {
         let earlier = RESPONSES.fields_in(TurnInput::from_task(task).options.as_ref());
+        // The earlier system messages are dropped if the task's current options came from an end
+        // user, who must not instruct the model.
         let keeps_earlier_texts = is_trusted && !task.has_end_users_options();
         let texts = if keeps_earlier_texts {
             earlier.json(SYSTEM_TEXTS).parse().unwrap_or_default()

@@ -3,6 +3,9 @@
 //! A response ends with a *round*: a group of questions that the client answers in its next
 //! request. The rounds depend only on the task's `wait` parts. A response therefore has the same
 //! content no matter who answers the questions, or when the response is read.
+//!
+//! A *part* is one item of a task's output or of a message, such as a text or a tool call. A task
+//! asks its client questions with a `wait` part, and each reply is stored as an `answer` part.
 
 use std::collections::HashMap;
 use std::slice;
@@ -52,6 +55,8 @@ pub(super) struct QuestionRound<'a> {
 /// questions that this role may answer. If an end user's task asks the app's owner a question, the
 /// response stays open until the owner answers.
 pub(super) const fn respondent_of(task: &Task) -> Respondent {
+    // `external_client` is set if the task was submitted for an end user, who is a user of the
+    // developer's product.
     if task.external_client.is_some() {
         Respondent::Client
     } else {

@@ -1,5 +1,8 @@
 //! The discovery and analytics topics, as entries of the catalog from which the AsyncAPI document
 //! is generated.
+//!
+//! *Discovery* is the search for agents by capability (a named kind of work), and *presence* is the
+//! list of the agents that are online.
 
 use super::schemas::*;
 use super::{TopicEntry, client_request, server_event};

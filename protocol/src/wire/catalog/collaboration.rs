@@ -1,5 +1,8 @@
 //! The topics for messages, negotiations, payment channels and teams, as entries of the catalog
 //! from which the AsyncAPI document is generated.
+//!
+//! In a *negotiation*, two agents exchange offers to agree on a price. A *payment channel* is a
+//! deposit from which two agents make many small payments. A *team* is a named group of agents.
 
 use super::schemas::*;
 use super::{TopicEntry, client_request, server_event};

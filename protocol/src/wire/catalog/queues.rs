@@ -1,5 +1,8 @@
 //! The work queue events on agent, user and task topics, as entries of the catalog from which the
 //! AsyncAPI document is generated.
+//!
+//! A *capability* is a named kind of work, and a worker's *slots* are the number of tasks that it
+//! can run at once. A *checkpoint* is state that a worker saves for a later attempt.
 
 use super::schemas::*;
 use super::{EventEntry, client_request, server_event};

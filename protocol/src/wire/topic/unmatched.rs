@@ -1,5 +1,7 @@
 //! Builds the hint in an "unmatched topic" error. The hint names the socket that serves the topic,
 //! or the topic that the client probably meant.
+//!
+//! A `Mount` is one of the URL paths at which a Phoenix socket is served.
 
 use super::{Mount, Topic};
 

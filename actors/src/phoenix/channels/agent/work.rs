@@ -1,6 +1,12 @@
 //! The events on `agent:<id>` with which a worker claims tasks from a queue, and then renews,
 //! releases, completes or fails them. A *claim* is a worker's exclusive right to run a task, which
 //! it must renew to keep.
+//!
+//! Terms used here:
+//! * A *capability* is a named kind of work.
+//! * A worker's *slots* are the number of tasks that it can run at once.
+//! * A `Job` is a task together with its state in the queue.
+//! * A *lease* is the time until which a claim stays valid without a renewal.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -93,7 +99,9 @@ impl ClientPush<'_> {
         let reply = self.reply_later(Json::clone);
         let tasks = self.socket.core.tasks.clone();
         let on_claimed = Reply::<AppliedEvent>::new(move |result| match result {
-            // Building this assignment needs the store, so it happens in a separate tokio task.
+            // The assignment is the description of the task that the worker receives. This task has
+            // data that must be loaded from the store, or is so damaged that it must be ended. Both
+            // need the store, so the assignment is built in a separate tokio task.
             Ok((job, _))
                 if job.task().is_some_and(|task| {
                     task.needs_loading() || must_end_task(task, job.checkpoint.as_ref())
@@ -172,8 +180,8 @@ impl ClientPush<'_> {
         let outcome = outcome.apply_size_limits(&self.socket.core.limits)?;
         attach_output(&core.context, caller.agent, task_id, &outcome.document).await?;
 
-        // If this node knows of the claim, the task came from a queue, and no lookup is needed to
-        // check that.
+        // A task either comes from a queue or is sent directly to an agent. Only a queued task has
+        // a claim, so the lookup below is needed only if this node does not know of a claim.
         let is_known_claim = core
             .queues
             .calls
@@ -285,6 +293,8 @@ impl AgentChannel {
                     .calls
                     .renew_in_memory(caller, task_id, attempt)
                     .is_some();
+                // A renewal that reports no progress changes nothing in the store, so the reply is
+                // immediate.
                 if is_known_claim && action == WorkerAction::Renew(ProgressReport::default()) {
                     return Ok(PushReply::Now(Json::from_value(
                         &json!({ "lease_expires_at": null }),
@@ -328,6 +338,8 @@ impl AgentChannel {
     ) -> Result<PushReply, Refusal> {
         let core = &push.socket.core;
         let (slots, filter) = ready.validate(&core.limits)?;
+        // The worker says that it can replay the stored results of steps (records). All nodes of
+        // the cluster must support that feature.
         let reads_records = filter.records.is_some();
         if reads_records {
             core.upgrades.require(Feature::StepRecords).await?;
@@ -336,6 +348,8 @@ impl AgentChannel {
             push.socket.close_after_silence(silence_ms.unsigned_abs());
         }
 
+        // A pool is the set of workers that share one agent. A member of the pool receives
+        // assignments, so stop sending it the notifications that announce, offer and revoke tasks.
         self.notifications.join_pool();
         let WorkerJoinState {
             worker,
@@ -351,6 +365,7 @@ impl AgentChannel {
             );
         }
 
+        // The source is the set of queues from which this worker takes tasks.
         let source = worker.source(filter.clone()).await?;
         let agent = worker.caller().agent;
         let mut topics = Vec::new();
