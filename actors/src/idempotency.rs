@@ -21,6 +21,7 @@ impl IdempotentRequests {
         }
     }
 
+    /// Decides whether the request should run, or should get the response of an earlier request.
     pub async fn begin(&self, request: KeyedRequest) -> StoreResult<Result<KeyDecision, Refusal>> {
         self.context
             .store
@@ -28,6 +29,8 @@ impl IdempotentRequests {
             .await
     }
 
+    /// Stores the response. `subjects` are the records that it mentions, so that erasing one of
+    /// those records also erases the response.
     pub async fn end(
         &self,
         request: KeyedRequest,

@@ -8,6 +8,9 @@
 //! In a cluster, each node announces the topics for which it has subscribers (its *interests*), and
 //! a publication is sent only to the interested nodes. A subscription is complete once the other
 //! nodes have acknowledged the announcement.
+//!
+//! A *peer* is another node. A *subtopic* is a suffix that limits a publication to some of a
+//! topic's subscribers, and is removed before the topic's name is sent to a client.
 
 use std::borrow::Cow;
 use std::collections::{BTreeSet, HashMap};
@@ -361,6 +364,8 @@ impl PubSub {
                 events for the extra topics");
         }
 
+        // A nonzero token means that the peer wants an acknowledgement. `knows_wildcard` tells it
+        // that this node understands the wildcard subscription to all agent topics.
         if interest.token != 0 {
             // A node that has gone down needs no acknowledgement.
             let _ = self.cluster.send(
@@ -392,6 +397,9 @@ impl PubSub {
         event: Cow<'static, str>,
         payload: Json,
     ) {
+        // This publication may have arrived only because of the temporary wildcard subscription to
+        // all agent topics. Count it, so that the wildcard can be withdrawn if it attracts too much
+        // traffic.
         if matches_wildcard(&topic) {
             let mut table = self.interests.lock();
             self.send_interests(

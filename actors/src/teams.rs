@@ -14,6 +14,16 @@
 //! The changes to one team are stored one at a time, so one busy member could delay the others.
 //! Actions therefore have their own rate limit (`limits.team_actions_per_agent`). When a team's log
 //! reaches its limit, the oldest entries are deleted.
+//!
+//! Terms used here:
+//!
+//! * A `SessionRouter` runs one actor for each record that is in use. The actor applies commands
+//!   one at a time, by calling the `decide`, `save` and `notify_parties` methods of `SessionRules`.
+//! * The *hirer topic* is the topic on which a user receives events about the tasks that the user's
+//!   agents have submitted.
+//! * `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
+//! * A *knowledge entry* is a note in the team's log, for which other members can pay its author a
+//!   reward.
 
 use std::sync::Arc;
 
@@ -421,6 +431,8 @@ impl Teams {
             self.context.upgrades.require(Feature::DealKeys).await?;
         }
 
+        // A task opens this vote and waits for its result. The opener can then vote only through a
+        // registered vote handler, so it abstains if it has none.
         if let TeamAction::OpenVote(
             _,
             request @ VoteRequest {

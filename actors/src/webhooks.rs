@@ -363,6 +363,7 @@ impl Webhooks {
     fn notify_disabled(&self, webhook: &Webhook, at: Timestamp) {
         let topic = match webhook.owner {
             CredentialOwner::Agent(agent) => agent_topic(agent),
+            // The hirer topic is the topic on which a user receives events.
             CredentialOwner::User(user) => hirer_topic(user),
         };
         let payload = json!({ "webhook_id": webhook.id, "url": webhook.url, "disabled_at": at });

@@ -1,5 +1,9 @@
 //! Monitors unfinished work. This module raises alerts for queues and storage quotas, and reports
 //! the load of each capability.
+//!
+//! A *pool* summarises the connected workers of one capability (kind of work). A task is *stuck* if
+//! it has been pending for too long. *Singleton jobs* are the periodic jobs that only one node of
+//! the cluster runs.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -73,6 +77,7 @@ impl Admin {
             .filter(|row| row.has_no_worker(&pools))
             .map(|row| row.queue.clone())
             .collect();
+        // Keep only the queues that have had no worker for at least `no_worker_ms`.
         let unserved = self.backlog_watch.lock().without_worker.update(
             unserved,
             now_ms,

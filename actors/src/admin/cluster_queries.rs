@@ -1,6 +1,9 @@
 //! Sends an admin query to every node, and merges the replies. Requests and replies are ordinary
 //! pubsub messages, so an older node that does not subscribe to the topic is skipped. A node that
 //! does not reply in time is left out.
+//!
+//! Each node replies with its *part* of the list. `LiveList::Pools` is the list of connected
+//! workers. A node is `suspect` if it has missed heartbeats.
 
 use std::collections::HashMap;
 use std::sync::{Arc, OnceLock, Weak};

@@ -2,6 +2,9 @@
 //! from the memory of all nodes.
 //!
 //! Many functions take an optional `user`. `None` stands for the operator, who sees everything.
+//!
+//! A *pool* summarises the connected workers of one capability (kind of work). The *backlog* is the
+//! unfinished work. A task is *stuck* if it has been pending for too long.
 
 mod activity;
 mod backlog;

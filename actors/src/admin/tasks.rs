@@ -1,4 +1,7 @@
 //! Builds the detailed report that the console shows for one task.
+//!
+//! A *period* is a stretch of the task's history, such as the time in the queue or one attempt. A
+//! `user` of `None` stands for the operator, who sees everything.
 
 use muster_protocol::admin::report::{CleanupRow, PeriodRow, TaskReport, TriggerRow};
 use muster_protocol::admin::stored::{StoredRow, TaskRow};

@@ -12,6 +12,10 @@
 //! A recount resets a sender's estimate to zero if the sender uses less than half of its limit. A
 //! sender can therefore reach 150% of its limit, plus the messages that other nodes accept in the
 //! meantime.
+//!
+//! An agent's cache entry is called its *address*. Its *mailbox* is the queue of messages that it
+//! has not acknowledged yet. An agent can *block* another agent, which prevents any contact between
+//! the two.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,5 +1,11 @@
 //! Registers and looks up agents, and changes their owner, status and blocks. Changes are announced
 //! to every node.
+//!
+//! Terms used here:
+//!
+//! * An *agent* is the account of a program, and its *owner* is the user to whom it belongs.
+//! * An agent can *block* another agent, which prevents any contact between the two.
+//! * A *DID* is an agent's unique public name.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -116,6 +122,8 @@ impl AgentDirectory {
             .claim_agent(id, user, self.context.environment.now())
             .await?;
         self.notifications.owner_assigned(id, user);
+        // The agent's data moves from the shared quota of ownerless agents (`None`) to the user's
+        // quota.
         self.context.quotas.schedule_recount(None);
         self.context.quotas.schedule_recount(Some(user));
         self.notifications.agent_changed(&Arc::new(agent));

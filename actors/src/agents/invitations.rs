@@ -4,6 +4,9 @@
 //! The store does not record which invitations were delivered. Every new subscription therefore
 //! receives all pending invitations again, which this module calls a replay. An invitation stays
 //! pending until the agent responds or the invitation expires.
+//!
+//! In a *negotiation*, two agents exchange offers to agree on a price. In a *payment channel*, two
+//! agents deposit money for many small payments.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -5,6 +5,14 @@
 //! Notifications can be lost when the connection between two nodes is reset, so a node reloads its
 //! cached data after a reset. Each node also polls the store for revoked credentials and stopped
 //! agents. A revocation therefore takes effect even if its notification is lost.
+//!
+//! Terms used here:
+//!
+//! * An agent can *block* another agent, which prevents any contact between the two.
+//! * A task is *stalled* if the agent that should run it has been offline for a long time.
+//! * `addresses` caches the agent records that are needed to send messages. An agent is *stopped*
+//!   if its status does not allow it to connect, and *claimed* when a user becomes its owner.
+//! * *Singleton jobs* are the periodic jobs that only one node of the cluster runs.
 
 use std::collections::HashMap;
 use std::hash::Hash;

@@ -6,6 +6,8 @@
 //! From time to time, a node counts an owner's rows, which corrects the estimate and accounts for
 //! deleted data. The rows are also counted before a request is rejected, so an owner who has just
 //! deleted data can continue at once.
+//!
+//! A `Pacer` pauses between the transactions of background work, so that requests are not delayed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

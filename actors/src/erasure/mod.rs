@@ -8,6 +8,9 @@
 //! streams. After an erasure, the SQLite store therefore compacts its journal and empties its
 //! write-ahead log. The PostgreSQL store instead overwrites a stream's journal entries when it
 //! deletes the stream.
+//!
+//! An *end user* is a person who uses an app that is built on this server, and has no account of
+//! their own.
 
 mod accounts;
 mod tasks;
@@ -110,6 +113,7 @@ impl Erasure {
         self: &Arc<Self>,
         subject: ErasureSubject,
     ) -> Result<Option<ErasedCounts>, Refusal> {
+        // Fail unless every node of the cluster is new enough to support erasure.
         self.core.upgrades.require(Feature::Waits).await?;
         let begun = self
             .core
@@ -167,6 +171,8 @@ impl Erasure {
 
     async fn run(&self, subject: &ErasureSubject) -> Result<ErasedCounts, Refusal> {
         let _permit = self.permits.acquire().await;
+        // The stored responses of idempotent requests may contain erased data. Index those that
+        // older releases have stored, so that they can be erased too.
         self.core.store.index_responses().await?;
         let mut erased = ErasureProgress::default();
         let mut schedules = 0;

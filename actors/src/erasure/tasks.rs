@@ -1,4 +1,12 @@
 //! Erases tasks with their descendants.
+//!
+//! Terms used here:
+//!
+//! * A *turn* is the task that answers one message of a conversation.
+//! * The store's *journal* is its temporary storage for new chunks of output. It must be cleared to
+//!   remove the last copies of erased data.
+//! * A `Pacer` pauses between the transactions of background work, so that requests are not
+//!   delayed.
 
 use std::collections::BTreeSet;
 
@@ -56,6 +64,7 @@ impl Erasure {
     /// Fails with `erasure_blocked` if the task, a related task or a turn of its conversation is
     /// open.
     pub async fn erase_task(&self, task: &Task) -> Result<(), Refusal> {
+        // Fail unless every node of the cluster is new enough to support erasure.
         self.core.upgrades.require(Feature::Waits).await?;
         require_no_open_tasks(&self.core.store.open_relatives(task.id).await?)?;
         if let Some(conversation) = task.conversation_if_turn() {
@@ -67,9 +76,12 @@ impl Erasure {
             require_no_open_tasks(&open_turns)?;
         }
 
+        // The stored responses of idempotent requests may contain the task. Index those that older
+        // releases have stored, so that they can be erased too.
         self.core.store.index_responses().await?;
         self.erase_tasks(TaskSelection::One(task.id), &mut ErasureProgress::default())
             .await?;
+        // Delete the files that were attached only to the erased tasks.
         self.core.files.delete_released(vec![task.client]).await?;
         Ok(self.core.journals.clear().await?)
     }

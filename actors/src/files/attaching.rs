@@ -1,5 +1,8 @@
 //! Attaches files to tasks. A file is attached to every task that refers to it in its input, in its
 //! output or in a `file` part of its stream. An attached file is retained as long as its task.
+//!
+//! A *part* is a typed item of a task's output. A task's *provider* is the agent that runs it.
+//! `external_client` is the name of the end user on whose behalf a task was submitted.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, FileId, TaskId};

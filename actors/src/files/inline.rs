@@ -1,5 +1,9 @@
 //! Turns stored files back into the `data:` URLs that a client sent. Programs that were written for
 //! earlier releases expect to receive such files inline.
+//!
+//! A *turn* is the task that answers one message of a conversation. A *part* is one item of a
+//! message, such as a text or a file. A file is stored in numbered *pieces*. Its reference has a
+//! `data_url_header` if the file arrived inline.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::json::Json;

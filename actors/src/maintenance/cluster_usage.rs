@@ -1,5 +1,9 @@
 //! Exchanges the usage of cluster-wide limits with the other nodes every second (see
 //! [`muster_protocol::cluster::usage`]).
+//!
+//! Each node enforces the limits on sockets, requests and output chunks locally, and adds the usage
+//! that the other nodes report. A `Tenant` is the class of customer that determines which limits
+//! apply to a credential.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,6 +1,9 @@
 //! Tracks the earliest deadline of all payment channels, negotiations, votes, interventions and
 //! schedules. A periodic job waits for that deadline, and then runs a sweep, which processes
 //! everything that is due.
+//!
+//! A *payment channel* holds two agents' deposits for small payments, and an *intervention* is a
+//! question that waits for a person's answer.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -4,6 +4,9 @@
 //! A waiting task has a row in the table `deal_waits`. The transaction that changes the task or the
 //! deal marks that row as due, and a periodic job processes the due rows. Every step can safely be
 //! repeated, so any node can finish what another node has begun.
+//!
+//! A row's `revision` increases with each change to the deal. A write that names an outdated
+//! revision has no effect.
 
 use std::sync::Arc;
 
@@ -68,6 +71,7 @@ impl DealWaits {
         let store = &self.context.store;
         let DealWait { deal, ends_at, .. } = due.wait;
         let result = async {
+            // The deal is still open, but its task has ended or its time is up, so end the deal.
             if due.result.is_none() && (due.has_task_ended || ends_at <= now) {
                 self.end_deal(due.wait).await?;
                 // Normally, ending the deal has incremented its revision, so the write below has no
@@ -83,6 +87,8 @@ impl DealWaits {
             }
 
             self.wake(due).await?;
+            // If the deal is still open, check the row again when the deal should end. Otherwise,
+            // delete the row.
             Ok(store
                 .finish_deal_wait(deal, due.revision, due.result.is_none().then_some(ends_at))
                 .await?)

@@ -6,6 +6,10 @@
 //! * [`cluster_usage`] exchanges the usage of cluster-wide limits with the other nodes.
 //! * [`deadlines`] determines when the next stored deadline must be processed.
 //! * [`deal_waits`] wakes the tasks that wait for a negotiation or a vote.
+//!
+//! A `Pacer` pauses between the transactions of background work, so that requests are not delayed.
+//! `expiry.begin` and `run.end` mark the start and end of a purge, for the metric that shows how
+//! far behind purging is.
 
 pub mod cluster_usage;
 pub mod deadlines;

@@ -4,6 +4,13 @@
 //!
 //! [`mailbox`] delivers and retries the messages. [`crate::agents::addresses`] caches the settings
 //! of senders and recipients.
+//!
+//! Terms used here:
+//!
+//! * A *handoff* is a message that offers a task to another agent.
+//! * An agent's *address* is its cached record, with the settings that are needed to send it a
+//!   message.
+//! * A `Principal` is the authenticated caller, which is an agent or a user who owns agents.
 
 pub mod mailbox;
 mod writer;

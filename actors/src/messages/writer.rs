@@ -114,6 +114,8 @@ impl MessageWriter {
     }
 
     fn build_notifications(&self, message: &AgentMessage) -> NewMessageNotifications {
+        // A recipient can register a handler for a message type. Each such message then becomes a
+        // task in the handler's queue (its lane), so the recipient needs no notification.
         let notifies_agent_topic = self
             .notifier
             .context
@@ -181,6 +183,8 @@ impl MessageWriter {
         };
         let recipients: BTreeSet<AgentId> =
             new_receipts().map(|receipt| receipt.to_agent_id).collect();
+        // The store has created a task for each message whose recipient has a handler for it. Wake
+        // the workers of those handlers' queues (lanes).
         let lanes = new_receipts().filter_map(|receipt| {
             self.addresses
                 .handler_lane(receipt.to_agent_id, &receipt.kind)
@@ -209,6 +213,7 @@ impl MessageWriter {
         let to_result = |(receipt, accepted): (MessageReceipt, MessageAcceptance)| match accepted {
             MessageAcceptance::New => Ok(self.with_deprecation(receipt)),
             MessageAcceptance::Duplicate(message) => {
+                // `true` marks the receipt as that of a duplicate.
                 let original = MessageReceipt::from_message(&message, true);
                 Ok(self.with_deprecation(MessageReceipt {
                     deduplicated_by: receipt.deduplicated_by,
@@ -223,6 +228,7 @@ impl MessageWriter {
 
 fn receipt_of(new: &MessageToStore) -> MessageReceipt {
     let key = new.idempotency.as_ref().map(|(key, _)| key.clone());
+    // `false` says that the message is not a duplicate.
     MessageReceipt {
         deduplicated_by: key,
         ..MessageReceipt::from_message(&new.message, false)

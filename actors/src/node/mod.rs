@@ -1,4 +1,7 @@
 //! Starts the actors of a node under one supervisor, and connects them to the cluster.
+//!
+//! `Core` holds the services for tasks and agents. `Realtime` serves publish/subscribe channels,
+//! and `HostedAgents` serves long-lived objects such as chat rooms.
 
 mod dispatch;
 pub mod parts;

@@ -10,6 +10,8 @@
 //! state machine takes the task from its worker, and skips ahead in the attempt numbers. A task
 //! that cannot be replayed fails instead. Workers therefore need no special code for a restore. For
 //! stream readers, see `protocol/src/streams/generation.rs`.
+//!
+//! A *handoff* is a message that offers a task to another agent.
 
 use std::time::Duration;
 
@@ -32,6 +34,8 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     };
 
     tracing::info!("the store was restored from a backup; resetting its open tasks");
+    // Raise the version of every conversation, one page at a time, so that clients do not see a
+    // version number again that they saw before the restore.
     let mut conversation = None;
     while let Some(last) = store
         .raise_conversation_versions(version_after_restore(restored_at), conversation)

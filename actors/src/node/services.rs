@@ -1,4 +1,13 @@
 //! Builds the services of a node. Each service is built after the services that it uses.
+//!
+//! The module of each service explains what the service does. The less obvious names are:
+//!
+//! * `presence` and `online` track which agents are connected.
+//! * `addresses` caches the agent records that are needed to send messages.
+//! * `hints` tells all nodes about new work in the queues, and `sweeper` handles their timeouts.
+//! * `handoffs` handles the messages that offer a task to another agent.
+//! * `stalls` detects the tasks whose agent has been offline for a long time.
+//! * `deal_effects` and `deal_waits` start and wake tasks for price negotiations and team votes.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};

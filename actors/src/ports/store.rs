@@ -4,6 +4,13 @@
 //! The store only checks, under its locks, that the change is still valid, and rejects the change
 //! otherwise. The current time is always passed as an argument. Every backend passes the same
 //! conformance tests.
+//!
+//! Terms used here:
+//!
+//! * A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//!   agent that runs the task.
+//! * `external_client` is the name of the end user on whose behalf a task was submitted.
+//! * An *intervention* is a question that waits for a person's answer.
 
 mod admin;
 pub mod analytics;

@@ -1,5 +1,7 @@
 //! The interface to a tracing backend. Traces contain no inputs or outputs of tasks. They include
 //! only a task's usage, the names of its steps and the types of the steps' errors.
+//!
+//! A `TaskPeriod` is a stretch of a task's history, such as the time in the queue or one attempt.
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;

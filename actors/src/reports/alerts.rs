@@ -11,6 +11,15 @@
 //!
 //! Each round examines a limited number of agents, and the next round continues after them. Every
 //! agent is therefore examined eventually, and a large fleet does not make a round longer.
+//!
+//! Terms used here:
+//!
+//! * *Singleton jobs* are the periodic jobs that only one node of the cluster runs.
+//! * `Figures` holds the analytics counters of one time interval.
+//! * A *dead letter* is a message that ran out of retries without being acknowledged.
+//! * An agent is *stalled* if it has many open tasks and has completed none recently.
+//! * A *payment channel* holds two agents' deposits for small payments. Either agent can *dispute*
+//!   its balances.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::Arc;
@@ -170,6 +179,8 @@ impl Alerts {
         let now_ms = self.context.environment.monotonic_ms();
         let dropped = self.analytics.dropped();
         let store_failures = metrics.store_failures.get();
+        // These instances of hosted agents (long-lived objects such as chat rooms) are waiting for
+        // a host, which is a process that runs their code.
         let waiting = if metrics.instances_waiting.get() > 0 {
             vec![AlertSubject::Node]
         } else {

@@ -5,6 +5,9 @@
 //! to a second out of date, and a node that is killed loses its last second of counts. While the
 //! store is unavailable, counters accumulate in memory up to a limit. Further counts are dropped,
 //! and reported in a metric.
+//!
+//! `Figures` holds the counters of one agent and capability (kind of work) for one time interval.
+//! The totals over all agents are stored under the special agent id `global_totals_id()`.
 
 use std::collections::HashMap;
 use std::sync::Arc;

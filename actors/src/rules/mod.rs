@@ -1,5 +1,8 @@
 //! The service that creates, reads and deletes an owner's rules, which limit the concurrency and
 //! usage of the owner's tasks. The queues enforce the rules.
+//!
+//! A rule applies to the tasks that have certain tags. If it has a `per` tag, each value of that
+//! tag gets its own limit, for example one for each customer.
 
 use std::sync::Arc;
 

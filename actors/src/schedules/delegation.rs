@@ -1,6 +1,13 @@
 //! Lets a worker act on behalf of its task's client, without having the client's key. The worker
 //! can create schedules, and *post* (add) turns to a conversation. It can do so only for the end
 //! user and the conversation of its own task.
+//!
+//! Terms used here:
+//!
+//! * A *turn* is the task that answers one message of a conversation.
+//! * A `ConversationOwner` is an agent, together with the name of an end user (`external_client`)
+//!   if the agent acts for one.
+//! * A task's *client* is the agent that submitted it.
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

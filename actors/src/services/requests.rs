@@ -1,5 +1,11 @@
 //! The requests about tasks and conversations that an agent can send over both a socket and MCP.
 //! Each request consists of a name and a JSON payload.
+//!
+//! Terms used here:
+//!
+//! * A *turn* is the task that answers one message of a conversation.
+//! * `external_client` is the name of the end user on whose behalf a task was submitted.
+//! * `parse_checked` also checks the payload for unknown fields, which `parse_object` ignores.
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::Agent;

@@ -1,5 +1,8 @@
 //! The service that records what tasks use, such as tokens, and stops a task when its budget is
 //! spent. A budget belongs to a *root* task, and also covers that task's descendants.
+//!
+//! A budget's `waits` list the tasks that sleep until the budget is raised, and `grants` counts how
+//! often it has been raised. A *rule* is an owner's limit on the tasks with certain tags.
 
 mod writer;
 
@@ -61,6 +64,7 @@ impl UsageService {
 
         let has_same_owner =
             agent == task.client || (owner.is_some() && owner == task.client_owner);
+        // `foreign_owner` is set if the worker and the task's client belong to different owners.
         let report = UsageReport {
             foreign_owner: (!has_same_owner).then(|| owner_of_client(agent, owner)),
             ..report

@@ -1,5 +1,9 @@
 //! Writes usage reports to the store. Reports that arrive at about the same time share one
 //! transaction.
+//!
+//! A *usage report* says how much a task has used, for example in tokens. The *verdict* tells the
+//! worker whether the task may continue. A *limit counter* tracks the usage under one of an owner's
+//! limits.
 
 use std::sync::Arc;
 use std::time::Duration;

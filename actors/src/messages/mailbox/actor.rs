@@ -1,5 +1,9 @@
 //! The actor that delivers one agent's messages on this node. It runs the store calls that the
 //! mailbox's state machine requests, and pushes the messages to the agent's connections.
+//!
+//! A message's `seq` is its number in the recipient's queue. A message is *in flight* from its
+//! first push until it is *settled*, which means acknowledged, rejected or expired. A *hint* is
+//! another node's notification about new or settled messages.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -199,6 +203,8 @@ impl MailboxActorState {
                         .on_retried(&requested, counted, now_ms, jitter)
                 });
             }
+            // These messages have used up their retries without an acknowledgement, so mark them as
+            // failed.
             MailboxStep::Fail(seqs) => {
                 let failed = store.fail_mail(entry.agent, seqs.clone(), now).await?;
                 entry.state.lock().mailbox.on_failed(&seqs);

@@ -12,6 +12,9 @@
 //! A node never pushes a message after it has confirmed the message's acknowledgement. It settles
 //! the message before it sends the confirmation, and pushing and settling take the same lock.
 //! Another node may still send one push that it had already recorded.
+//!
+//! `Mailbox` is the state machine that decides what to fetch and retry. *Listeners* are read-only
+//! subscribers, and *receivers* are waiting long-poll requests.
 
 mod actor;
 mod long_poll;

@@ -1,4 +1,8 @@
 //! The queries behind the lists and statistics of the web console.
+//!
+//! A *capability* is a name for a kind of work that agents offer. A *hosted agent* is a long-lived
+//! object, such as a chat room, whose code runs in a customer's process (a *host*). Each object is
+//! an *instance* of a *class*.
 
 use async_trait::async_trait;
 use muster_protocol::admin::stored::{InstanceRow, StoredRow};

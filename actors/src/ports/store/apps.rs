@@ -1,4 +1,7 @@
 //! Storage of realtime apps, their keys and their usage.
+//!
+//! An *app* represents one of a user's products, and has its own publish/subscribe (*realtime*)
+//! channels.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, AppId, AppKeyId, CredentialId, UserId};

@@ -4,6 +4,9 @@
 //! A *turn* is one task of a conversation. Editing a message starts a new branch, so the turns form
 //! a tree, and a turn's *path* is the chain of turns that leads to it. An *instruction* is a turn
 //! that no user wrote, such as a reminder.
+//!
+//! A turn's *siblings* are the turns that follow the same previous turn. The *head* is the last
+//! turn of the current branch.
 
 use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;

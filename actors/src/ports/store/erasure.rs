@@ -1,5 +1,8 @@
 //! Deletes expired data, and erases the data of an account or an end user on request. Each call
 //! does a small part of the work, and is safe to repeat.
+//!
+//! An *end user* is a person who uses an app that is built on this server, and has no account of
+//! their own. A *journal* is temporary storage for new chunks of task output.
 
 use std::collections::BTreeMap;
 

@@ -3,6 +3,10 @@
 //!
 //! A file is retained while it is attached to a task. A file also has a *due* time, at which the
 //! server checks whether the file can be deleted.
+//!
+//! An *end user* is a person who uses an app that is built on this server, and has no account of
+//! their own. A `ConversationOwner` is an agent, together with the name of an end user
+//! (`external_client`) if the agent acts for one.
 
 use async_trait::async_trait;
 use bytes::Bytes;

@@ -1,5 +1,7 @@
 //! Storage of hosted agents, which are long-lived objects such as chat rooms. A *class* defines a
 //! kind of hosted agent, and each named *instance* of a class has its own state and timers.
+//!
+//! A *host* is a customer's process that runs the code of a class.
 
 use async_trait::async_trait;
 use muster_protocol::base::json::Json;

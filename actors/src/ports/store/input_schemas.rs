@@ -1,4 +1,7 @@
 //! Storage of the JSON schemas that describe the task input of each capability.
+//!
+//! A *capability* is a name for a kind of work that agents offer. A search's *audience* is the set
+//! of agents that it covers.
 
 use async_trait::async_trait;
 use muster_protocol::agents::input_schemas::{InputSchema, SchemaChanges};

@@ -3,6 +3,9 @@
 //! A message is *settled* once its recipient has acknowledged or rejected it. The store counts each
 //! delivery attempt once, however many nodes try to deliver the message, and counts no attempts for
 //! a settled message.
+//!
+//! A *dead letter* is a message that ran out of retries without being acknowledged. A message's
+//! `seq` is its number in the recipient's queue.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, MessageId, UserId};

@@ -1,4 +1,7 @@
 //! Storage of negotiations and agreements.
+//!
+//! In a *negotiation*, two agents exchange offers for a price, and the result is an *agreement*.
+//! `DealWrites` start or wake the tasks that are involved, in the same transaction.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, UserId};

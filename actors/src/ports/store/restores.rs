@@ -1,4 +1,6 @@
 //! The operations with which a node recovers after the store has been restored from a backup.
+//!
+//! A *handoff* is a message that offers a task to another agent.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{ConversationId, TaskId};

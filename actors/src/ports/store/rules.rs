@@ -1,4 +1,7 @@
 //! Storage of rules, which limit the concurrency and usage of an owner's tasks.
+//!
+//! A rule applies to the tasks that have certain tags. If it has a `per` tag, each value of that
+//! tag gets its own limit.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::UserId;

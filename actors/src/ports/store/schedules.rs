@@ -1,5 +1,9 @@
 //! Storage of schedules. A run of a schedule is recorded by the queue transaction that creates the
 //! run's task, and not through this trait.
+//!
+//! A *schedule* starts a task at given times. To *declare* a schedule is to create or replace it. A
+//! `ConversationOwner` is an agent, together with the name of an end user (`external_client`) if
+//! the agent acts for one.
 
 use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;

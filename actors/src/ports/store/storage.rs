@@ -1,5 +1,14 @@
 //! Tracks how many bytes each owner stores, for the storage quotas. Writes add to a running total,
 //! and a periodic recount of the owner's rows corrects that total.
+//!
+//! Terms used here:
+//!
+//! * An *end user* is a person who uses an app that is built on this server, and has no account of
+//!   their own.
+//! * A *turn* is the task that answers one message of a conversation.
+//! * A *protocol endpoint* accepts requests in another protocol, such as OpenAI's API, and turns
+//!   them into tasks.
+//! * A *class* is a kind of hosted agent, which is a long-lived object such as a chat room.
 
 use std::collections::BTreeMap;
 

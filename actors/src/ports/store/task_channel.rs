@@ -4,6 +4,10 @@
 //!
 //! The sender chooses each chunk's sequence number (`seq`), and chunks may arrive out of order. The
 //! store therefore also numbers the chunks in the order of their arrival.
+//!
+//! A task's *client* is the agent (account) that submitted the task, and its *provider* is the
+//! agent that runs the task. A *checkpoint* is state that a worker saves, so that a later attempt
+//! can continue from it.
 
 use async_trait::async_trait;
 use muster_protocol::base::error_code::Refusal;

@@ -1,4 +1,7 @@
 //! Storage of teams, which are named groups of agents, and of the entries that their members post.
+//!
+//! `DealWrites` start or wake the tasks that are involved in a team's vote, in the same
+//! transaction.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TeamId};

@@ -1,4 +1,7 @@
 //! Storage of the amounts that tasks have used, such as tokens.
+//!
+//! A *budget* limits the usage of one task and its descendants. A *rule* limits the usage of an
+//! owner's tasks that have certain tags.
 
 use std::sync::Arc;
 

@@ -1,5 +1,11 @@
 //! Reads the data that belongs to waiting tasks, such as their children and checkpoints. The
 //! queues' transactions write this data.
+//!
+//! Terms used here:
+//!
+//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
+//! * A *turn* is the task that answers one message of a conversation.
+//! * *Parts* are the typed items of a task's output, such as text and tool calls.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{ConversationId, TaskId};

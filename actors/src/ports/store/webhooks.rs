@@ -1,5 +1,8 @@
 //! Storage of webhooks and their deliveries. A delivery is queued in the transaction that causes
 //! its event, such as `create_task` or `finish_task`.
+//!
+//! A *delivery* is one event that is to be sent to one webhook. A *tenant* is the customer that
+//! owns the webhook.
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::CredentialOwner;

@@ -9,6 +9,14 @@
 //! * A *claim* assigns a job to a worker.
 //! * A *holder* is the row to which a node writes its heartbeat. The claims of the node's connected
 //!   workers refer to that row.
+//!
+//! Terms used here:
+//!
+//! * A *hiring* is a request that gives one agent a task at that agent's listed price.
+//! * A *handoff* is a message that offers a task to another agent.
+//! * A *rule* limits the tasks that have certain tags, and a *limit counter* tracks how much of
+//!   that limit is used.
+//! * An *audience* is the set of agents that may claim a task.
 
 use std::collections::HashMap;
 use std::sync::Arc;
