@@ -26,6 +26,8 @@ pub type BeginTasks = for<'a> fn(
     &'a [(TaskId, Timestamp)],
 ) -> BoxFuture<'a, Result<HashMap<TaskId, TaskStatus>, SqlFailure>>;
 
+/// Returns the size and urgency of an append, which decide how it is grouped with other writes into
+/// one commit.
 pub(crate) fn weight(append: &StreamAppend) -> WriteWeight {
     WriteWeight {
         rows: append.chunks.len(),

@@ -72,6 +72,8 @@ impl<'a> PackedChunks<'a> {
     pub fn add(&mut self, task: TaskId, mut chunks: &'a [Chunk]) -> usize {
         let mut packed_bytes = 0;
         while !chunks.is_empty() {
+            // Find the longest run of small chunks that fits into one segment. If there is none,
+            // the next chunk forms a run on its own.
             let weights =
                 chunks
                     .iter()

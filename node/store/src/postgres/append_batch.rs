@@ -1,9 +1,10 @@
 //! A batch of stream appends that are committed together, with the callers that wait for them.
 //!
 //! A batch is written in one of two ways. The fast way adds one row to this node's journal, a
-//! temporary table for new chunks, and works for streams that are *attached* to that journal. The
+//! temporary table for new chunks, and works for streams that are *attached* to that journal. A
+//! stream's chunks in the journal are its *tail*, and the node caches the tails in memory. The
 //! other way locks the streams' rows and writes to the permanent tables. It also *compacts* the
-//! streams, which moves their earlier chunks out of the journal.
+//! streams, which moves their tails out of the journal.
 
 use std::collections::{HashMap, HashSet};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -158,6 +159,7 @@ impl AppendBatch {
             }
         }
 
+        // A caller that waits at a barrier needs the stream to be detached from the journal.
         for (task, _) in &self.barriers {
             to_attach.remove(task);
         }

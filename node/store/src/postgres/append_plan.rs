@@ -1,5 +1,9 @@
 //! Decides which of a batch's chunk appends are accepted. An append must come from the stream's
-//! current owner, continue the stream without a gap, and use new idempotency keys.
+//! current owner, continue the stream without a gap, and use new idempotency keys. Otherwise, it
+//! fails with `Fenced`.
+//!
+//! A stream's *head* is its last sequence number and its *epoch*, a number that increases whenever
+//! another node becomes the stream's owner.
 
 use std::collections::{HashMap, HashSet};
 

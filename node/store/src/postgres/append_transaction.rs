@@ -50,7 +50,7 @@ pub(super) struct AppendOutcome {
     pub attached: Vec<CachedTail>,
 }
 
-/// A locked stream.
+/// A stream whose row this transaction has locked.
 struct LockedStream {
     /// The end of the stream according to its row.
     head: StoredStreamHead,
@@ -86,6 +86,8 @@ pub(super) async fn append_all(
     )
     .await?;
 
+    // Reject the appends of a worker that no longer holds its task, by treating the stream as
+    // closed.
     for task in &with_ended_claims {
         if let Some(stream) = streams.get_mut(task) {
             stream.head.closed = true;
@@ -117,6 +119,8 @@ pub(super) async fn append_all(
         }
     }
 
+    // Save the step records and checkpoints (saved worker states) that came with the accepted
+    // appends.
     checkpoints::save_appended(sql, &accepted).await?;
     let is_skipped = |task: &TaskId| {
         request.locked == LockPolicy::Skip && !streams.contains_key(task) && !pending.contains(task)
@@ -231,6 +235,8 @@ async fn read_tails(
         }
     }
 
+    // Before reading a tail from the database, make sure that the journal rejects further writes
+    // for the stream. This is called fencing.
     journals::require_fenced(sql, &uncached).await?;
     let stored = journals::read_tails(sql, &uncached).await?;
     tails.extend(uncached.iter().map(|stream| stream.task).zip(stored));

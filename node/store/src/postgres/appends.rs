@@ -277,6 +277,8 @@ impl AppendDispatcher {
         let mut tails = self.writer.tails.lock();
         for entry in &entries {
             let needs_lock = match entry {
+                // `stage` adds the chunks to the cached copy of the journal, and returns `false` if
+                // they cannot go to the journal.
                 AppendQueueEntry::Append(append, _) => {
                     locked.streams.contains(&append.task) || !tails.stage(append)
                 }
@@ -343,6 +345,8 @@ impl AppendDispatcher {
                 ended = self.running.join_next_with_id() => match ended {
                     None => return,
                     Some(Ok((id, undone))) => {
+                        // A journal write returns the appends that the journal rejected. Any other
+                        // commit returns the appends whose streams were locked.
                         let was_refused = matches!(self.busy.remove(&id), Some((CommitKind::Journal, _)));
                         let retry = if was_refused {
                             CommitKind::Locked(LockPolicy::Skip)

@@ -31,7 +31,8 @@ fn any_clock_before(format: usize) -> String {
 }
 
 /// Like [`any_node_before`], for formats from 38 on. This also finds nodes that do not record their
-/// clock, because every node adds a row to `writes` at least twice a minute.
+/// clock. Every node adds a row to the table `writes` at least twice a minute, and the row's
+/// `writer` id encodes the node's format.
 pub fn any_writer_before(format: usize) -> String {
     or_can_roll_back_before(any_active_writer_before(format), format)
 }

@@ -19,7 +19,8 @@ use crate::sql::{Sql, SqlFailure};
 pub(super) const NO_TIMEOUTS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off; \
     SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('transaction_timeout', 'idle_session_timeout')";
 
-/// Runs a call on one connection, and passes it the schema's name.
+/// Opens one connection, and calls `run` with that connection and with the name of the schema that
+/// contains Muster's tables.
 pub async fn with_connection<T>(
     settings: &PostgresSettings<'_>,
     run: impl AsyncFnOnce(Sql<'_>, Option<&str>) -> Result<T, SqlFailure>,

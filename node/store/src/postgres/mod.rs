@@ -173,6 +173,8 @@ impl PostgresDatabase {
             );
         }
 
+        // Choose this process's writer id. Each write records a ticket (this id and a number), by
+        // which the node can tell after a lost connection whether the write was committed.
         let writer_id_query = &format!(
             "SELECT {} | ({NEXT_ID})",
             first_writer_id_of_format(migrations::newest_version(Dialect::Postgres))
@@ -255,10 +257,13 @@ impl PostgresDatabase {
     /// * Closes idle connections.
     /// * Deletes the tickets (deduplication ids) of this process's finished writes.
     /// * Deletes all tickets and clock records that are older than a day.
-    /// * Compacts the chunk journals of stopped nodes.
+    /// * Moves the stream chunks that stopped nodes left in their journals (temporary storage) to
+    ///   the permanent tables.
     pub(crate) async fn clean_up(&self) -> StoreResult<()> {
         self.shared.connections.close_idle();
         self.filter_indexes.check(&self.pool).await?;
+        // Record the database's current identity, by which a later restore from a backup is
+        // detected.
         Box::pin(origin::keep_current(&self.pool)).await?;
         let (writer_id, first_open_ticket) = self.shared.tickets.settled_boundary();
         let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day')

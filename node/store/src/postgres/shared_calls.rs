@@ -127,6 +127,7 @@ async fn run_all(
     call_results.collect()
 }
 
+/// Returns whether a call that failed in a group may succeed when it runs on its own.
 fn may_succeed_alone(failure: &SqlFailure) -> bool {
     failure.is_transaction_aborted() || matches!(failure, SqlFailure::RetryAfter(_))
 }
@@ -163,8 +164,8 @@ fn split(calls: Vec<QueuedCall>) -> (Vec<ErasedTransaction>, Vec<Reply<ErasedOut
         .unzip()
 }
 
-/// Runs the calls in one transaction. If any call is rejected, or has to wait for a lock or for a
-/// stream's chunks, each call is repeated in its own transaction.
+/// Runs the calls in one transaction. If any call is rejected, has to wait for a lock, or needs a
+/// repair before it can run (`RetryAfter`), each call is repeated in its own transaction.
 async fn write(pool: Arc<PostgresPool>, lock_wait: Duration, mut calls: Vec<QueuedCall>) {
     // Sort by task, so that all nodes lock streams in the same order and cannot deadlock.
     calls.sort_by_key(|call| call.task);

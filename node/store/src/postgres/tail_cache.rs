@@ -55,6 +55,8 @@ impl CachedTail {
         self.bytes += append.weight();
         self.chunks.extend_from_slice(&append.chunks);
 
+        // The chunks must come from the stream's current owner (`epoch`), fit into the tail,
+        // continue it without a gap, and use only new idempotency keys.
         is_journalable(append)
             && append.epoch == self.epoch
             && self.bytes <= TAIL_BYTES_MAX
@@ -134,6 +136,8 @@ impl TailCache {
         self.current = Some(journal);
     }
 
+    /// Stops attaching streams to the current journal. Its tails are then compacted, and the next
+    /// stream that is attached opens a new journal.
     pub const fn rotate(&mut self) {
         self.current = None;
     }

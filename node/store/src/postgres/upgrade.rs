@@ -1,5 +1,6 @@
 //! Checks whether a node may start, and finalizes upgrades, on a database that nodes of several
-//! releases share.
+//! releases share. Until an upgrade is finalized, the cluster can be rolled back to the previous
+//! release.
 
 use std::time::Duration;
 
@@ -14,7 +15,8 @@ use crate::sql::postgres::probe::probe;
 use crate::sql::postgres::session::PlanningMode;
 use crate::sql::{Dialect, Sql, SqlFailure};
 
-/// See [`rollback::admit_node`].
+/// Fails if this release may no longer run on the store. Otherwise, returns whether the upgrade to
+/// this release is finalized. See [`rollback::admit_node`].
 pub(super) async fn admit_node(pool: &PostgresPool) -> StoreResult<bool> {
     let version = pool
         .read(|connection| async move { stored_version(&Sql::Postgres(&connection)).await })

@@ -3,7 +3,8 @@
 use muster_actors::ports::store::StoreError;
 use tokio_postgres::error::SqlState;
 
-/// The SQLSTATE that the function `muster_require` raises.
+/// The SQLSTATE that Muster's SQL function `muster_require` raises if its argument is false.
+/// Transactions use that function to check that their cached data is still current.
 const ASSUMPTION_FAILED: &str = "MU001";
 
 /// Why one attempt of a store call failed.

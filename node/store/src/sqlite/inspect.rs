@@ -39,7 +39,7 @@ pub fn inspect(file: &Path, read_pages: bool) -> StoreResult<()> {
 }
 
 /// Returns the damaged rows of a store or a backup. Unless `read_all` is set, only the chunk
-/// journal is checked.
+/// journal is checked, which is the table that temporarily holds tasks' newest output.
 ///
 /// # Errors
 /// Fails if the file cannot be read.

@@ -1,5 +1,8 @@
 //! The embedded store, which uses SQLite with a write-ahead log and `synchronous=FULL`. One thread
 //! performs all writes with group commit, and a few connections serve reads.
+//!
+//! New chunks of tasks' output streams first go into the *chunk journal*, a table that stores the
+//! chunks of many streams in one row. They are later moved to their permanent tables.
 
 pub mod backup;
 pub mod folder;
@@ -43,7 +46,8 @@ pub struct SqliteDatabase {
     /// tables.
     pub(crate) memtable: Arc<Mutex<Memtable>>,
     pub(crate) has_filter_indexes: bool,
-    /// Whether the upgrade to this release was already finalized when the store was opened.
+    /// Whether the upgrade to this release was already finalized when the store was opened. After
+    /// that, older releases can no longer run on the store.
     pub(crate) was_finalized: bool,
     /// Whether the write-ahead log still has to be truncated, because a reader blocked the last
     /// attempt.

@@ -1,5 +1,6 @@
-//! Finds the next time at which a payment channel, negotiation, vote, request for human input or
-//! schedule needs the server's attention.
+//! Finds the next time at which a payment channel, negotiation, vote, request for human input
+//! (`interventions`) or schedule needs the server's attention. `deal_waits` lists the tasks that
+//! wait for a negotiation or a vote.
 
 use muster_protocol::base::time::Timestamp;
 

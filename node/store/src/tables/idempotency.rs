@@ -1,9 +1,13 @@
 //! Stores idempotency keys with their responses, so that a repeated request gets the first response
 //! and does not run again.
 //!
-//! The table `keyed_requests` has a row for each key. `response_subjects` indexes each response by
-//! its *subjects*, the ids of the tasks, agents and other records that it mentions. An erasure uses
-//! this index to find the responses that it must erase.
+//! The table `keyed_requests` has a row for each key. Its `fingerprint` is a hash of the request,
+//! and `attempt` identifies the run that may store the response. Until `lease_until`, that run is
+//! assumed to be in progress.
+//!
+//! `response_subjects` indexes each response by its *subjects*, the ids of the tasks, agents and
+//! other records that it mentions. An erasure uses this index to find the responses that it must
+//! erase.
 
 use std::collections::BTreeSet;
 

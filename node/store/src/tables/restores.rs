@@ -72,6 +72,8 @@ fn read_task(row: &mut Row<'_>) -> Result<RestoredTask, SqlFailure> {
 
 /// Returns the next page of open tasks, or nothing if the recovery has finished.
 async fn open_tasks(sql: &Sql<'_>, after: [u8; 16]) -> Result<Vec<RestoredTask>, SqlFailure> {
+    // The second column is true if the task has only been offered to another agent (a handoff),
+    // which has not accepted it yet.
     let query = format!(
         "SELECT id, queue IS NULL AND EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id AND accepted_at IS NULL)
         FROM tasks WHERE status IN ('pending', 'in_progress') AND id > ?1 AND EXISTS ({SELECT_RESTORED_AT}) ORDER BY id LIMIT ?2"

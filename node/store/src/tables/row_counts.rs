@@ -7,10 +7,13 @@ use crate::sql::{Sql, SqlFailure, values};
 
 /// The kinds of counted rows. The triggers use the same names.
 pub const AGENTS: &str = "agents";
+/// An app's unanswered questions to people.
 pub const OPEN_INTERVENTIONS: &str = "open_interventions";
 pub const APP_CHANNELS: &str = "app_channels";
+/// An app's consumer groups, whose members share the messages of a realtime channel.
 pub const WORK_GROUPS: &str = "work_groups";
 pub const LIVE_PAYMENT_CHANNELS: &str = "live_payment_channels";
+/// Temporary credentials for reading a task's stream.
 pub const STREAM_TICKETS: &str = "stream_tickets";
 pub const HOSTED_TIMERS: &str = "hosted_timers";
 pub const SCHEDULES: &str = "schedules";

@@ -1,5 +1,9 @@
 //! Stores teams of agents and their entries, such as shared knowledge. The table `team_terms` is
 //! the search index, with a row for each search term of a knowledge entry.
+//!
+//! A team can decide questions by vote, and a task can wait for the result. [`DealWrites`] holds
+//! the changes to such waits, and the new tasks that ask members to vote. They are stored in the
+//! same transaction as the team.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::deals::DealWrites;

@@ -25,6 +25,8 @@ pub(super) async fn prepare_retry(
     let SqlFailure::RetryAfter(statements) = failure else {
         return Ok(());
     };
+    // `set_reusable` returns the previous value. If the connection was already unusable, skip the
+    // repairs.
     if !connection.set_reusable(false) {
         return Ok(());
     }

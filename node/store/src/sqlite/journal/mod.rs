@@ -177,6 +177,9 @@ impl ChunkJournal {
             closed: false,
         };
         let current_head = head.unwrap_or(empty_head);
+        // The epoch increases whenever the stream gets a new owner, so a lower epoch belongs to a
+        // former owner. `admits` checks that the stream is open and that the chunks continue it
+        // without a gap.
         if append.epoch < current_head.epoch || !current_head.admits(&append) {
             return Err(StoreError::Fenced);
         }
@@ -186,6 +189,7 @@ impl ChunkJournal {
 
         self.check_keys(database, &append)?;
         let sql = Sql::Sqlite(database);
+        // Reject step records and checkpoints from a worker that no longer holds the task.
         if append.step_data.is_some()
             && !ready(checkpoints::tasks_with_ended_claims(
                 &sql,

@@ -1,8 +1,11 @@
 //! Rebuilds the memtable from the rows of the chunk journal, for example after a crash. The journal
 //! temporarily stores new stream chunks, and the memtable is its in-memory copy.
 //!
+//! A row has one *record* for each append. A stream's *head* is its last sequence number, and its
+//! *tail* is the chunks that are only in the journal.
+//!
 //! A damaged record does not stop the replay. Its chunks are replaced by placeholders for lost
-//! chunks, which compaction later stores like any other chunks.
+//! chunks, which are later moved to the permanent tables like any other chunks.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -78,6 +81,9 @@ impl ReplayedStream {
         }
     }
 
+    /// Accounts for a damaged record. `claimed_seq` is the record's last sequence number, if its
+    /// header was readable. Nothing is lost if the record's chunks are already in the permanent
+    /// tables.
     fn add_damaged(&mut self, claimed_seq: Option<u64>) {
         let last_seq = self.tail.head().last_seq.max(self.lost_upto);
         let is_in_table =

@@ -1,5 +1,9 @@
-//! Issues, finds, rotates and revokes credentials. An owner's limits are checked under a lock on
-//! the owner's row.
+//! Issues, finds, rotates and revokes credentials. A credential's *owner* is an agent or a user,
+//! and the owner's limits are checked under a lock on the owner's row.
+//!
+//! A *session* is a short-lived credential that was obtained with another credential, its `parent`.
+//! A credential's *issuer* (the column `made_by`) is the credential with which it was created. An
+//! *app key* is the credential of an app, which holds the settings for one product's end users.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::{

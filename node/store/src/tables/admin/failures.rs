@@ -47,6 +47,7 @@ pub async fn failures(
     let mut list = task_history::matching_tasks(sql, tasks, &query.filter).await?;
     list.statuses(&["failed"]);
     list.and(&can_be_retried("tasks"));
+    // Skip the tasks whose content has been erased, because they cannot be retried.
     let ids = RecordFilteredList::new(list, vec![NOT_ERASED])
         .newest_ids(sql, None, TASKS_MAX)
         .await?;

@@ -1,4 +1,6 @@
-//! The console's lists of negotiations, balances, ledger entries and payment channels.
+//! The console's lists of negotiations, balances, ledger entries and payment channels. A ledger
+//! entry is one transaction, and has a *posting* for each account that it changes. A *payment
+//! channel* holds money that two agents have deposited for many small payments.
 
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{

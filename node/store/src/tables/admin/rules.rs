@@ -1,4 +1,5 @@
-//! The console's list of the rules of all owners.
+//! The console's list of the rules of all owners. A rule is a limit that a user sets on tasks, such
+//! as how many may run at once. `rule_sets` has one JSON document with all rules of each user.
 
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::StoredRow;
@@ -31,6 +32,7 @@ pub async fn rules(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let (page_rules, mut page) = paginate_in_memory(matching_rules, &query.page);
 
     for (owner, rule) in page_rules {
+        // Add the current usage of the rule's limits.
         let rule_view = view(sql, owner, rule, None, query.now).await?;
         page.items.push(StoredRow::Rule(Box::new(rule_view)));
     }

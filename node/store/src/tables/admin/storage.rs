@@ -10,6 +10,7 @@ use crate::tables::storage::OWNERLESS;
 
 pub async fn owners(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     let mut select = AdminSelect::from("storage_usage s LEFT JOIN users u ON u.id = s.owner");
+    // The row with the id `OWNERLESS` counts the data of the agents that belong to no user.
     select.and_if_some("u.id IS NOT NULL OR s.owner = ?", Some(OWNERLESS));
     select.and_if_some("s.owner = ?", query.filter.user);
     select.search(&query.filter, "s.owner = ?", &["u.name"]);

@@ -1,5 +1,9 @@
 //! Queries for the console's task lists that include ended tasks. They find their rows in the same
 //! way as the API's lists.
+//!
+//! A task's `client` is the agent that submitted it, its `provider` is the agent that does the
+//! work, and `external_client` is the end user's name. A *hiring* is a request to hire an agent,
+//! and the user can search for a task by its hiring's id.
 
 use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::admin::ListFilter;

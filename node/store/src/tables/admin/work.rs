@@ -1,9 +1,15 @@
 //! The console's lists and counts of tasks, queues, messages and webhook deliveries.
 //!
 //! In these queries, `t` is a row of `tasks`, and `w` is the task's queue entry in the table
-//! `work`. The entry's `phase` is `queued` while the task waits for a worker, `claimed` while a
-//! worker runs the task, `parked` while the task waits for something such as a child or an answer,
-//! and `limited` while a rule keeps the task from starting.
+//! `work`. The entry's `phase` is one of these:
+//!
+//! * `queued` while the task waits for a worker, and `claimed` while a worker runs it.
+//! * `parked` while the task waits for something such as a child or an answer.
+//! * `held` while the task waits for an earlier task to end.
+//! * `limited` while a rule (a limit that its owner has set) keeps the task from starting. The
+//!   console calls this status "held".
+//!
+//! A task's `provider` is the agent that does the work, or [`NOBODY`] if there is none yet.
 
 use muster_actors::ports::store::{AdminQuery, PageRequest, ResultPage, StoreError};
 use muster_protocol::admin::payment::TaskPayment;

@@ -40,8 +40,8 @@ async fn save_schemas(
 }
 
 /// Returns the most recently set schema of each capability. Only the schemas of active agents
-/// count. Unless `ignore_audience` is set, the agent must also be allowed to serve the search's
-/// tasks.
+/// count. Unless `ignore_audience` is set, the agent must also be in the search's audience, which
+/// means that it may claim the searching client's tasks.
 async fn newest_schemas(
     sql: &Sql<'_>,
     search: &CapabilitySearch,

@@ -427,6 +427,8 @@ pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
         "?1::text IS NULL AND ?10::text IS NULL"
     };
 
+    // `preselect` is a text search for the viewer's id in the list of agents that may see this
+    // agent.
     let may_list_viewer = json_markers::preselect("visible_to", "?9");
     let order = order_by(sort);
     format!(
@@ -478,8 +480,8 @@ pub async fn find_agents(
     Ok(agents)
 }
 
-/// Returns the SQL condition for the agents that may serve a search's tasks, and the value of the
-/// condition's parameter `?3`.
+/// Returns the SQL condition for the agents that may claim the tasks of the searching client, and
+/// the value of the condition's parameter `?3`. The search's *audience* says who those agents are.
 pub(super) fn audience_condition(search: &CapabilitySearch) -> (&'static str, Value<'static>) {
     match search.audience {
         QueueAudience::Owner(user) => ("owner = ?3", Value::from(user)),
@@ -497,8 +499,8 @@ pub(super) fn audience_condition(search: &CapabilitySearch) -> (&'static str, Va
     }
 }
 
-/// Returns the capabilities of the active agents that may serve the search's tasks. The client's
-/// own capabilities are left out.
+/// Returns the capabilities of the active agents that may claim the searching client's tasks. The
+/// client's own capabilities are left out.
 pub async fn served_capabilities(
     sql: &Sql<'_>,
     search: &CapabilitySearch,

@@ -1,5 +1,6 @@
 //! Reads and writes conversations for a batch, which is one queue transaction that changes many
-//! jobs (queued tasks). A turn is a task that belongs to a conversation.
+//! jobs (queued tasks). A turn is a task that answers one message in a conversation. The data that
+//! is read here goes into `TaskRelations`, which the batch uses to decide its changes.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -155,7 +156,8 @@ async fn lock_into_relations(
 }
 
 /// Reads a turn together with its output and its steering messages. A steering message is a
-/// correction or an addition that the user sent while the turn ran.
+/// correction or an addition that the user sent while the turn ran. The output is folded, which
+/// means that its chunks are combined into complete parts.
 pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, SqlFailure> {
     stream_output::lock(sql, id).await?;
     let task = reads::task(sql, id).await?;
@@ -199,11 +201,14 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), S
     );
 
     writes.run(sql).await?;
+    // If a user edits a message, the conversation starts a new branch. Instructions that were
+    // waiting on the old branch move to the new one.
     Box::pin(relinking::move_instructions(
         sql,
         &changes.carried_instructions,
     ))
     .await?;
+    // When a turn is retried, the turn that followed it now follows the retry.
     for (turn, retry) in &changes.moved_turns {
         Box::pin(relinking::move_behind(sql, *turn, *retry)).await?;
     }

@@ -1,6 +1,9 @@
 //! Deletes conversations in two stages. A conversation is marked as deleted immediately, and the
 //! content of its tasks is then erased a few tasks at a time. The tasks' rows remain, because the
-//! ledger refers to them.
+//! payment ledger refers to them.
+//!
+//! A conversation's tasks are its *turns*, each of which answers one message, and the descendants
+//! of those turns.
 
 use muster_actors::ports::store::{ErasedTasks, LockPolicy};
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -239,7 +242,8 @@ async fn erase_tasks(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailu
         .await
 }
 
-/// Erases the content that these tasks have in other tables, as the catalog prescribes.
+/// Erases the content that these tasks have in other tables. [`catalog`] says for each table
+/// whether to delete the rows, clear a column or keep the data.
 async fn erase_related_rows(sql: &Sql<'_>, task_ids: &[Value<'_>]) -> Result<(), SqlFailure> {
     // Delete the turns first. A transaction that saves a turn's output needs a lock on the turn's
     // row, so no more output can be saved after this statement.

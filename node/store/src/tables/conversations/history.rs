@@ -369,6 +369,8 @@ async fn save_fold_if_needed(sql: &Sql<'_>, task: &Task) -> Result<(), SqlFailur
     let id = task.id;
     if task.conversation_if_turn().is_some() {
         let mut fold = stream_output::fold(sql, id).await?;
+        // Some turns keep the messages that the user sent while the turn ran (steering messages),
+        // even if the worker never read them. Add those messages to the output.
         if steering::keeps_unread_messages(task) {
             steering::append_unread_messages(
                 &mut fold,
@@ -389,6 +391,8 @@ async fn save_fold_if_needed(sql: &Sql<'_>, task: &Task) -> Result<(), SqlFailur
     };
     stream_output::each_chunk(sql, id, add).await?;
 
+    // `wakes_parent` is set if the parent forwards this child's stream to its own readers. The
+    // output `null` means that the stream is the child's result.
     let is_relayed = task
         .queue
         .as_ref()
@@ -410,9 +414,9 @@ pub(super) async fn last_user_turn(
     sql: &Sql<'_>,
     task: TaskId,
 ) -> Result<Option<Task>, SqlFailure> {
-    // The query walks back for as long as the text of a turn's record looks like an instruction. A
-    // user's text can look like that by accident, so the parsed records decide which turn is
-    // returned.
+    // The query walks back for as long as the text of a turn's JSON record (the column `queue`)
+    // looks like an instruction. A user's text can look like that by accident, so the parsed
+    // records decide which turn is returned.
     let query = format!(
         "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 1::bigint UNION ALL
         SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path
@@ -457,8 +461,9 @@ pub(super) async fn instructions_among(
     Ok(rows.into_iter().flatten().collect())
 }
 
-/// Returns the first turn that must be kept behind `turn` when `turn` is retried. This is the turn
-/// that follows `turn`, or a retry of the same task, on the current branch.
+/// Returns the turn that must follow the retry of `turn`, so that the later turns stay in the
+/// conversation. This is the turn on the current branch that follows `turn` or an earlier retry of
+/// `turn`. `head` is the last turn of the current branch.
 ///
 /// Later turns are kept only if one of them is an instruction or an automatic follow-up, because a
 /// user cannot send those again. Otherwise, this returns `None`.

@@ -2,6 +2,10 @@
 //! called a *turn*. Each turn points to the previous one, and editing a message starts a new
 //! branch. The *head* is the last turn of the current branch.
 //!
+//! A conversation's *owner* is the client agent that created it, together with the end user, if
+//! any. Its `version` increases with every change. A turn can save a *state* for later turns, and
+//! its *folded output* is its streamed chunks combined into complete parts.
+//!
 //! Any node can change a conversation. The lock on the conversation's row puts the changes in
 //! order, and must be taken before the locks of its turns.
 
@@ -73,8 +77,9 @@ static UPDATE: LazyLock<String> = LazyLock::new(|| {
 /// Selects the open turns of the conversation `?1`. This is used to rebuild the conversation's list
 /// of open turns if that list is corrupt.
 ///
-/// A turn in the phase `held` waits for an earlier turn. Held turns are sorted last, unless they
-/// are being cancelled, so that no running turn ends up behind a turn that waits for it.
+/// `work` holds the queue entries. A turn in the phase `in_review` has ended, and only waits to be
+/// paid. A turn in the phase `held` waits for an earlier turn. Held turns are sorted last, unless
+/// they are being cancelled, so that no running turn ends up behind a turn that waits for it.
 const OPEN_TURNS: &str = "SELECT task FROM turns JOIN work w ON w.id = task
     WHERE conversation = ?1 AND w.phase <> 'in_review' ORDER BY w.phase = 'held' AND w.due_at IS NULL, depth, task";
 

@@ -1,6 +1,9 @@
 //! Changes the order of a conversation's turns (the tasks that answer its messages). Each turn
-//! points to its predecessor, and its depth is its position in that sequence. This file removes a
-//! turn, or makes turns follow a different predecessor.
+//! points to its predecessor, and its depth is its position in that sequence. Several turns can
+//! have the same predecessor, and each of them starts a branch. The *head* is the last turn of the
+//! current branch.
+//!
+//! This file removes a turn, or makes turns follow a different predecessor.
 
 use muster_actors::ports::store::TurnRemoval;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -38,8 +41,8 @@ pub async fn remove_turn(
             .map(|_| TurnRemoval::WasLast);
     }
 
-    // The saved states of later turns are deleted too, because they may contain this turn's
-    // content.
+    // A turn can save state for the turns after it. Delete the states of the later turns too,
+    // because they may contain this turn's content.
     change_turn_and_successors(sql, task, "DELETE FROM turn_states").await?;
     relink_successors(sql, task, turn.previous).await?;
     sql.execute("DELETE FROM turns WHERE task = ?1", &values![task])
@@ -147,7 +150,7 @@ async fn change_turn_and_successors(
     sql.execute(&statement, &values![task]).await.map(drop)
 }
 
-/// Changes the links to other tasks in a task's queue record.
+/// Changes a task's links to other tasks, which are stored in its JSON column `queue`.
 async fn change_links(
     sql: &Sql<'_>,
     task: TaskId,

@@ -1,4 +1,6 @@
-//! Finds the negotiations and payment channels that are waiting for an agent's response.
+//! Finds an agent's *invitations*: the price negotiations and payment channels that are waiting for
+//! the agent's response. A payment channel holds money that two agents have deposited for many
+//! small payments. `agent_a` opens the channel, and `agent_b` must accept it.
 //!
 //! The query runs whenever a client joins the topic `agent:<id>`. It is therefore a single
 //! statement that reads as little as possible, and that does not fail on a damaged record.
@@ -23,6 +25,8 @@ use crate::tables::json_markers;
 /// The columns are whether the row is a payment channel, the row's id, and a negotiation's offers.
 /// The offers are NULL if the agent has certainly not made an offer.
 static INVITATIONS_QUERY: LazyLock<String> = LazyLock::new(|| {
+    // This is only a text search for the agent's id in the JSON list of offers. `read_invitation`
+    // checks each match exactly.
     let may_have_own_offer = json_markers::preselect("offers", "?4");
     let has_no_own_offer = format!("NOT ({may_have_own_offer})");
 

@@ -1,4 +1,8 @@
-//! Stores negotiations between two agents, and the agreements in which they result.
+//! Stores negotiations, in which a buyer (`client`) and a seller (`provider`) exchange signed
+//! offers, and the agreements in which they result.
+//!
+//! A task can wait for a negotiation. [`DealWrites`] holds the changes to such waits, and the new
+//! tasks that handle an offer. They are stored in the same transaction as the negotiation.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::deals::DealWrites;

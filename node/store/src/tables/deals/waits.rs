@@ -48,8 +48,8 @@ pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), SqlFail
     Ok(())
 }
 
-/// Stores a new wait, marks the waits of changed deals as due, and creates the tasks that the
-/// change triggers.
+/// Stores a new wait, and marks the waits of changed deals as due. Also creates the tasks that the
+/// change triggers, such as a task for an agent's handler to answer a new offer.
 pub async fn apply_deal_writes(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), SqlFailure> {
     if let Some(DealWait {
         deal,

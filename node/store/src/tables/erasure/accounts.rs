@@ -15,7 +15,8 @@ use crate::tables::{idempotency, messages};
 /// The statements for rows that outlive an erased account. They replace the account's id with the
 /// placeholder [`NOBODY`], which is parameter `?3`.
 const ANONYMIZE_STATEMENTS: [&str; 4] = [
-    // The tasks that an agent ran for other clients belong to those clients.
+    // The tasks that an agent ran for other clients belong to those clients. So do their requests
+    // to hire the agent (`hirings`) and their offers of a task (`handoffs`).
     "UPDATE tasks SET provider = ?3 WHERE id = ANY(ARRAY(
         SELECT id FROM tasks WHERE provider = ANY(?1) AND ended_at IS NOT NULL ORDER BY provider, id LIMIT ?2))",
     "UPDATE hirings SET agent = ?3, agent_did = '' WHERE id = ANY(ARRAY(SELECT id FROM hirings WHERE agent = ANY(?1) LIMIT ?2))",
@@ -57,7 +58,9 @@ pub async fn erase_next_rows(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bo
     }
 
     disable_end_user_access(sql, accounts).await?;
+    // Keep SQLite from reusing the sequence numbers of the messages that are deleted below.
     messages::preserve_last_seq(sql).await?;
+    // The catalog lists every table, and says which of its rows belong to an account.
     for (table, rule) in catalog::erasure_rules() {
         let ErasureRule::WithAccount(key, condition) = rule else {
             continue;
@@ -116,6 +119,8 @@ pub async fn delete(
     }
 
     let ids: Vec<_> = accounts.iter().copied().map(AgentId::from_bytes).collect();
+    // Webhook deliveries that an older release queued are not linked to an account, and need a
+    // separate search.
     tasks::erase_legacy_deliveries(sql, &ids).await?;
     sql.execute(
         "DELETE FROM agents WHERE id = ANY(?1)",

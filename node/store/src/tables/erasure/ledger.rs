@@ -47,6 +47,8 @@ pub async fn entries_after(
     account: AccountId,
     after: [u8; 16],
 ) -> Result<Vec<LedgerEntryId>, SqlFailure> {
+    // A posting is the change that one entry makes to one account. The column `side` is part of an
+    // account's key, and is 0 for the accounts of agents and users.
     let query = "SELECT entry FROM ledger_postings
         WHERE kind = (SELECT kind FROM ledger_accounts WHERE kind IN ('agent', 'user') AND account = ?1)
         AND account = ?1 AND side = 0 AND entry > ?2 ORDER BY entry LIMIT ?3";

@@ -98,6 +98,8 @@ impl ErasureStore for SqlStore {
         .await
     }
 
+    /// Adds the stored responses of older releases to the index by which an erasure finds them.
+    /// Responses are stored for requests with an idempotency key.
     async fn index_responses(&self) -> StoreResult<()> {
         while self
             .read(transaction!(|sql| idempotency::has_unindexed(sql).await))
@@ -161,6 +163,7 @@ impl ErasureStore for SqlStore {
             .await
     }
 
+    /// Removes the free text (the `reference`) from the account's ledger entries.
     async fn erase_references(&self, account: AccountId) -> StoreResult<()> {
         let mut after = [0; 16];
         loop {
@@ -198,6 +201,7 @@ impl ErasureStore for SqlStore {
             .await
     }
 
+    /// Clears the embedded store's write-ahead files, which may still contain erased data.
     async fn clear_journals(&self) -> StoreResult<()> {
         match &self.database {
             Backend::Embedded(database) => database.clear_journals().await,

@@ -44,7 +44,8 @@ pub struct ExpiredTask {
 /// Returns the next tasks that ended before `ended_before`. A task cannot be deleted yet if:
 ///
 /// * It has children or pending webhook deliveries.
-/// * One of its cleanup tasks is open, because a cleanup reads the task's outcome.
+/// * One of its cleanups is open. A cleanup is a task that runs after this task has ended, and
+///   reads its outcome.
 /// * One of its ancestors, or a retry of the task or of an ancestor, is open or can still be
 ///   retried.
 pub async fn find_expired_tasks(
@@ -237,6 +238,7 @@ async fn transfer_children(
 pub async fn erase_copies(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     files::deletion::detach_from_tasks(sql, tasks).await?;
 
+    // A handoff is a message that offered the task to another agent.
     let ids = id_list_parameter(tasks);
     let handoffs: Vec<[u8; 16]> = sql
         .many(
@@ -430,6 +432,9 @@ pub async fn delete(
     }
 
     let ids: Vec<TaskId> = deleted.iter().map(|task| task.id).collect();
+    // A stream's chunks may be stored in segments (packed blocks) and in a journal (a buffer that
+    // many streams share). This check fails, for a later retry, while a segment is still being
+    // written.
     pending_segments::require_deletable(sql, &ids, u64::MAX).await?;
     erase_copies(sql, &ids).await?;
     retries::remove(sql, &ids).await?;

@@ -1,5 +1,6 @@
 //! Removes erased agents from their teams, along with the votes that they opened and the entries
-//! that they wrote.
+//! that they wrote. An entry is a note in a team's shared memory, and `team_terms` is the search
+//! index of those entries.
 
 use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
@@ -74,6 +75,8 @@ async fn next_team(
         ]));
     }
 
+    // This is only a text search in the team's JSON document. `read_if_opener` checks each match
+    // exactly.
     let teams_with_votes = format!(
         "SELECT ?1::uuid, body FROM teams WHERE due_at > 0 AND {}",
         json_markers::preselect_bytes("body", "?2")

@@ -1,4 +1,10 @@
-//! Records who owns each class of hosted agents, and who may access the class's instances.
+//! Records who owns each class of hosted agents, and who may access the class's instances. A hosted
+//! agent is a long-lived object, such as a chat room, and an instance is one named object of a
+//! class.
+//!
+//! `access` is the level of access that the class's code asks for. `access_min` is the least strict
+//! level that is allowed. It is set when a class changes owner, so that the former owner's
+//! instances do not become more accessible.
 
 use muster_actors::ports::store::{AgentClass, ClassOwner, StoreError};
 use muster_protocol::hosted::frame::Access;

@@ -1,4 +1,6 @@
-//! Stores the state of each instance of a hosted agent, and the pages of its SQLite database.
+//! Stores the state of each instance of a hosted agent, and the pages of its SQLite database. A
+//! hosted agent is a long-lived object, such as a chat room, and an instance is identified by its
+//! class and its name.
 //!
 //! Each time a node claims an instance, the instance gets a higher *epoch* number. A write by the
 //! node locks the instance's row and checks the epoch, which rejects the writes of a former owner.

@@ -1,5 +1,6 @@
-//! Implements `HostedStore`, which stores hosted agents: their classes, and each instance's state,
-//! SQLite database and timers.
+//! Implements `HostedStore`, which stores hosted agents. A hosted agent is a long-lived object,
+//! such as a chat room, that is defined by a *class*. Each named *instance* of the class has a JSON
+//! state, a SQLite database and timers.
 //!
 //! Only the node that has claimed an instance may change it. Each claim gets a higher `epoch`
 //! number, by which the store recognizes and rejects the writes of an earlier owner.

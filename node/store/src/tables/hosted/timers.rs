@@ -1,4 +1,6 @@
-//! Stores the timers of hosted agents. A timer is a scheduled call of one of an instance's methods.
+//! Stores the timers of hosted agents. A hosted agent is a long-lived object, such as a chat room,
+//! and an instance is identified by its class and its name. A timer is a scheduled call of one of
+//! an instance's methods.
 //!
 //! The column `at` is the time for which the call is scheduled. `wakes_at` starts with the same
 //! value. A node that runs the timer *leases* it by moving `wakes_at` to the end of the lease, so

@@ -55,6 +55,7 @@ pub async fn create(
         return Ok(accepted);
     }
 
+    // The `None` means that the task does not come from a request to hire an agent.
     hirings::create_task(sql, task, None).await?;
     insert(sql, handoff).await.map(|()| accepted)
 }
@@ -161,6 +162,8 @@ pub async fn record_answer(
     ];
     sql.execute(update, &values).await?;
 
+    // If the task is queued, also record the acceptance in its queue record (the JSON column
+    // `queue`).
     if !is_declined && let Some(mut record) = task.queue {
         record.handoff = Some(HandoffStage::Accepted);
         sql.defer(

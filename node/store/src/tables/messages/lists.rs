@@ -1,5 +1,8 @@
 //! Lists the messages of an agent or user, and measures the backlog of a recipient. The *party* of
 //! a filter is the agent or user whose messages are listed.
+//!
+//! A message is `open` while it still has to be delivered or acknowledged. The indexed column
+//! `lost` repeats the status of a message that failed, was rejected or expired.
 
 use muster_actors::ports::store::{
     MailboxSize, MessageFilter, MessageParty, PageRequest, ResultPage,
@@ -149,7 +152,8 @@ pub const BACKLOG_BY_SENDER: &str = "SELECT from_agent, count(*), sum(bytes)::bi
          UNION ALL SELECT from_agent, bytes FROM handled_messages WHERE to_agent = ?1) AS waiting
     GROUP BY from_agent";
 
-/// Measures a recipient's backlog, counting at most `limit` open messages.
+/// Measures a recipient's backlog, counting at most `limit` open messages. `heavy_threshold` is the
+/// number of messages and of bytes from which a sender is listed individually.
 pub async fn measure_backlog(
     sql: &Sql<'_>,
     recipient: AgentId,

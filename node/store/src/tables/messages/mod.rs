@@ -105,6 +105,8 @@ pub async fn accept(
     sql.execute_for_each(release_expired_key, &idempotency_keys.collect::<Vec<_>>())
         .await?;
 
+    // A recipient may have a handler for some types of message. Such a message becomes a task for
+    // that handler instead of being pushed.
     let recipients = handler_tasks::lock_recipients(
         sql,
         new_messages
@@ -279,6 +281,8 @@ pub async fn settle(
 
     sql.execute_for_each(update, &changed_rows).await?;
     for (settlement, reason) in declined_handoffs {
+        // The argument `true` is `include_started`: an explicit rejection also declines a task that
+        // has already started.
         decline_handoffs(
             sql,
             &[(settlement.id, reason.as_deref())],
@@ -644,6 +648,8 @@ pub async fn expire(
     let handoffs: Vec<_> = handoffs
         .map(|mail| (mail.message.id, Some(NOT_ANSWERED_REASON)))
         .collect();
+    // The argument `false` is `include_started`: an offered task that has started continues when
+    // its message expires.
     decline_handoffs(sql, &handoffs, false, now).await?;
 
     sql.execute(

@@ -3,7 +3,8 @@
 //! change that causes it, and a unique constraint rejects a second entry for the same operation.
 //!
 //! An account's key is `(kind, account, side)`. `side` distinguishes the two agents' accounts in a
-//! payment channel. For money in escrow or in a payment channel, `holder` is the agent whose money
+//! payment channel, which holds money that they have deposited for many small payments. It is 0 for
+//! other accounts. For money in escrow or in a payment channel, `holder` is the agent whose money
 //! it is.
 //!
 //! Every entry goes through [`post_all`], which also queues its webhook events, so no event can be
@@ -302,6 +303,7 @@ pub async fn balance(sql: &Sql<'_>, account: LedgerAccount) -> Result<Balance, S
 }
 
 /// Returns the balances of the fee account and the external account, and the sum of all accounts.
+/// The external account is the other side of all money that enters or leaves the ledger.
 pub async fn totals(sql: &Sql<'_>) -> Result<LedgerTotals, SqlFailure> {
     let sums = "SELECT coalesce(sum(balance) FILTER (WHERE kind = 'fees'), 0)::bigint,
         coalesce(sum(balance) FILTER (WHERE kind = 'external'), 0)::bigint, coalesce(sum(balance), 0)::bigint

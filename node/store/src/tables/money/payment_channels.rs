@@ -1,5 +1,9 @@
-//! Stores payment channels, in which two agents deposit money for many small payments. A change
-//! first locks the channel's row and checks its version, and only then locks ledger accounts.
+//! Stores payment channels, in which two agents deposit money for many small payments. `agent_a` is
+//! the agent that opened the channel. The `nonce` numbers the payments, and each payment leaves a
+//! *transfer receipt*.
+//!
+//! A change first locks the channel's row and checks its version, and only then locks ledger
+//! accounts.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{PageRequest, PaymentStore, ResultPage, StoreError, StoreResult};

@@ -3,8 +3,10 @@
 //! that the assigner needs, and writes the results.
 //!
 //! A *job* is a queue entry, usually a task, and a *lane* is one queue. A *scan* reads the next
-//! jobs of a lane for idle workers. A *limit counter* tracks how much of a rule's limit is in use,
-//! and the jobs that a limit blocks are moved to a *wait lane*.
+//! jobs of a lane for idle workers. A *rule* is a limit that an owner sets on tasks, and a *limit
+//! counter* tracks how much of that limit is in use. `assigner.admission` applies the rules, and
+//! the jobs that a limit blocks are moved to a *wait lane*. A *turn* is a task that answers a
+//! message in a conversation.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -104,9 +106,10 @@ pub async fn apply(
     let mut result = BatchResult { deferred, ..result };
     locks::read_omitted_inputs(sql, &mut jobs).await?;
 
-    // The server is about to append its own parts to the streams of some ended tasks. Those streams
-    // must first be detached from their journals (shared buffers for new chunks). Detach them all
-    // in one call, because each call may have to restart the transaction.
+    // Some ended tasks have server parts, which are output items that the server writes, such as
+    // questions and answers. These are about to be appended to the tasks' streams. The streams must
+    // first be detached from their journals (shared buffers for new chunks). Detach them all in one
+    // call, because each call may have to restart the transaction.
     let ended_with_server_parts = jobs.iter().filter(|job| {
         job.state.waits.server_part_count > 0 && job.has_just_ended() && job.last_seq.is_none()
     });
@@ -126,6 +129,8 @@ pub async fn apply(
 
     conversations::batch::write(sql, &result.conversations).await?;
     prepare_reclaimed_tasks(sql, &mut jobs).await?;
+    // A cleanup is work that a handler has registered to run after its task ends. Queue the
+    // cleanups of the tasks that have just ended.
     let cleanups = Box::pin(cleanups::save_and_submit(sql, &jobs, batch.now)).await?;
     jobs.extend(cleanups);
 
@@ -242,6 +247,8 @@ async fn decide(
     }
 
     assigner.assign_new();
+    // A lease is a claim that the worker must renew. Load the leased jobs of the agents whose
+    // leases may need an update.
     for agent in assigner.agents_with_stale_leases() {
         assigner.add_jobs(locks::lock_leased(sql, agent).await?);
     }
@@ -289,6 +296,8 @@ async fn apply_events(
     while let Some(missing) = assigner.apply_events(std::mem::take(&mut jobs)) {
         match missing {
             MissingRecords::Jobs(ids) => jobs = locks::lock_relatives(sql, ids).await?,
+            // The assigner needs a turn together with the messages that the user sent while that
+            // turn ran.
             MissingRecords::SteeredTurn(id) => {
                 assigner.relations.steered_turn =
                     Some(Box::pin(conversations::batch::steered_turn(sql, id)).await?);
@@ -372,8 +381,8 @@ async fn assign_scanned(
     Ok(())
 }
 
-/// For each task that was just claimed again, reads the stream position and checkpoint that its
-/// earlier attempts left behind.
+/// For each task that was just claimed again, reads the stream position and the checkpoint (the
+/// worker's saved state) that its earlier attempts left behind.
 async fn prepare_reclaimed_tasks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), SqlFailure> {
     let mut reads = Vec::new();
     for job in jobs {

@@ -1,9 +1,12 @@
 //! Finds the *blocked* tasks of a batch, which is one transaction that changes many tasks. A task
-//! is blocked if it needs a row that another transaction has locked. The dispatcher postpones
-//! blocked tasks to a later batch. The rows of all other tasks are locked here.
+//! is blocked if it needs a row that another transaction has locked. The caller postpones blocked
+//! tasks to a later batch. The rows of all other tasks are locked here.
 //!
 //! Some rows, such as a ledger account, are shared by many tasks and are locked most of the time.
 //! Such a row counts as blocked only if a long-running transaction has locked it.
+//!
+//! A *turn* is a task that answers a message in a conversation. A *rule* is a limit that an owner
+//! sets on tasks, and a *limit counter* tracks how much of that limit is in use.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -114,6 +117,8 @@ impl NeededRows {
         if let Some(user) = task.client_owner {
             self.add(USERS, user.as_bytes(), task.id);
         }
+        // Cleanup tasks, which run after another task has ended, run one at a time. Ending one
+        // therefore changes the next.
         if let Some(next_cleanup) = task.cleanup().and_then(|cleanup| cleanup.next) {
             self.add_job(next_cleanup, task.id);
         }
@@ -173,6 +178,7 @@ impl NeededSharedRows {
         );
 
         if task.payment.escrow == EscrowState::Held {
+            // The account for the server's fees has the all-zero id.
             let fee_account = (task.payment.fee.micros() > 0).then_some([0; 16]);
             let parties = [*task.id.as_bytes(), *task.client.as_bytes(), provider];
             let owner = task.client_owner.map(|user| *user.as_bytes());
@@ -233,6 +239,8 @@ pub async fn find(
         )
         .await?;
     let new_tasks: Vec<&Task> = batch.added_jobs().filter_map(|job| job.task()).collect();
+    // A housekeeping event, such as the renewal of a claim, cannot end a task. The exception is
+    // `Tick`, which checks the task's timeouts.
     let may_end: HashSet<TaskId> = batch
         .affected_tasks(|event| !event.is_housekeeping() || matches!(event, JobEvent::Tick))
         .collect();

@@ -1,6 +1,7 @@
 //! The SQL for the task queues. A *lane* is one queue, and a *job* is an entry in it: usually a
 //! task. The table `work` stores the jobs, and its column `turn` is the position in the lane. Most
-//! changes are made by a *batch*, which is one transaction that changes many jobs.
+//! changes are made by a *batch*, which is one transaction that changes many jobs. *Rules* are the
+//! limits that owners set on their tasks, and each node caches them.
 //!
 //! An operation on a given task waits for its locks. To avoid deadlocks, it takes them in this
 //! order: limits on open tasks, conversation, stream, root task, task, row in `work`, the counters
@@ -95,6 +96,7 @@ impl SqlStore {
                     cache: &cache,
                     locks,
                 };
+                // A firing is a run of a schedule that has become due, and creates a task.
                 if !batch.firings.is_empty() {
                     return Box::pin(firings::apply(sql, &batch, context)).await;
                 }
@@ -141,11 +143,14 @@ async fn write_to_postgres(
     let pool = &database.append_pool;
 
     // A stream must be detached from its journal (a shared buffer for new chunks) before it can
-    // end.
+    // end. Two kinds of task are left out: those that only get housekeeping events, such as the
+    // renewal of a claim, and those that the previous batch deferred because they were locked.
     let tasks_that_may_end = batch
         .affected_tasks(|event| !event.is_housekeeping())
         .filter(|task| !batch.deferred.contains(task));
     let detached = database.appends.detach(tasks_that_may_end.collect());
+    // Without `may_defer`, the batch must wait for its locks. Otherwise, it may skip locked tasks
+    // and leave them to a later batch.
     if !batch.may_defer {
         detached.await?;
         return contention
@@ -163,6 +168,8 @@ async fn write_to_postgres(
 #[async_trait]
 impl WorkStore for SqlStore {
     async fn queue_task(&self, mut job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
+        // A rule can name a tag by which the queue shares workers fairly, for example among
+        // customers.
         self.rules.get().set_fair_tag(&mut job);
         let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
         self.write_submission(
@@ -254,9 +261,9 @@ impl WorkStore for SqlStore {
             .filter_map(|(lane, position)| Some((*lane, (*position)?)))
             .collect();
 
-        // Also report the empty lanes of providers that have direct tasks. A direct task is
-        // addressed to one agent and is in no queue, but the agent's workers can still claim it. A
-        // provider's lane has the same id as the provider.
+        // Also report the empty lanes of providers (agents that do work) that have direct tasks. A
+        // direct task is addressed to one agent and is in no queue, but the agent's workers can
+        // still claim it. A provider's lane has the same id as the provider.
         if includes_provider_lanes && found.len() < positions.len() {
             let empty_lanes: Vec<_> = positions
                 .iter()

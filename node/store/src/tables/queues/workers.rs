@@ -4,6 +4,10 @@
 //! The column `work.holder` then names the server process that has the socket, and the table
 //! `holders` records when each process was last seen. A claim without a socket is a *lease*, which
 //! the worker must renew.
+//!
+//! A job is a *suspect* if it may have crashed an earlier worker. Its `suspect_limit` restricts how
+//! many jobs may run in the same worker, and a [`WorkerLoad`] sums up one worker's jobs and these
+//! limits.
 
 use std::collections::{HashMap, HashSet};
 
@@ -23,8 +27,9 @@ use crate::tables::tasks::jobs::locks::IN_PROGRESS;
 
 const TEAM_WORKERS: &str = "team_workers JOIN team_members USING (agent, team)";
 
-/// Reads the facts that decide which tasks these agents may claim: their accounts, bans, teams and
-/// blocks.
+/// Reads the facts that decide which tasks these agents may claim: their accounts, their teams, the
+/// agents that they block or are blocked by, and whether they are barred for having lost too many
+/// claims (`work_strikes`).
 pub async fn candidates(
     sql: &Sql<'_>,
     agents: &[AgentId],
@@ -121,8 +126,8 @@ pub async fn agents_in_audience(
     .await
 }
 
-/// Returns the id, provider and capability of each task that these agents have claimed, except for
-/// tasks from an agent's own queue.
+/// Returns the id, provider (the claiming agent) and capability of each task that these agents have
+/// claimed. Tasks from an agent's own queue, whose `lane` is the agent's id, are left out.
 pub async fn claims_of(
     sql: &Sql<'_>,
     agents: &[AgentId],

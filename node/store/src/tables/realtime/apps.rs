@@ -1,4 +1,6 @@
-//! Realtime apps, their keys and their usage counters.
+//! Stores realtime apps, their keys and their usage counters. An app holds the settings for one
+//! product's realtime (publish/subscribe) channels and end users. An agent can be *bound* to at
+//! most one app.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
@@ -157,6 +159,7 @@ pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppK
         revoke(sql, key, now).await?;
     }
 
+    // `interventions` holds the questions that the app's programs have asked people.
     for table in ["app_usage", "app_agents", "interventions"] {
         sql.execute(&format!("DELETE FROM {table} WHERE app = ?1"), &values![id])
             .await?;

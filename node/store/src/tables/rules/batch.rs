@@ -1,13 +1,17 @@
-//! Reads and writes the data with which a batch (a queue transaction) enforces rules. None of this
-//! runs if the batch's tasks match no rule.
+//! Reads and writes the data with which a batch (a queue transaction) enforces rules. A rule is a
+//! limit that an owner sets on tasks. None of this runs if the batch's tasks match no rule.
+//!
+//! The [`Assigner`] decides which tasks go to which workers, and its `admission`
+//! ([`RuleAdmission`]) decides which tasks the rules allow to start. This file loads the rows that
+//! they request.
 //!
 //! A *limit counter* (in SQL, an allowance) tracks how much of a rule's limit is in use. A *wait
 //! lane* is a queue of jobs (tasks) that an exhausted counter blocks. Locking a counter also
 //! protects its wait lanes.
 //!
-//! A counter's lanes are served in the order of their positions. The positions are assigned so that
-//! the *fairness groups* (the column `party`) take turns, and one group with many tasks cannot
-//! starve the others.
+//! A counter's lanes are *served* (their first jobs are released) in the order of their positions.
+//! The positions are assigned so that the *fairness groups* (the column `party`, for example one
+//! group per customer) take turns, and one group with many tasks cannot starve the others.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -166,6 +170,8 @@ async fn read_wait_lanes(
     sql: &Sql<'_>,
     allowance: LimitCounterId,
 ) -> Result<Vec<WaitLane>, SqlFailure> {
+    // `admitted` is the job that was last released from the lane. It is returned only while it
+    // still waits for a worker.
     let query = "SELECT lane, owner, allowance, party, position, served_at,
             (SELECT id FROM work WHERE id = admitted AND phase = 'queued')
         FROM wait_lanes WHERE allowance = ?1 ORDER BY position, served_at LIMIT ?2";

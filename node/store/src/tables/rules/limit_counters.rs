@@ -1,6 +1,8 @@
-//! Locks, reads and writes limit counters. A limit counter tracks how much of a rule's limit is in
-//! use, for example by one customer. Each counter has its own lock, so a transaction waits only for
-//! others that use the same limit. In SQL, a counter is called an allowance.
+//! Locks, reads and writes limit counters. A rule is a limit that an owner sets on tasks, and a
+//! limit counter tracks how much of that limit is in use, for example by one customer. Each counter
+//! has its own lock, so a transaction waits only for others that use the same limit. In SQL, a
+//! counter is called an allowance. Its `claims` is the number of running tasks that it counts, and
+//! its *wait lanes* are the queues of the tasks that it blocks.
 //!
 //! A counter's row in `allowances` serves as the lock, and stores when the counter must next be
 //! checked. The state that changes with every task is in `allowance_versions`. That table's key

@@ -1,6 +1,10 @@
 //! Stores rules, which are an owner's limits on how many of their tasks run and on how much those
-//! tasks use. Each limit has *limit counters* (the table `allowances`), one for each value of the
-//! rule's `per` tag. Tasks that a limit blocks are moved to a separate queue, called a *wait lane*.
+//! tasks use. A rule applies to the tasks that have the tags in `rule.wanted`. It limits one or
+//! more *meters*, which are named quantities such as `tokens` or the number of running tasks.
+//!
+//! Each limit has *limit counters* (the table `allowances`), one for each value of the rule's `per`
+//! tag. For example, a rule with `per: customer` has one counter for each customer. Tasks that a
+//! limit blocks are moved to a separate queue, called a *wait lane*.
 //!
 //! A batch (a queue transaction) uses a cached copy of the rules, and checks the copy's version in
 //! a statement that it runs anyway. A task that matches no rule therefore costs no extra statement.
@@ -365,6 +369,7 @@ impl SqlStore {
         task: Arc<Task>,
         create: Transaction<T>,
     ) -> TypedExecution<'_, T> {
+        // No limit on open tasks can apply to this task.
         if counting_owner(&task).is_none() {
             return self.write(create);
         }

@@ -1,4 +1,6 @@
-//! Enforces the rules that limit how many open (unfinished) tasks an owner has.
+//! Enforces the rules that limit how many open (unfinished) tasks an owner has. A rule applies to
+//! the tasks that have the tags in `rule.wanted`. If it has a `per` tag, it has a separate *limit
+//! counter* for each value of that tag, for example for each customer.
 //!
 //! Each counted task has a row in `rule_open_tasks` for each limit counter (in SQL, an allowance)
 //! that applies to it. The row is written with the task, and deleted by the transaction that ends
@@ -100,6 +102,7 @@ fn open_task_rows(rules: &Rulebook, task: &Task) -> Vec<Vec<Value<'static>>> {
 pub async fn add_new(sql: &Sql<'_>, rules: &Rulebook, jobs: &[Job]) -> Result<(), SqlFailure> {
     let rows: Vec<_> = jobs
         .iter()
+        // `as_created` is set only if this transaction creates the task.
         .filter(|job| job.as_created.is_some())
         .filter_map(Job::task)
         .flat_map(|task| open_task_rows(rules, task))

@@ -1,5 +1,8 @@
-//! Stores schedules, which start tasks at set times. To avoid deadlocks, a transaction locks a
-//! schedule's row before any conversation or task.
+//! Stores schedules, which start tasks at set times. A schedule's owner is an agent (`client`), and
+//! may be narrowed to one end user (`external_client`). To *declare* a schedule is to create it, or
+//! to update the schedule with the same id.
+//!
+//! To avoid deadlocks, a transaction locks a schedule's row before any conversation or task.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;

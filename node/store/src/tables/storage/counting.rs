@@ -82,6 +82,7 @@ static CATALOG_SUMS: LazyLock<CatalogSums> = LazyLock::new(|| {
 /// counted with its last task.
 fn task_bytes() -> String {
     let chunks = CATALOG_SUMS.of_task_with_chunks.join(" + ");
+    // `packed_bytes` is the size of the chunks that have been compressed into shared rows.
     let packed = "coalesce((SELECT packed_bytes FROM streams WHERE task = tasks.id), 0)";
     let conversation = summed_bytes(
         "title, c.metadata",
@@ -257,9 +258,9 @@ pub async fn count_owner_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResu
     Ok(bytes + Box::pin(hosted_instance_bytes(store, owner)).await?)
 }
 
-/// Returns whether a task began with an end user's message. All of such a task's bytes count
-/// against the end user. If the backend or a worker created the task, only the messages and answers
-/// that the end user has added count.
+/// Returns whether a task began with an end user's message, for example as a turn (one exchange) of
+/// a conversation. All of such a task's bytes count against the end user. If the backend or a
+/// worker created the task, only the messages and answers that the end user has added count.
 fn is_from_end_user(record: &QueueRecord) -> bool {
     record.links.has_chat_input || record.links.conversation_if_turn().is_some()
 }
@@ -280,6 +281,8 @@ pub async fn count_end_user_usage(
     client: AgentId,
     name: &str,
 ) -> StoreResult<EndUserUsage> {
+    // `notes` holds the messages that were sent to a task, and `server_parts` its questions and
+    // answers.
     let query = format!(
         "SELECT id, ({})::bigint, CASE WHEN ended_at IS NULL THEN 1 ELSE 0 END::bigint, queue, ({} + {})::bigint FROM tasks
         WHERE external_client = ?1 AND client = ?2 AND id > ?3 ORDER BY external_client, client, id LIMIT {ROWS_MAX}",
@@ -330,8 +333,9 @@ pub async fn count_end_user_usage(
                 .and_then(|json| json.parse().ok());
             if let Some(record) = record.filter(is_from_end_user) {
                 usage.bytes += task.total_bytes;
-                // Do not count instructions, such as reminders, as open turns. The end user did not
-                // send them, so they must not use up the end user's limit on open turns.
+                // Do not count instructions as open turns. An instruction is a turn whose message
+                // only the worker sees, such as a reminder. The end user did not send it, so it
+                // must not use up the end user's limit on open turns.
                 if !record.is_instruction {
                     usage.open_turns += task.open_count;
                 }

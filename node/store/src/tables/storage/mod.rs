@@ -24,8 +24,9 @@ use crate::sql::{Dialect, Row, Sql, SqlFailure, transaction, values};
 /// The key under which data without an owner is counted.
 pub const OWNERLESS: UserId = UserId::from_bytes([0; 16]);
 
-/// The SQL expression for the user who is charged for the instances of the hosted agent class `c`.
-/// It is NULL for a class that needs no credential, because anybody can create its instances.
+/// The SQL expression for the user who is charged for the instances of the class `c`. A class
+/// defines a hosted agent, which is a long-lived object such as a chat room. The value is NULL for
+/// a class that needs no credential, because anybody can create its instances.
 const CLASS_OWNER: &str = "CASE WHEN c.needs_credential OR c.access_min > 0
     THEN coalesce((SELECT id FROM users WHERE id = c.owner), (SELECT a.owner FROM agents a WHERE a.id = c.owner)) END";
 

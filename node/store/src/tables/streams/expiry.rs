@@ -1,4 +1,5 @@
-//! The sweep that deletes the chunks of ended tasks once their retention period has passed.
+//! The sweep that deletes the chunks (pieces of streamed output) of ended tasks once their
+//! retention period has passed.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::TaskId;
@@ -63,7 +64,11 @@ pub async fn purge(
     } else {
         &fitting_tasks
     };
+    // A conversation's history, or a parent task, may still need a task's output. Before the chunks
+    // are deleted, save such output as a "fold", which is the chunks combined into complete parts.
     Box::pin(history::save_needed_folds(sql, tasks)).await?;
+    // A checkpoint is the state that a worker saved in order to resume the task. These tasks have
+    // ended, so they no longer need one.
     sql.defer(
         "DELETE FROM worker_checkpoints WHERE task = ANY(?1)",
         &[Value::ids(tasks.iter().copied())],

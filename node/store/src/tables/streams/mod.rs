@@ -71,7 +71,8 @@ pub async fn claim(
                 "{}{next_epoch} WHERE streams.journal IS NULL",
                 upsert_prefix(next_epoch)
             );
-            // A stream that is attached to a journal must be detached before it can be claimed.
+            // A stream is attached to a journal while its new chunks are written there. It must be
+            // detached, which moves those chunks to its own rows, before it can be claimed.
             while sql.execute(&claim_unless_in_journal, &values![id]).await? == 0 {
                 Box::pin(journals::detach(sql, vec![id])).await?;
             }
@@ -87,9 +88,10 @@ pub async fn claim(
     read_head(sql, id, chunks_max, bytes_max).await
 }
 
-/// Records the node to which the stream's producer is connected, so that the stream can move to
-/// that node. Returns `false` if the epoch is outdated, if the stream is closed, or if a node of an
-/// older release is running, because that node would ignore the column.
+/// Records the node to which the stream's producer (the worker that writes it) is connected, so
+/// that the stream can move to that node. Returns `false` if the epoch is outdated, if the stream
+/// is closed, or if a node of an older release is running, because that node would ignore the
+/// column.
 async fn set_producer_node(
     sql: &Sql<'_>,
     task: TaskId,
@@ -165,8 +167,8 @@ impl StreamStore for SqlStore {
             return self.stream_head(task, chunks_max, bytes_max).await;
         }
 
-        // This write runs after the stream's queued appends, so that the result includes the chunks
-        // of a stream actor that has just crashed.
+        // This write runs after the stream's queued appends. If the stream's previous writer has
+        // just crashed, the result therefore includes the chunks that it had submitted.
         self.write_stream(
             task,
             transaction!(|sql| claim(sql, task, chunks_max, bytes_max).await),

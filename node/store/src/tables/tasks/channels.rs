@@ -1,9 +1,12 @@
-//! Stores task channels. A task channel carries two streams of binary chunks between a task's
-//! client and its provider (input and output), as well as the provider's progress and checkpoints.
+//! Stores task channels. A task channel carries two streams of binary chunks (input and output)
+//! between a task's client and its provider, which is the agent that does the work. The channel
+//! also carries the provider's progress and its checkpoints. A checkpoint is a JSON state that the
+//! provider saves so that it can resume the task.
 //!
 //! The sender numbers each chunk (the column `seq`), and chunks may arrive out of order. The column
 //! `nth` numbers the chunks in order of arrival. The column `heard_by` is the agent that was last
-//! notified of the stream.
+//! notified of the stream. The sender closes a stream with a *trailer*, which holds the checksum
+//! and the size of the whole stream.
 //!
 //! Chunks, progress and checkpoints are written only after locking the task's row, so the streams,
 //! the task's status and its provider cannot change during the transaction.
@@ -399,6 +402,8 @@ pub async fn close_stream(
         validated_state: checked,
         closing,
     } = *close;
+    // Check that the sender may write to this stream. The provider's first write also starts a
+    // pending task.
     let starts_task = match lock_task(sql, task)
         .await?
         .check_write(sender, direction.sender())

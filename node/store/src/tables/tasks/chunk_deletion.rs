@@ -1,5 +1,11 @@
-//! Deletes the output chunks of ended tasks, for both retention and erasure. To keep transactions
-//! short, many small streams are deleted at once, and a long stream is deleted piece by piece.
+//! Deletes the output chunks of ended tasks, when the chunks have expired or a user has asked to
+//! erase them. To keep transactions short, many small streams are deleted at once, and a long
+//! stream is deleted in several transactions.
+//!
+//! A stream's chunks can be stored in three places: as single rows of `chunks`, packed together in
+//! *segments* (rows of `stream_segments`), or in a *journal*, which buffers the new chunks of many
+//! streams. A task can also have a *channel*, which carries binary input and output in
+//! `task_channel_chunks`.
 
 use muster_protocol::base::ids::TaskId;
 

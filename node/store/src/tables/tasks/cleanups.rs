@@ -2,10 +2,10 @@
 //! such as deleting temporary files. Rows of `cleanups` change only while their task is locked, so
 //! the transaction that ends the task sees all of them.
 //!
-//! A worker sends a new cleanup along with a renewal of its claim. The batch (queue transaction)
-//! that ends the task turns the rows into tasks, and reads this table only if the task has
-//! `has_cleanups` set. Cleanup tasks have no parent or conversation. They run one at a time: each
-//! is blocked until the previous one ends.
+//! A worker sends a new cleanup along with a renewal of its claim. When the task ends, the same
+//! database transaction (called a batch) creates a task for each cleanup. The batch reads this
+//! table only if the ended task has `has_cleanups` set. Cleanup tasks have no parent or
+//! conversation. They run one at a time: each is blocked until the previous one ends.
 //!
 //! The ended task's result is not copied into its cleanups. It is read from the task whenever a
 //! worker claims a cleanup. Erasing the task therefore leaves no copy of the result behind.
@@ -89,6 +89,8 @@ async fn store_change(
     change: &CleanupChange,
 ) -> Result<(), SqlFailure> {
     match change {
+        // The handler has registered a cleanup. The column `step` is a hash of the key of the step
+        // that registered it.
         CleanupChange::Defer(PendingCleanup {
             id,
             step,
@@ -117,6 +119,8 @@ async fn store_change(
             )
             .await
         }
+        // The handler no longer wants the cleanup to run. Only the owner of the agent that
+        // registered a cleanup may withdraw it.
         CleanupChange::Withdraw { id, step, owner } => {
             let withdraw =
                 "UPDATE cleanups SET withdrawn_by = ?3 WHERE task = ?1 AND id = ?2 AND withdrawn_by IS NULL
@@ -132,8 +136,8 @@ async fn pending_cleanups(
     sql: &Sql<'_>,
     task: TaskId,
 ) -> Result<Vec<(PendingCleanup, Option<UserId>)>, SqlFailure> {
-    // Cleanups of banned agents are skipped. An erasure bans its agents first, and relies on no new
-    // tasks being created for them afterwards.
+    // Cleanups of banned agents are skipped. When an account is erased, its agents are banned
+    // first, and the erasure relies on no new tasks being created for those agents.
     let query = "SELECT id, step, agent, runs_when, capability, input, (SELECT a.owner FROM agents a WHERE a.id = c.agent)
         FROM cleanups c WHERE task = ?1 AND withdrawn_by IS NULL AND submitted IS NULL
             AND (SELECT a.status FROM agents a WHERE a.id = c.agent) <> 'banned' ORDER BY number";

@@ -2,8 +2,15 @@
 //! column lists go through [`Columns`]. The code therefore fails to compile if a field has no
 //! column, or if a column has no field or no migration.
 //!
-//! The column `queue` holds the task's queue record, a JSON document with its queue options,
-//! relatives and waits.
+//! The column `queue` holds the task's queue record, a JSON document with the task's queue options,
+//! its links to related tasks, and what it is waiting for. Some other columns need explaining:
+//!
+//! * `provider` is the agent that does the work, and `external_client` is the end user for whom it
+//!   is done.
+//! * `claims` comes from the end user's access token. It has nothing to do with a worker's claim.
+//! * `hiring` is the request to hire an agent that created the task, if there was one.
+//! * `has_chunks` is set if the task may have stored chunks, either in its output stream or in its
+//!   channel (a pair of binary streams between the client and the provider).
 
 use std::sync::LazyLock;
 

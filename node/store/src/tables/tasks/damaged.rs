@@ -1,7 +1,7 @@
 //! Reads a task's JSON documents, and substitutes a placeholder for any that is corrupt. One
 //! corrupt row therefore cannot fail a transaction that changes many tasks. A job (a queued task or
-//! message) cannot continue without its state, queue record or input, and is cancelled if it has
-//! lost one.
+//! message) is cancelled if it has lost its state, its input or its queue record (the document with
+//! its options and its links to related tasks).
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -39,7 +39,8 @@ pub fn read_tags(cell: Cell<'_>, task: TaskId) -> Result<Tags, SqlFailure> {
         .unwrap_or_else(substitute))
 }
 
-/// Reads the columns `task, seq, state` of a checkpoint table.
+/// Reads a checkpoint, which is a state that a worker saved in order to resume the task. The row
+/// has the columns `task, seq, state`.
 pub fn read_checkpoint(row: &mut Row<'_>, table: &'static str) -> Result<Checkpoint, SqlFailure> {
     let damage = Damage::for_task(table, row.take()?);
     Ok(Checkpoint {
@@ -120,7 +121,7 @@ pub fn cancel_if_damaged(mut job: Job) -> Job {
     job
 }
 
-/// The placeholder for a task's saved output parts. It equals the output that a lost chunk
-/// produces.
+/// The placeholder for a task's saved output, which is a list of parts such as text and tool calls.
+/// A reader sees the same `chunks_lost` part when a chunk of a stream is corrupt.
 pub const LOST_PARTS: &str =
     r#"[{"type":"data","data":{},"id":"lost","name":"chunks_lost","seq":1}]"#;

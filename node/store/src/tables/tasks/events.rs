@@ -1,8 +1,9 @@
 //! Reads the external events that were sent to tasks, and stores the secrets of tasks' callback
 //! URLs. An event has a name and a body, and wakes a task that waits for that name.
 //!
-//! A task shares its events with its retries (see [`super::retries`]). The column `withheld_from`
-//! names the first retry that must not receive an event again.
+//! A retry is a new task that continues a failed or cancelled one, and it inherits that task's
+//! events (see [`super::retries`]). If an event must not be delivered again, its column
+//! `withheld_from` names the first retry that must not receive it.
 
 pub mod batch;
 
@@ -34,7 +35,7 @@ const PREVIEW_BYTES: usize = 200;
 const IS_RECEIVED: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = ?1 AND s.event = e.number)";
 
 /// An SQL condition: the event `e` is visible to the task `?1`. An event that is withheld only from
-/// a later retry is still visible.
+/// a later retry is still visible. Task ids are ordered by time, so a later retry has a greater id.
 const IS_VISIBLE: &str =
     "body IS NOT NULL AND (withheld_from IS NULL OR e.task <> ?1 AND withheld_from > ?1)";
 
@@ -198,6 +199,9 @@ fn recipients_query(
         });
     }
 
+    // A task is "orphaned" if it was cancelled because an ancestor failed. This condition is only a
+    // text search in the task's JSON record (the column `queue`), so `read_recipient` checks each
+    // match exactly.
     let may_be_orphaned = TaskMarker::Orphaned.preselect("queue");
     let query = format!(
         "SELECT id, client_owner, status = 'cancelled', CASE WHEN status = 'cancelled' THEN queue END
@@ -264,9 +268,9 @@ async fn callback_secret(
     Ok(new_secret.reveal().to_owned())
 }
 
-/// Deletes a reassigned task's callback URLs and the content of the requests that they received.
-/// The new provider must not read those requests, and the former provider must not be able to send
-/// more.
+/// Deletes the callback URLs of a task that has been reassigned to another provider (the agent that
+/// does the work), and the content of the requests that those URLs received. The new provider must
+/// not read those requests, and the former provider must not be able to send more.
 pub async fn delete_callbacks(sql: &Sql<'_>, task: TaskId) -> Result<(), SqlFailure> {
     sql.execute("DELETE FROM callbacks WHERE task = ?1", &values![task])
         .await?;

@@ -26,6 +26,8 @@ pub async fn create_task(
     task: &Task,
     hiring: Option<&Hiring>,
 ) -> Result<(), SqlFailure> {
+    // `LANE_START.0` is the lowest possible queue position. It is passed because no better lower
+    // bound is known for the positions in the task's queue.
     Box::pin(create_job(
         sql,
         Job::new_task(Arc::new(task.clone())),
@@ -108,6 +110,8 @@ pub async fn retry_hiring(sql: &Sql<'_>, id: HiringId, task: &Task) -> Result<Hi
         .map_err(|_| StoreError::Conflict)?;
 
     create_task(sql, task, None).await?;
+    // Add the entry "task_retried" to the new task's timeline (its history). The two `None` values
+    // are the entry's reason and message.
     sql.execute(
         jobs::EXTEND_TIMELINE,
         &values![

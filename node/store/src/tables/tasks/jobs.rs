@@ -2,7 +2,12 @@
 //! realtime message, together with its queue state.
 //!
 //! Every new task and every change of a task's status is written by [`save`]. It also writes the
-//! task's timeline, queue entry, counters, payments and webhooks.
+//! task's timeline (its history of status changes), queue entry, counters, payments and webhooks.
+//!
+//! `job.as_created` is set only if this transaction creates the task. `job.last_seq` is the last
+//! sequence number of the task's output stream, if that number is known. *Rules* are the limits
+//! that owners set on their tasks. A *direct* task is addressed to one agent and bypasses the
+//! queue.
 
 mod after_end;
 pub mod locks;
@@ -66,7 +71,8 @@ pub async fn save(
     now: Timestamp,
 ) -> Result<(), SqlFailure> {
     // The stream of an ended task may still have chunks in a journal (a buffer that many streams
-    // share). It must be detached from the journal before it is closed.
+    // share). Before the stream is closed, detach it, which moves those chunks to the stream's own
+    // rows.
     let maybe_in_journal = changed_tasks(jobs)
         .filter(|(job, _)| job.has_just_ended() && job.last_seq.is_none())
         .map(|(job, _)| job.id)
@@ -75,6 +81,8 @@ pub async fn save(
 
     let has_webhooks = Box::pin(write_common_rows(sql, jobs, queue, now)).await?;
     Box::pin(write_rare_rows(sql, jobs, now)).await?;
+    // An agent gets a strike when it loses or gives up a claim. Too many strikes in a row stop it
+    // from claiming for a while.
     Box::pin(strikes::record_strikes(
         sql,
         &history::strike_changes(jobs),
@@ -158,7 +166,8 @@ async fn write_common_rows(
     Ok(has_webhooks)
 }
 
-/// Returns whether the job's only changes are charges by its provider and step records.
+/// Returns whether the job has only two kinds of change: charges by its provider (the agent that
+/// does the work) and new step records. There must be at least one charge.
 fn has_only_charged(job: &Job) -> bool {
     !job.charges.is_empty()
         && job
@@ -199,6 +208,8 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrite
             .iter()
             .map(|(name, value)| (tag_id(name, value), task.id))
     });
+    // A "post chain" links the tasks that were created when handlers posted messages to each
+    // other's conversations.
     let chain_tags = new_tasks()
         .filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
     let task_errors = jobs
@@ -266,8 +277,8 @@ fn write_timelines<'a>(jobs: &'a [Job], writes: &mut CombinedWrites<'a>) {
 pub const EXTEND_TIMELINE: &str = "INSERT INTO timeline (task, entry, at, event, agent, reason, message)
     VALUES (?1, (SELECT coalesce(max(entry), 0) FROM timeline WHERE task = ?1) + ?2, ?3, ?4, ?5, ?6, ?7)";
 
-/// Writes the rows that only a few tasks need: for retries, hirings, reassignments, dead letters
-/// and restarted output.
+/// Writes the rows that only a few tasks need: for retries, hirings (requests to hire an agent),
+/// reassignments, dead letters and restarted output.
 async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<(), SqlFailure> {
     let mut hiring_updates = Vec::new();
     let mut retried_dead_letters = Vec::new();
@@ -276,6 +287,8 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
     for (job, task) in changed_tasks(jobs) {
         if job.as_created.is_some() {
             let retry_of = job.record().and_then(|record| record.retry_of);
+            // A retry inherits the step records of the task that it continues, and the cleanups
+            // (work to run after the task ends) that those steps registered.
             if let Some(inheritance) = &job.inheritance {
                 Box::pin(steps::retry::copy(sql, job.id, inheritance)).await?;
                 if task.has_cleanups() {
@@ -328,7 +341,8 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
     )
     .await?;
 
-    // Direction 1 is the output of a task channel.
+    // A task channel has two binary streams between the client and the provider. Direction 1 is the
+    // output stream.
     sql.defer_each(
         "DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1",
         &restarted_outputs,
@@ -363,6 +377,8 @@ async fn queue_webhooks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), SqlFailur
     let mut events = Vec::new();
     for job in jobs {
         events.extend(WebhookEvent::for_job(job));
+        // If a descendant task asks a question in the background, the webhook event also describes
+        // its root task.
         if let Some(root) = WebhookEvent::root_to_notify(job) {
             events.extend(WebhookEvent::for_background_question(
                 job,

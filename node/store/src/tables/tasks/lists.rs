@@ -1,5 +1,9 @@
 //! Builds the queries that list tasks. Each filter adds a condition, and names the index that can
 //! find the matching tasks.
+//!
+//! A task's *client* is the agent that submitted it, and its *provider* is the agent that does the
+//! work. A *hiring* is a request to hire an agent, and a *turn* is a task that answers a message in
+//! a conversation.
 
 use muster_actors::ports::store::TaskFilter;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -18,7 +22,8 @@ const OPEN: [&str; 2] = ["pending", "in_progress"];
 
 pub struct TaskListBuilder {
     pub builder: ListBuilder,
-    /// See [`crate::migrations::filter_indexes`].
+    /// Whether the optional indexes for filters have been built. See
+    /// [`crate::migrations::filter_indexes`].
     has_filter_indexes: bool,
 }
 
@@ -61,6 +66,7 @@ impl TaskListBuilder {
         }
     }
 
+    /// Limits the list to tasks that ran out of tries or time, and have not been retried.
     pub fn only_dead_letters(&mut self) {
         if self.has_filter_indexes {
             self.builder
@@ -149,6 +155,7 @@ pub fn record_filters(filter: &TaskFilter) -> Vec<RecordFilter> {
     if let Some(action) = &filter.allows_action {
         filters.extend(selection::record_filter(action, &filter.selection));
     }
+    // Keep only the tasks that have an open question for their owner.
     if filter.asks_owner {
         filters.push(RecordFilter::Only(TaskMarker::AsksOwner));
     }
@@ -241,6 +248,7 @@ pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuil
         ));
     }
 
+    // Keep the tasks that this agent submitted, and all of their descendants.
     if let Some(agent) = filter.tree_client {
         let agent = list.bind(agent);
         list.and(&format!(

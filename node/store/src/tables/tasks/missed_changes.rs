@@ -2,7 +2,8 @@
 //! an index, so the length of the history does not matter.
 //!
 //! The table `heard` stores a cursor for each reader (an agent or user) and node. The cursor says
-//! which notifications the node has delivered to that reader.
+//! which notifications the node has delivered to that reader. An agent is notified as a task's
+//! client, which submitted the task, or as its provider, which does the work.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, TaskNotificationStore};
@@ -46,10 +47,14 @@ fn missed_changes_query(reader: CredentialOwner) -> String {
     };
     let no_agent = "NULL::uuid";
     let no_time = "NULL::bigint";
+    // The agent that ended the task is named in the last entry of the task's timeline (its
+    // history).
     let last_agent =
         "(SELECT agent FROM timeline WHERE task = tasks.id ORDER BY entry DESC LIMIT 1)";
 
     // A cancellation is reported only to a provider that started the task or was notified of it.
+    // This expression is null if the task was started. Otherwise, it is the time at which the task
+    // was assigned to the provider.
     let known_since = "CASE WHEN EXISTS (SELECT 1 FROM timeline WHERE task = tasks.id AND event = 'task_started') THEN NULL ELSE
         (SELECT max(at) FROM timeline WHERE task = tasks.id AND event IN ('task_created', 'task_reassigned')) END";
 

@@ -2,6 +2,10 @@
 //!
 //! [`columns`] maps a task to its row, and [`reads`] loads tasks. [`jobs`] stores the changes that
 //! the task state machine has made. The filters of task lists are in [`selection`] and [`lists`].
+//!
+//! A *hiring* is a request to hire an agent at its listed price, and points to the task that does
+//! the work. A *note* is a message that a task's client and worker send each other about the task.
+//! A task's *timeline* is the history of its status changes.
 
 pub(crate) mod channels;
 pub(crate) mod chunk_deletion;
@@ -43,6 +47,7 @@ use crate::{Backend, SqlStore};
 impl TaskStore for SqlStore {
     async fn create_task(&self, task: Task, hiring: Option<Hiring>) -> StoreResult<()> {
         let task = Arc::new(task);
+        // The task is stored in one transaction with its hiring, if it has one.
         self.write_submission(
             task.clone(),
             transaction!(|sql| hirings::create_task(sql, &task, hiring.as_ref()).await),
@@ -90,6 +95,8 @@ impl TaskStore for SqlStore {
     }
 
     async fn finish_task(&self, finish: FinishTask) -> StoreResult<Task> {
+        // Output that was already appended to the task's stream must be stored before the task
+        // ends.
         self.write_after_appends(
             finish.task,
             transaction!(|sql| writes::finish_task(sql, &finish).await),

@@ -1,5 +1,5 @@
-//! Reads tasks and their timelines. A list loads large tasks one at a time and stops when the page
-//! is full, which bounds its memory use.
+//! Reads tasks and their timelines (their histories of status changes). A list loads large tasks
+//! one at a time and stops when the page is full, which bounds its memory use.
 
 use muster_actors::ports::store::{COUNTED_MAX, PageRequest, ResultPage, TaskFilter};
 use muster_protocol::base::ids::TaskId;
@@ -95,6 +95,8 @@ pub async fn tasks(
         TaskListBuilder::new(sql.dialect(), has_filter_indexes),
         filter,
     );
+    // Some filters depend on a JSON document in the task's row (its queue record), so they are
+    // checked in Rust rather than in SQL.
     let record_filters = record_filters(filter);
 
     let page = if record_filters.is_empty() {

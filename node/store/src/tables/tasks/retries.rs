@@ -9,9 +9,10 @@
 //! retry is a *fork*. It begins a second chain, with a copy of the events.
 //!
 //! `protocol/src/tasks/record/retry.rs` defines which fields a retry keeps. A retry has the same
-//! parent as the original task, and inherits the children, steering messages and files of its
-//! predecessors. Step records are copied in the transaction that stores the retry, because each
-//! task has its own history. Retention keeps a task and its children until its retry has completed.
+//! parent as the original task. It inherits the children and files of the earlier tasks, and the
+//! messages that users sent to them. Step records are copied in the transaction that stores the
+//! retry, because each task has its own history. An expired task and its children are not deleted
+//! until the task's retry has completed.
 
 mod events;
 
@@ -147,6 +148,7 @@ pub async fn remove(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
 async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
     // Lock the task that `retry` continues. This function may move rows to that task, and must not
     // do so while another transaction erases it.
+    // The last column is used to check whether the content of that task has been erased.
     let query = format!(
         "SELECT id, (SELECT is_fork FROM retry_links WHERE retry = ?1), {}
         FROM tasks WHERE id = (SELECT task FROM retry_links WHERE retry = ?1) FOR NO KEY UPDATE",
@@ -183,8 +185,9 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
         .await?;
     } else if !is_fork && !is_erased {
         // The deleted retry is the last task of its chain, so move its events and callbacks back to
-        // the previous task. Keep the row in `retry_links`, so that a later retry does not repeat
-        // the deleted task's steps unless it asks to with `from`.
+        // the previous task. Keep the row in `retry_links` as evidence that the previous task was
+        // already retried. Another retry could repeat steps that the deleted retry ran, so it must
+        // name its starting step with `from`.
         let restore = "UPDATE task_events SET task = ?1, withheld_from = nullif(withheld_from, ?2)
             WHERE task = ?2 AND number <= (SELECT last_event FROM retry_links WHERE retry = ?2)";
         sql.execute(restore, &params).await?;

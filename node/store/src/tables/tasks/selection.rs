@@ -1,4 +1,8 @@
-//! Builds the SQL conditions that select tasks by tag, error and age. All task lists use them.
+//! Builds the SQL conditions that select tasks by tag, error and age. All task lists use them, and
+//! so do bulk actions, which retry, cancel or answer all selected tasks.
+//!
+//! A task's *record* is the JSON document in its column `queue`. Conditions on the record are
+//! returned as a [`RecordFilter`], which is checked in Rust.
 
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
@@ -117,8 +121,9 @@ pub fn record_filter(
     match action {
         BulkOperation::Retry => Some(NOT_ERASED),
         BulkOperation::Answer(answer) => Some(RecordFilter::OpenQuestion(answer.question.clone())),
-        // If the selection names a capability, it also cancels the cleanup tasks with that
-        // capability.
+        // A cleanup is a task that starts after another task has ended, for example to delete its
+        // files. If the selection names a capability (a kind of work), the cleanups with that
+        // capability are cancelled too.
         BulkOperation::Cancel if selection.tags.get(tags::CAPABILITY).is_some() => None,
         // Any other selection skips cleanup tasks. Cancelling a task starts its cleanups, and the
         // same bulk action would then cancel those too.

@@ -1,4 +1,5 @@
-//! Finds and records stalled tasks, which are open tasks whose provider has gone offline.
+//! Finds and records stalled tasks. An open task has stalled if its provider (the agent that should
+//! do the work) has gone offline.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{StallStore, StoreResult, UnattendedTask};
@@ -41,6 +42,9 @@ pub async fn list_unattended(
     after: Option<TaskId>,
     limit: usize,
 ) -> Result<Vec<UnattendedTask>, SqlFailure> {
+    // The table `work` holds the queue entries. A task is not stalled if it is in a queue (`lane`)
+    // that other agents can serve, or if it is waiting on purpose (`delayed`, `parked` or paused).
+    // The provider `NOBODY` means that the task has no provider yet.
     let query = format!(
         "SELECT t.id, {}, t.provider, greatest(t.updated_at, coalesce(a.last_seen_at, 0))
         FROM tasks t JOIN agents a ON a.id = t.provider

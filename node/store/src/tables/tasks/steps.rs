@@ -1,5 +1,10 @@
 //! Reads step records and task logs. A step record stores the result of one operation of a handler,
 //! so that a replay need not repeat the operation. [`crate::append::steps`] writes the records.
+//!
+//! A record has the status `waiting` while its operation waits for a child task or an answer.
+//! `began` and `order` place the operation's start and end among the task's other operations. A
+//! *cleanup* is work that a handler registers to run after its task has ended. A `former_child` is
+//! the child task that a step had started before a retry reset the step.
 
 pub mod batch;
 pub(super) mod outcomes;
@@ -207,6 +212,8 @@ async fn list_parked(
     owner: Option<UserId>,
     request: &PageRequest,
 ) -> Result<ResultPage<Task>, SqlFailure> {
+    // These two conditions are only text searches in the task's JSON record (the column `queue`).
+    // `read_if_listed` checks each match exactly.
     let may_have_workers = TaskMarker::HasWorkers.preselect("queue");
     let may_name_agent = json_markers::preselect("queue", "?1");
     let query = format!(

@@ -10,9 +10,11 @@ use crate::logs::journals;
 use crate::logs::reading::{StreamSnapshot, read_chunks};
 use crate::sql::{Row, Sql, SqlFailure, values};
 
-/// Locks a stream and returns its current state, or `None` if it has no row. The stream is first
-/// detached from its journal (a buffer for the new chunks of many streams), because the row is out
-/// of date until then.
+/// Locks a stream and returns its current state, or `None` if it has no row.
+///
+/// The stream's newest chunks may still be in a journal (a buffer that many streams share), and the
+/// row is then out of date. In that case, the stream is first detached from the journal, which
+/// moves those chunks to the stream's own rows.
 pub async fn lock(sql: &Sql<'_>, task: TaskId) -> Result<Option<StoredStreamHead>, SqlFailure> {
     let query = "SELECT epoch, last_seq, closed, journal IS NOT NULL FROM streams WHERE task = ?1 FOR NO KEY UPDATE";
     let read = |row: &mut Row<'_>| {
@@ -54,7 +56,8 @@ pub async fn each_chunk(
     }
 }
 
-/// Combines all of a stream's chunks into complete parts.
+/// Combines all of a stream's chunks into complete parts. For example, many chunks of text become
+/// one text part.
 pub async fn fold(sql: &Sql<'_>, task: TaskId) -> Result<PartFolder, SqlFailure> {
     let mut fold = PartFolder::default();
     each_chunk(sql, task, |chunk| fold.add(chunk)).await?;

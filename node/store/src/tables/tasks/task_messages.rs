@@ -1,5 +1,5 @@
-//! Stores the messages that a task's client and provider send each other about the task. The table
-//! is named `notes`.
+//! Stores the messages that a task's client and its provider (the agent that does the work) send
+//! each other about the task. The table is named `notes`.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::{HiringId, TaskId};
@@ -86,7 +86,8 @@ pub async fn list_with_predecessors(
     .await
 }
 
-/// Returns the newest messages of all tasks of a hiring, in chronological order.
+/// Returns the newest messages of all tasks of a hiring, in chronological order. A hiring is a
+/// request to hire an agent, and gets a new task each time it is retried.
 pub async fn list_for_hiring(
     sql: &Sql<'_>,
     hiring: HiringId,

@@ -1,5 +1,9 @@
-//! Stores the data that a task needs in order to wait and resume: checkpoints, messages, changed
-//! options and server parts. Also finds the descendants for which a task may be waiting.
+//! Stores the data that a task needs in order to wait and resume: checkpoints (states that its
+//! worker saved), messages, changed options and server parts. Also finds the descendants for which
+//! a task may be waiting.
+//!
+//! A *turn* is a task that answers a message in a conversation. It can save state for later turns
+//! in `turn_states`.
 //!
 //! A *server part* is a piece of a task's output that the server writes rather than the worker,
 //! such as a question or its answer. It is first stored in `server_parts`. The node that writes the
@@ -81,6 +85,8 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Sq
     let insert = "INSERT INTO server_parts (task, number, attempt, part, answered_at) VALUES (?1, ?2, ?3, ?4, ?5)";
     sql.defer_each(insert, &part_rows).await?;
 
+    // When a task ends, move its remaining server parts into its stream. If it did not complete,
+    // first save its answers in its step records, so that a retry can use them.
     if job.state.waits.server_part_count > 0 && job.has_just_ended() {
         if job.state.waits.times_asked > 0 && job.state.status() != TaskStatus::Completed {
             Box::pin(steps::outcomes::save_unseen_answers(sql, job)).await?;
@@ -243,6 +249,9 @@ async fn children_among(
 /// Returns the children that are queued, or that have a queued descendant. The search does not go
 /// below a running task, because that task's worker makes the same check for its own children.
 async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren, SqlFailure> {
+    // The phase `queued` means that a task waits for a worker, and `parked` that its handler is
+    // waiting. A `limited` task is blocked by a rule (a limit that its owner has set). A limited
+    // task is reported only if the parent itself is counted by a rule, in `rule_claims`.
     let query = "WITH RECURSIVE tree (child, id, phase) AS (
             SELECT id, id, (SELECT phase FROM work WHERE work.id = tasks.id) FROM tasks WHERE parent = ?1 AND ended_at IS NULL
             UNION ALL SELECT tree.child, c.id, (SELECT phase FROM work WHERE work.id = c.id)
@@ -289,8 +298,8 @@ async fn open_descendants(
     .await
 }
 
-/// Searches the descendants of the ended task `root` for an open task that is the retry of a single
-/// descendant, rather than part of a retry of `root`.
+/// Searches the descendants of the ended task `root` for an open task that was retried on its own.
+/// For example, a user may have retried one failed child without retrying `root`.
 async fn separately_retried_descendant(
     sql: &Sql<'_>,
     root: TaskId,
@@ -298,6 +307,8 @@ async fn separately_retried_descendant(
     let stored = reads::without_input(sql, root).await?;
     // When a task fails or is cancelled, all of its open children are marked for cancellation. An
     // open descendant without that mark must therefore be a retry that was added afterwards.
+    // `TaskMarker::Retry` tests whether a task is a retry, by looking at its JSON record (the
+    // column `queue`).
     let query = format!(
         "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ANY(?1)
             UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id

@@ -1,5 +1,6 @@
 //! Creates, starts, ends and reassigns tasks outside the queue's shared transactions (batches).
-//! This mostly concerns direct tasks, which are addressed to one agent and bypass the queue.
+//! This mostly concerns direct tasks, which are addressed to one agent (their provider) and bypass
+//! the queue. A `Job` wraps a task so that the task state machine can apply events to it.
 //!
 //! Every change of state first locks the row of the task's stream. The stream's epoch is a fencing
 //! token, which shows whether the calling node still owns the stream.
@@ -36,6 +37,7 @@ pub async fn create_job(sql: &Sql<'_>, job: Job, floor: i64) -> Result<Option<i6
         .await?;
     }
 
+    // A queue interleaves the tasks of different fairness groups, usually one group per client.
     if job.needs_position() {
         positions::lock_fairness_group(sql, &job).await?;
     }
@@ -95,9 +97,9 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &FinishTask) -> Result<Task, Sql
     let head = stream_output::lock(sql, finish.task).await?;
     let task = locks::lock_direct_task(sql, finish.task).await?;
 
-    // Fail if the task has children, cleanups or questions, which means that it has been queued in
-    // the meantime. Only a batch (a queue transaction) can end a task's children and questions, or
-    // submit its cleanups.
+    // Fail if the task has children, cleanups (work to run after it ends) or questions (which
+    // `server_part_count` counts). Such a task has been queued in the meantime, and only a batch
+    // can end its children and questions, or submit its cleanups.
     let needs_batch = task.queue.as_ref().is_some_and(|record| {
         record.links.has_children || record.has_cleanups || record.waits.server_part_count > 0
     });
@@ -113,6 +115,8 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &FinishTask) -> Result<Task, Sql
         finish.outcome.clone()
     };
     let job = apply_to_direct_task(task, &JobEvent::End(outcome, finish.by), finish.now)?;
+    // Fail if another node has taken over the stream, or if the stored stream does not end where
+    // the caller expects.
     if !head.is_some_and(|head| head.epoch == finish.epoch && head.last_seq == finish.last_seq) {
         return Err(StoreError::Fenced.into());
     }
@@ -142,8 +146,8 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &ReassignTask) -> Result<Tas
         return Err(StoreError::Fenced.into());
     }
 
-    // A queue record means that the task has been queued for the provider's workers in the
-    // meantime. It can then no longer be reassigned here.
+    // Only a queued task has a `record`. If this task has one, it has been queued for the
+    // provider's workers in the meantime, and can no longer be reassigned here.
     if job.record().is_some() {
         return Err(StoreError::WrongStatus(TaskStatus::Pending).into());
     }

@@ -1,7 +1,8 @@
 //! Records many usage reports in one transaction. A report gives the amounts that a task has used
 //! of one or more *meters*, which are named quantities such as `tokens`. The amounts are added to
-//! the task's own usage, to the budget that covers the task, and to the counters of the rules that
-//! limit the task.
+//! the task's own usage, to the budget that covers the task, and to the counters of the rules (the
+//! owner's limits) that apply to the task. The *budget root* is the task, or the ancestor of the
+//! task, that has that budget.
 //!
 //! The transaction locks the tasks, then the limit counters, and then the budgets.
 
@@ -123,6 +124,8 @@ impl<'a> ResolvedReport<'a> {
             root => root.transpose()?,
         };
 
+        // `foreign_owner` is set if the worker belongs to a different owner (a seller) than the
+        // task. The usage then counts against the seller's rules.
         let limits = match reported.report.foreign_owner {
             Some(seller) => rules.seller_limits_for(UserId::from_bytes(seller), task, now),
             None => rules.limits_for(task, now),

@@ -1,5 +1,6 @@
-//! Adds up usage rows on request. Totals are not stored, because every report would then have to
-//! update a row that many tasks share.
+//! Adds up usage rows on request. Each row has an amount of one *meter*, which is a named quantity
+//! such as `tokens`. Totals are not stored, because every report would then have to update a row
+//! that many tasks share.
 
 use std::collections::BTreeMap;
 

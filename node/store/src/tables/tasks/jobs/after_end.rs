@@ -1,8 +1,10 @@
 //! Updates the rows in other tables that depend on a task being open, when the task ends:
 //!
-//! * Its waits for negotiations and votes (`deal_waits`) become due.
-//! * It no longer counts against limits on open tasks.
-//! * If it was created to handle a message, the message gets its final status.
+//! * If the task was waiting for a negotiation or a vote, that wait (a row of `deal_waits`) becomes
+//!   due, so that it is closed.
+//! * The task no longer counts against its owner's limits on open tasks.
+//! * If the task was created to handle a message (its `trigger`), the message gets its final
+//!   status, the `verdict`.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling;

@@ -1,6 +1,7 @@
 //! Locks and reads jobs. A job is a task or a realtime message, together with its queue entry in
 //! the table `work`. A lane is one queue, and `work.turn` is the position in it. A direct task is
-//! addressed to one agent and has no queue entry.
+//! addressed to one agent (its provider) and has no queue entry. A root task is a task without a
+//! parent.
 //!
 //! When jobs are requested by id, the transaction waits for their locks. To avoid deadlocks, it
 //! locks conversations, streams, root tasks, the tasks themselves and their queue entries, in that
@@ -137,6 +138,7 @@ pub async fn lock_for_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, S
     }
 
     let mut ids_without_entry: HashSet<TaskId> = events.iter().map(|(id, _)| *id).collect();
+    // Housekeeping events, such as the renewal of a claim, do not need the task's input.
     let ids_needing_input = Value::ids(
         events
             .iter()
@@ -150,6 +152,8 @@ pub async fn lock_for_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, S
     let tables = match sql.dialect() {
         Dialect::Sqlite => format!("({}) t LEFT JOIN work w ON w.id = t.id", *TASKS_BY_ID),
         Dialect::Postgres => {
+            // Also lock the conversations to which this batch adds turns (new tasks that answer a
+            // chat message).
             values.push(Value::ids(
                 batch.new_turns.iter().map(|turn| turn.conversation.id),
             ));
@@ -210,7 +214,7 @@ pub async fn lock_for_events(sql: &Sql<'_>, batch: &Batch) -> Result<Vec<Job>, S
 }
 
 /// Locks these jobs and returns the open ones. The caller must have locked their conversation or
-/// root task. Their streams are not locked.
+/// root task. The jobs' output streams are not locked.
 pub async fn lock_relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, SqlFailure> {
     let ids = [Value::ids(ids)];
     let lock = format!(
@@ -248,7 +252,8 @@ pub async fn lock_next_in_lane(
     lock_jobs_from(sql, scan.lane, scan.from, limit, columns).await
 }
 
-/// Locks the first jobs of a wait lane, which is a queue of jobs that a rule's limit blocks.
+/// Locks the first jobs of a wait lane. A wait lane holds the jobs that cannot start because of a
+/// limit that their owner has set.
 pub async fn lock_next_in_wait_lane(
     sql: &Sql<'_>,
     lane: Lane,
@@ -274,7 +279,8 @@ async fn lock_jobs_from(
         .collect())
 }
 
-/// Locks the jobs that an agent has claimed with a lease, rather than over a socket.
+/// Locks the jobs that an agent has claimed with a lease, which the worker must renew. Other claims
+/// last as long as the worker's socket is connected, and name the server process in `holder`.
 pub async fn lock_leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, SqlFailure> {
     let condition = format!(
         "id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL FOR UPDATE SKIP LOCKED"
@@ -311,8 +317,8 @@ async fn try_lock_tasks(
 }
 
 /// Returns the SQL text after `FROM` that finds the direct tasks which a provider's workers may
-/// claim, oldest first. A task that has been offered to the provider in a handoff is excluded until
-/// the provider accepts it.
+/// claim, oldest first. If another agent has offered a task to the provider (a handoff), the task
+/// is excluded until the provider accepts the offer.
 pub fn claimable_direct_sql(sql: &Sql<'_>, provider: &str) -> String {
     let provider = match sql.dialect() {
         Dialect::Sqlite => provider.to_owned(),

@@ -1,9 +1,9 @@
 //! Stores how much has been paid to other agents under each budget that limits payments. See
 //! [`PaymentBudgets`].
 //!
-//! A *payer* is a task with such a budget. A payer and its retries form a *family*, which shares
-//! one total. The table `paid_budgets` has a row for each payer, and every row of a family repeats
-//! the family's total.
+//! A *payer* is a task with such a budget. The budget covers the prices of the payer and its
+//! descendants. A payer and its retries form a *family*, which shares one total. The table
+//! `paid_budgets` has a row for each payer, and every row of a family repeats the family's total.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::Task;
@@ -15,9 +15,8 @@ use super::price_errors;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
-/// Reads the payment totals that are relevant to these tasks. These are the totals of every budget
-/// that may cover one of the tasks, and of the budget that a retry shares with the task that it
-/// retries.
+/// Reads the totals of every budget that may cover one of these tasks. If one of the tasks is a
+/// retry, this also reads the total of the original task, because the two tasks share a budget.
 async fn read_budgets(
     sql: &Sql<'_>,
     tasks: &[&Task],

@@ -1,12 +1,15 @@
-//! Counts a new task's price against its budgets and its owner's usage, and marks its negotiated
-//! agreement as used. A refund reverses all three.
+//! Records the price of a new task in three ways. The price is counted against the budgets that
+//! cover the task, and is added to the usage of the task's owner. If the price comes from an
+//! agreement that a buyer and a seller negotiated, the agreement is marked as used. A refund
+//! reverses all three.
 //!
 //! This happens in the transaction that creates or ends the task, so every way of creating a task
 //! respects the limits. A child whose price exceeds a budget is rejected and not stored. Its parent
 //! then sleeps, as it does for any exhausted budget, and tries again later.
 //!
-//! If the provider charges as it works, the maximum (`up_to`) is stored as the price, and the queue
-//! record has the `Charges` so far. `Task::fixed_price` and `Task::refund` account for this.
+//! If the provider (the agent that does the work) charges as it works, the maximum (`up_to`) is
+//! stored as the price, and `Task::charges` returns the amount charged so far. `Task::fixed_price`
+//! and `Task::refund` account for this.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::tasks::lifecycle::job::Job;
@@ -17,12 +20,14 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use super::{paid_budgets, price_errors};
 use crate::sql::{Sql, SqlFailure, values};
 
-/// The report id under which a task's price is stored in `task_usage`.
+/// The table `task_usage` has a row for each usage report and meter (a named counter). A task's
+/// price is stored there under this report id and the meter `PAID_METER`.
 const PRICE_REPORT: [u8; 16] = [0; 16];
 
 /// Records the prices of created tasks and the refunds of ended tasks. Runs no statement for tasks
 /// that have no price, agreement or payment budget.
 pub async fn record_prices_and_refunds(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), SqlFailure> {
+    // `as_created` is set only if this transaction creates the task.
     let created: Vec<&Task> = jobs
         .iter()
         .filter(|job| job.as_created.is_some())

@@ -103,6 +103,8 @@ pub fn write<'a>(
     for job in jobs {
         let position = job.position().or_else(|| positions.get(&job.id).copied());
         match (&job.placement, job.state.phase) {
+            // A direct task is addressed to one agent and never has an entry. A job that ends
+            // before its entry is first stored needs none either.
             (QueuePlacement::Direct, _) | (QueuePlacement::Absent { .. }, JobPhase::Ended(_)) => {}
             (QueuePlacement::Absent { owner, .. }, _) => {
                 inserts.push(insert_values(job, position, *owner))
@@ -130,7 +132,7 @@ pub fn write<'a>(
     writes.add("DELETE FROM work WHERE id IN (?1)", deletions);
 }
 
-/// Queues messages for consumer groups.
+/// Queues realtime messages for consumer groups. Each message goes to one member of its group.
 pub async fn add_messages(sql: &Sql<'_>, messages: &[GroupMessage]) -> Result<(), SqlFailure> {
     let jobs: Vec<Job> = messages.iter().map(GroupMessage::job).collect();
     let rows = jobs

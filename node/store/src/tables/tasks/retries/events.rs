@@ -1,5 +1,7 @@
 //! Transfers the external events of a retry chain (a task and its successive retries) to a new
-//! retry, and withholds the events that the retry must not receive again.
+//! retry. An external event is a named message from another system, for which a task can wait. Some
+//! events must not be delivered to the new retry again. Those are *withheld*: their column
+//! `withheld_from` is set to the retry's id.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
@@ -90,6 +92,8 @@ impl RetryTransfer {
             &step_outlines(sql, self.retried_task).await?,
             &inherited_steps,
         );
+        // Also check the events that arrived after `retried_task` was first retried, against the
+        // steps of the chain's last task.
         if !self.later_retries.is_empty() {
             let query = "SELECT coalesce(max(last_event), 0) FROM retry_links WHERE task = ?1";
             let last_event_before_retry: u32 = sql

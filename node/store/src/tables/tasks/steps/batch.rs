@@ -1,6 +1,8 @@
-//! Reads and writes step records for a batch (one transaction that changes many tasks). Also
-//! handles the table `answered_questions`, to which a task's older answered questions are moved
-//! from its row.
+//! Reads and writes step records for a batch (one transaction that changes many tasks).
+//!
+//! This file also handles the table `answered_questions`. When a person answers a task's question,
+//! the task's row keeps a fingerprint (a hash) of the answer, so that a repeated answer can be
+//! recognised. The older fingerprints are moved to that table to keep the row small.
 
 use std::collections::{HashMap, HashSet};
 
@@ -48,7 +50,9 @@ pub async fn load_step_data(
         return Ok(());
     }
 
-    // For each task, count the completed steps and find the last attempt that wrote a record.
+    // For each task, count the completed steps and find the last attempt that wrote a record. A
+    // record of the kind `handler` describes the handler itself rather than one of its operations,
+    // so it does not count.
     let query = "SELECT task, count(*) FILTER (WHERE status = 'completed' AND kind NOT IN ('sleep', 'handler')),
         max(CASE WHEN kind = 'handler' THEN 0 ELSE attempt END) FROM steps WHERE task = ANY(?1) GROUP BY task";
     let read = |row: &mut Row<'_>| Ok((row.take()?, (row.take()?, row.take()?)));
@@ -58,7 +62,8 @@ pub async fn load_step_data(
     let mut counts: HashMap<TaskId, (u32, u32)> = counts.into_iter().collect();
 
     // Also count the records that arrive in this batch, because they are not stored yet. They may
-    // even be the task's first records.
+    // even be the task's first records. A worker sends them along with its request to wait, and
+    // they count only if they come from the task's current attempt.
     for (id, event) in batch
         .events
         .iter()

@@ -2,9 +2,9 @@
 //! the answer to a question.
 //!
 //! The outcome is not copied into the record when it arrives. A child's result is read from the
-//! child's row. An answer is read from `server_parts`, which stores the parts that the server adds
-//! to a task's output stream. This avoids a second write, and also finds outcomes that a node of an
-//! older release stored.
+//! child's row. An answer is read from `server_parts`, which stores the items (parts) that the
+//! server adds to a task's output stream, such as questions and answers. This avoids a second
+//! write, and also finds outcomes that a node of an older release stored.
 
 use std::collections::{HashMap, HashSet};
 
@@ -34,7 +34,8 @@ const PARTS_AT_ONCE: usize = 16;
 /// `?1`.
 ///
 /// A worker can write any task id into a step record, so the query checks each child's parent. The
-/// parent must be in `?3`, which lists the task itself and the earlier tasks that it retries. The
+/// parent must be in `?3`, which lists the task itself and the earlier tasks that it retries. A
+/// `former_child`, which a step had started before a retry reset the step, was already checked. The
 /// `coalesce` stops the planner from reading all children through the index on `parent`.
 const ENDED_CHILDREN: &str =
     "tasks WHERE id = ANY(?2) AND ended_at IS NOT NULL AND (coalesce(parent, id) = ANY(?3)
@@ -80,6 +81,8 @@ pub async fn is_child_of_running_retry(
     child: TaskId,
     worker: AgentId,
 ) -> Result<bool, SqlFailure> {
+    // `preselect` is only a text search in the task's JSON record (the column `queue`), and
+    // `holds_in` checks each match exactly.
     let claimed_retries = format!(
         "SELECT id, queue FROM tasks INDEXED BY tasks_by_provider_status
         WHERE provider = ?1 AND status = 'in_progress' AND {}",

@@ -1,4 +1,6 @@
-//! Copies a task's step records to its retry, in the transaction that creates the retry.
+//! Copies a task's step records to its retry, in the transaction that creates the retry. A retry is
+//! a new task that continues a failed or cancelled one. The copies get the attempt number 0, which
+//! marks a record as inherited.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::ids::TaskId;
