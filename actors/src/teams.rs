@@ -432,7 +432,7 @@ impl Teams {
         }
 
         // A task opens this vote and waits for its result. The opener can then vote only through a
-        // registered vote handler, so it abstains if it has none.
+        // registered vote handler, so without one the vote may close without its ballot.
         if let TeamAction::OpenVote(
             _,
             request @ VoteRequest {

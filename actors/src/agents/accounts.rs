@@ -1,8 +1,8 @@
 //! Manages users, credentials and stream tickets. Revoking a credential here also closes its
 //! connections on every node.
 //!
-//! A *stream ticket* lets a client that cannot send a credential read the output of one task. A
-//! *session* is a short-lived credential.
+//! A *stream ticket* lets a client that cannot send a credential read the output of one task.
+//! A *session* is a credential that an agent obtains by authenticating with its key.
 
 use std::sync::Arc;
 

@@ -2,8 +2,8 @@
 //! [`muster_protocol::cluster::usage`]).
 //!
 //! Each node enforces the limits on sockets, requests and output chunks locally, and adds the usage
-//! that the other nodes report. A `Tenant` is the class of customer that determines which limits
-//! apply to a credential.
+//! that the other nodes report.
+//! A `Tenant` is the customer behind a credential, such as a user, and determines its limits.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

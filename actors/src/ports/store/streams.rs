@@ -4,8 +4,8 @@
 //! Only one node writes to a stream. That node first claims the stream and gets a new *epoch*
 //! (ownership number), and the store rejects writes that have an older epoch.
 //!
-//! A *checkpoint* is state that a worker saves, so that a later attempt can continue from it. A
-//! `step` part is a chunk that marks the end of one step's output.
+//! A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
+//! A `step` part is a chunk that marks a point from which any worker can continue.
 
 use std::sync::Arc;
 
