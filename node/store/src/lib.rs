@@ -287,6 +287,9 @@ impl Store for SqlStore {
             .await
     }
 
+    /// A feature is blocked while an older release may still use the store. That is so if the
+    /// upgrade can still be rolled back (it has not been finalized), or if an older node is running
+    /// in the cluster. A "format" is a version of the PostgreSQL schema.
     async fn is_feature_blocked(
         &self,
         feature: Feature,

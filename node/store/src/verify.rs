@@ -108,6 +108,8 @@ pub async fn verify(sql: &Sql<'_>, found: &mut DamageSet) -> Result<(), SqlFailu
     Box::pin(check_other_json(sql, found)).await
 }
 
+/// Checks the states that the turns of conversations have saved. Each state is stored as a delta
+/// from an earlier state, its base, which must exist too.
 async fn check_turn_states(sql: &Sql<'_>, found: &mut DamageSet) -> Result<(), SqlFailure> {
     if !has_column(sql, "turn_states", "delta").await? {
         return Ok(());
@@ -180,7 +182,8 @@ async fn check_journals(sql: &Sql<'_>, found: &mut DamageSet) -> Result<(), SqlF
     Ok(())
 }
 
-/// Checks the chunks that are stored in compressed segments.
+/// Checks the chunks that are stored in segments. A segment is a run of one stream's chunks,
+/// compressed into one row.
 async fn check_segments(
     sql: &Sql<'_>,
     coverage: &mut ChunkCoverage,

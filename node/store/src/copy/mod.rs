@@ -200,10 +200,14 @@ async fn transfer(
 
 /// Adjusts the data that SQLite and PostgreSQL store differently.
 async fn adapt_to_dialect(target: &Sql<'_>) -> Result<(), SqlFailure> {
+    // Journals (PostgreSQL's temporary storage for new chunks) are not copied, so clear the
+    // references to them.
     target
         .execute_batch("UPDATE streams SET newest_journal = NULL WHERE newest_journal IS NOT NULL")
         .await?;
     crate::migrations::filter_indexes::create(target).await?;
+    // A stream's epoch increases whenever a node takes ownership of the stream. The target must
+    // issue higher epochs than all copied streams have.
     let epoch = target
         .count("SELECT coalesce(max(epoch), 0) + 1 FROM streams", &[])
         .await?;

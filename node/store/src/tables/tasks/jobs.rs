@@ -208,8 +208,8 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrite
             .iter()
             .map(|(name, value)| (tag_id(name, value), task.id))
     });
-    // A "post chain" links the tasks that were created when handlers posted messages to each
-    // other's conversations.
+    // A post chain is a sequence of conversation tasks, each started by a message that the previous
+    // task posted. The tasks of one chain share a tag.
     let chain_tags = new_tasks()
         .filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
     let task_errors = jobs
@@ -377,8 +377,7 @@ async fn queue_webhooks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), SqlFailur
     let mut events = Vec::new();
     for job in jobs {
         events.extend(WebhookEvent::for_job(job));
-        // If a descendant task asks a question in the background, the webhook event also describes
-        // its root task.
+        // If a descendant asks a question after its root task has ended, notify the root's client.
         if let Some(root) = WebhookEvent::root_to_notify(job) {
             events.extend(WebhookEvent::for_background_question(
                 job,
