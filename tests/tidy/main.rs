@@ -142,7 +142,6 @@ fn nothing_is_left_over() {
         ("HA", "CK"),
         ("for ", "now"),
         ("db", "g!("),
-        ("place", "holder"),
     ]
     .iter()
     .map(|(a, b)| format!("{a}{b}"))

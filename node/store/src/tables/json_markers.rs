@@ -18,8 +18,8 @@ use muster_protocol::tasks::record::questions::Respondent;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 
 use crate::damage::Damage;
-use crate::sql::{SqlFailure, Value};
 use crate::sql::row::Cell;
+use crate::sql::{SqlFailure, Value};
 
 /// Returns the SQL condition that the JSON in `column` contains the text `marker`, which is given
 /// as an SQL expression. The caller must check each matching row against its parsed document.
@@ -27,9 +27,9 @@ pub fn preselect(column: &str, marker: &str) -> String {
     format!("strpos({column}, {marker}) > 0")
 }
 
-/// Parses `tasks.queue`. Returns `None` if the task has no record, or if the record is damaged, which
-/// is reported. Fails if the record is valid JSON of an unknown shape, because a newer node may have
-/// written it, and skipping the task would hide it.
+/// Parses `tasks.queue`. Returns `None` if the task has no record, or if the record is damaged,
+/// which is reported. Fails if the record is valid JSON of an unknown shape, because a newer node
+/// may have written it, and skipping the task would hide it.
 fn parse_record(cell: Cell<'_>) -> Result<Option<QueueRecord>, SqlFailure> {
     match cell {
         Cell::Null => Ok(None),

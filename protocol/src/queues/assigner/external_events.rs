@@ -32,7 +32,10 @@ impl Assigner<'_> {
                 .add(event, task, &self.batch.limits)?;
 
         if matches!(arrival, EventArrival::New(_)) {
-            job.apply_signal(Signal::ExternalEventStored(event.name.clone()), self.batch.now);
+            job.apply_signal(
+                Signal::ExternalEventStored(event.name.clone()),
+                self.batch.now,
+            );
         }
 
         self.result.deliveries.push(EventDelivery {

@@ -167,8 +167,8 @@ pub struct JobState {
     /// The attempt that last sent output on the task's channel.
     #[serde(rename = "output_of")]
     pub(super) last_output_attempt: u32,
-    /// The workers that may not claim the job for now. Each entry has the agent, its socket if any,
-    /// and the time at which the exclusion ends.
+    /// The workers that currently may not claim the job. Each entry has the agent, its socket if
+    /// any, and the time at which the exclusion ends.
     #[serde(rename = "shunned")]
     pub(super) excluded: Vec<(AgentId, Option<u64>, Timestamp)>,
     /// This field is stored in the task's record rather than with the rest of the state.

@@ -188,7 +188,7 @@ pub async fn erase_some(
         let ended_tasks = ended.into_iter().map(|candidate| candidate.task).collect();
         Box::pin(erase_tasks(sql, ended_tasks)).await?;
     } else if let Some((first_task, _)) = chunk_counts.first() {
-        // The first task alone has too many chunks, so delete only some of them for now.
+        // The first task alone has too many chunks, so this transaction deletes only some.
         Box::pin(chunk_deletion::delete_oldest_chunks(
             sql,
             *first_task,

@@ -33,10 +33,7 @@ pub async fn load_step_data(
         // An attempt count of 0 does not prove that the task has never run. The agent to which a
         // task is addressed can work on the task and start a wait without claiming it.
         let has_run = job.state.attempt > 0
-            || matches!(
-                event,
-                JobEvent::WorkerCall(_, _, WorkerAction::Wait(_))
-            );
+            || matches!(event, JobEvent::WorkerCall(_, _, WorkerAction::Wait(_)));
         if !job.state.status().is_final() && has_run && job.state.may_end_attempt(event, batch.now)
         {
             ending_attempts.insert(*id);
