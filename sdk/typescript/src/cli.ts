@@ -1,8 +1,9 @@
-// To host agents is to connect to the Muster server and run named instances of their classes in this process, which is
-// called the host. A parked task is a task that waits without a worker.
 #!/usr/bin/env node
 // The `muster-agents` command. It hosts a Cloudflare Workers project or the agents that a file exports, or checks a
 // worker.
+//
+// To host agents is to connect to the Muster server and run named instances of their classes in this process, which is
+// called the host. A parked task is a task that waits without a worker.
 
 import { parseArgs } from "node:util";
 import { hostFile, loadFile } from "./hosted/agent-file.js";
