@@ -32,8 +32,8 @@ export async function openRun(client: UserClient, target: string, input: RunInpu
 }
 
 /**
- * Yields a run's events up to its last one. Throws `Unavailable` if the stream is interrupted earlier, and the signal's
- * reason if it aborts.
+ * Yields a run's events until the run ends. Throws `Unavailable` if the stream breaks before that. If `signal` is
+ * aborted, throws the signal's reason.
  */
 export async function* eventsOf(request: PendingRequest, signal: AbortSignal): AsyncGenerator<RunEvent, void> {
   signal.addEventListener("abort", request.close);

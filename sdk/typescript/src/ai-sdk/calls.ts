@@ -10,8 +10,8 @@ import { extra } from "./parts.js";
 const bigintAsText = (_: string, value: unknown): unknown => (typeof value === "bigint" ? `${value}` : value);
 
 /**
- * Converts a value to JSON as the AI SDK does for a page or a model. A tool with `toModelOutput` may also return a
- * `bigint`.
+ * Converts a value to JSON, as the AI SDK does before sending it to a web page or a model. A `bigint` becomes a string,
+ * because a tool that has `toModelOutput` is allowed to return one.
  */
 export const asJson = <Value>(value: Value): Value =>
   JSON.parse(JSON.stringify(value, bigintAsText) ?? "null") as Value;
@@ -32,7 +32,10 @@ export function limitDepth(value: unknown, levels = LEVELS_MAX): unknown {
 /** Converts a tool's result for use in a part. */
 export const displayable = (value: unknown): unknown => limitDepth(asJson(value));
 
-/** Update a tracker only outside steps. A replay skips finished steps, and would otherwise reach a different state. */
+/**
+ * Tracks which tool calls still lack their complete arguments or their result in the task's stream. Never update it
+ * inside a step, because a replay skips finished steps and would miss the update.
+ */
 export class ToolCallTracker {
   readonly #incomplete = new Set<string>();
   readonly #withoutResult = new Set<string>();

@@ -25,8 +25,8 @@ class AgentFailed extends Fatal {}
 class ProviderBusy extends Retry {}
 
 /**
- * Whether an error must be passed on to Muster's worker. The failure of a sub-agent is not passed on, because the
- * calling model gets it as an ordinary tool error.
+ * Whether an error must be passed on to Muster's worker unchanged. The result is false for the failure of a sub-agent
+ * that a tool runs. The calling model receives such a failure as an ordinary tool error.
  */
 const isForMuster = (error: unknown): boolean =>
   (error instanceof Retry || error instanceof Interrupted || error instanceof Fatal) &&
@@ -49,7 +49,10 @@ export function throwFatalIfSdkError(error: unknown): never {
   throw ai.AISDKError.isInstance(error) && !ai.DownloadError.isInstance(error) ? asFatal(error) : error;
 }
 
-/** Providers nest their error object in different ways. */
+/**
+ * Whether an error has one of the `PERMANENT_CODES`. Nested objects are searched too, because each provider puts the
+ * code in a different place.
+ */
 function hasPermanentCode(error: unknown, levels = 3): boolean {
   if (!isFields(error) || levels < 0) return false;
   const nested = [error.data, error.error, error.response];
@@ -83,7 +86,10 @@ interface RecordedError {
   text: string;
 }
 
-/** Captures the outcome of a function whose errors the AI SDK handles. Only Muster's own errors fail the step. */
+/**
+ * Runs a function and returns its result or error as data, so that the AI SDK can handle the error later. Errors that
+ * are meant for Muster's worker, such as `Fatal`, are rethrown and fail the step.
+ */
 export async function outcomeOf<Value>(work: () => Value | PromiseLike<Value>): Promise<Outcome<Value>> {
   try {
     return { value: await work() };

@@ -8,7 +8,10 @@ export type ModelOutput = ToolResultPart["output"];
 const base64 = (data: unknown): string =>
   typeof data === "string" ? data : Buffer.from(data as Uint8Array).toString("base64");
 
-/** Returns the URL of a file or of its `data`. It is empty for a file that only its provider can read. */
+/**
+ * Returns a file's URL. For inline content, that is a `data:` URL. Returns an empty string for a file that only the
+ * model provider can read.
+ */
 export function urlOf({ data, url, text }: Fields, mediaType: string): string {
   if (typeof url === "string" || url instanceof URL) return String(url);
   if (isFields(data) && "type" in data) return urlOf(data, mediaType);

@@ -54,7 +54,8 @@ export async function readMessages(
   const savedMessages = messages.map((message) => mapItems(message, withUrl));
   const inputMessages = typeof input === "string" ? [{ role: "user", content: input } as const] : input;
 
-  // The later messages are loaded first, because the newest files have priority within the size limit.
+  // Load the newer messages before the files of the saved messages. All files share one size limit, and the newest
+  // files should get the space first.
   const later =
     inputMessages ??
     withUniqueCallIds(messagesOf(await readHistory(attempt, { after: upto }, attachments)), savedMessages);
@@ -70,9 +71,9 @@ export async function readMessages(
 }
 
 /**
- * Converts a history to the AI SDK's messages. Consecutive user messages are normally merged. If the previous message
- * may have been rejected by a guardrail, a placeholder answer is inserted to keep it separate. Otherwise the guardrail
- * would reject the merged message too, in this turn and in all later turns.
+ * Converts a history to the AI SDK's messages. Consecutive user messages are normally merged. That is harmful if a
+ * guardrail rejected the first of them, because it would then reject the merged message in every later turn. In that
+ * case, a placeholder answer is inserted between the two messages.
  */
 function messagesOf(history: History): ModelMessage[] {
   // `suspect` marks a user message that a guardrail may have rejected.

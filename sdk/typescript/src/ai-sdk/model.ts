@@ -24,7 +24,9 @@ interface RecordedResponse {
 
 export interface ModelOptions {
   maxRetries: number;
-  /** Whether the SDK may repair or refine the model's calls. */
+  /**
+   * Whether the AI SDK may still change a tool call after the model has sent it, for example to repair its arguments.
+   */
   changesCalls: boolean;
 }
 

@@ -12,16 +12,16 @@ import { ask as askOne, type SendQuestion } from "../worker/operations/questions
 import type { ModelOutput } from "./files.js";
 import type { AgentRun } from "./run.js";
 
-/** The server's limit. */
+/** The server accepts at most this many questions in one request. */
 const QUESTIONS_PER_REQUEST = 32;
 
 type Call = TypedToolCall<ToolSet>;
 type Ask = (question: Fields) => Promise<Fields>;
 
 /**
- * Returns a function that asks questions, and sends concurrent questions in one request. They must arrive together,
- * because Muster's AI SDK endpoint ends its response at the first question. `useChat` would then never see the other
- * questions, and it sends no approval while any tool call is still open.
+ * Returns a function that asks questions. Concurrent questions are sent in one request, because Muster's AI SDK
+ * endpoint ends its response as soon as a question arrives. The page's `useChat` hook would never see questions that
+ * came later. It would then be stuck, because it sends no approval while any tool call is still open.
  */
 function batchedAsker(attempt: Attempt): Ask {
   const unsent: Fields[] = [];
@@ -88,8 +88,8 @@ async function answerTo(run: AgentRun, ask: Ask, call: Call, approvalId: string 
 
 function askForApproval(run: AgentRun, ask: Ask, { toolCallId, toolName, input }: Call): Promise<Fields> {
   const prompt = `Run ${toolName} with ${JSON.stringify(input)}?`;
-  // A quiet run has not written the tool call to the stream. Omit `call` in that case, so that the approval writes its
-  // own.
+  // `call` links the approval to a tool call in the stream. A quiet run has not streamed its tool call, so omit `call`.
+  // `ask` then writes a tool call for the approval.
   const call = run.isQuiet ? undefined : toolCallId;
   return ask({ kind: "approval", id: toolCallId, prompt, to: run.approver, call });
 }

@@ -52,7 +52,10 @@ function countsIn(event: Fields): Counts {
 
 export class ReportedUsage {
   readonly #counts = countsIn({});
-  /** Whether the SDK's own counts have arrived. They replace those of raw events. */
+  /**
+   * Whether the AI SDK has reported its own token counts. Those replace the counts that were read from the provider's
+   * raw events.
+   */
   isFinal = false;
 
   add(chunk: Chunk): void {

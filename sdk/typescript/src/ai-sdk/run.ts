@@ -98,7 +98,8 @@ export class AgentRun {
   }
 
   /**
-   * Writes parts inside a step of their own. Output outside a step is not allowed while other agents run in parallel.
+   * Writes parts to the task's stream. The write is wrapped in a step, because other agents may be running in parallel,
+   * and parallel code may write output only inside steps.
    */
   async writeInStep(parts: Part[], id = ""): Promise<void> {
     if (parts.length === 0) return;

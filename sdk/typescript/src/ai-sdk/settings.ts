@@ -115,7 +115,8 @@ function recordedSettings(run: AgentRun, settings: Settings, steering: Steering 
       const messages = message ? [...options.messages, message] : options.messages;
       const prepared = await prepareStep?.({ ...options, messages });
       const model = recordedModel(run, prepared?.model ?? options.model, { maxRetries, changesCalls });
-      // The SDK carries these messages forward to its later steps.
+      // If a steering message was added, return the extended `messages`. The AI SDK then uses them in its later steps
+      // too.
       return { ...prepared, model, ...(message && { messages: prepared?.messages ?? messages }) };
     },
   };

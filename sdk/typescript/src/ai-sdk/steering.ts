@@ -38,9 +38,8 @@ export class Steering {
 }
 
 async function takeUnread(attempt: Attempt): Promise<string> {
-  // `isReplaying` is true while the handler repeats work of an earlier attempt. This step can be new at such a point if
-  // steering was enabled after the task began. Take no messages then, because the next model response is a stored one,
-  // and no model would see the messages.
+  // Take no messages while the handler is replaying an earlier attempt. The next model response then comes from a
+  // record, so no model would see the messages. This case arises if steering was enabled after the task began.
   if (attempt.scope().path.some((scope) => scope.isReplaying)) return "";
   // `attempt.messageIds` holds the ids of the messages that the task has already read.
   const unread = (await readSteering(attempt)).filter(({ id }) => !attempt.messageIds.has(id));

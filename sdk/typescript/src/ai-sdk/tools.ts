@@ -74,8 +74,8 @@ function recordedTool(run: AgentRun, name: string, tool: Tool): Tool {
     return valueOf(recorded);
   }
 
-  // Prefer the recorded output. None exists if the tool was run by the provider or by the AI SDK itself (as its tool
-  // search is).
+  // Give the model the output that the tool's step has recorded. There is no such record if the provider or the AI SDK
+  // ran the tool itself. In that case, call the tool's own `toModelOutput`.
   const fromRecord: Tool["toModelOutput"] =
     toModelOutput && ((options) => forModel.get(options.toolCallId) ?? toModelOutput(options));
   return { ...wrapped, execute, toModelOutput: fromRecord } as Tool;

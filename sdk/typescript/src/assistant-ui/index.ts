@@ -1,4 +1,5 @@
-// `muster-agents/assistant-ui`: assistant-ui's AG-UI runtime with an end user's conversations as its threads.
+// `muster-agents/assistant-ui`: connects assistant-ui's AG-UI runtime to Muster. Each conversation of the end user
+// appears as one assistant-ui thread.
 
 "use client";
 

@@ -36,8 +36,8 @@ export class Thread {
   readonly #id: string;
   #page: Page | undefined;
   /**
-   * The last request that changes the conversation. These requests are sent one at a time, so that a stop request
-   * arrives after the run that it should stop, and before the next run.
+   * The promise of the latest request that changes the conversation. Each such request waits for the previous one. A
+   * stop request therefore always arrives after the run that it should stop, and before the next run.
    */
   #lastRequest: Promise<unknown> = Promise.resolve();
   #disconnects = 0;

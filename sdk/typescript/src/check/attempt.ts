@@ -49,7 +49,8 @@ function mustBeReached(record: StepRecord): boolean {
   // (`left_behind`), and an operation that ran in response to a failure (`cleanup`). The next try may not fail, and
   // would then skip that operation.
   if (record.kind === "message" || record.left_behind || record.cleanup) return false;
-  // Such a record only stores the id of a background task from `task.start`. No operation matches it.
+  // A record with this prefix only stores the id of a background task from `task.start`. It belongs to no operation, so
+  // a replay never reaches it.
   if (record.key.startsWith(STARTED_CHILD_PREFIX)) return false;
   return isOpen(record) || record.state?.idempotency_key !== undefined || isFinished(record);
 }
@@ -101,7 +102,7 @@ export class CheckAttempt extends Attempt {
     void this.#handle(handler);
   }
 
-  /** `deadline` is a time of `performance.now()`. */
+  /** Waits until the handler has stopped or the deadline has passed. `deadline` is a time of `performance.now()`. */
   async untilStopped(deadline: number): Promise<void> {
     while (!this.hasStopped && performance.now() < deadline) await this.changed.wait(deadline - performance.now());
   }
@@ -157,7 +158,10 @@ export class CheckAttempt extends Attempt {
     return this.hasEnded || ((this.hasReturned || this.error !== undefined) && this.replay.working.size === 0);
   }
 
-  /** Whether an operation without a finished record may end. */
+  /**
+   * Whether the check lets an operation run to its end although the operation has no finished record. Otherwise the
+   * handler's branch stops there.
+   */
   #mayContinue({ operation: { kind, digest }, label, isRestored, order }: Scope): boolean {
     // Older libraries saved progress in one document, the checkpoint. For a call that was converted from a checkpoint,
     // only the `order` (its position among the ended operations) shows that the call has ended.

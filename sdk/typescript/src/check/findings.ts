@@ -103,7 +103,10 @@ export function judge(attempt: CheckAttempt, streamed: Part[]): Finding {
   return finding("unchecked", "unfinished_step", outer.label, problem, REVIEW_BY_HAND);
 }
 
-/** A sleep has no name, and a question without an id is named after its kind. */
+/**
+ * Describes an operation for a message, as in `step 'charge'`. The name is left out if it is empty (a sleep) or only
+ * repeats the kind (a question without an id).
+ */
 const describeOperation = (kind = "map", name = ""): string => (name && name !== kind ? `${kind} '${name}'` : kind);
 
 const describeRecord = ({ kind, name }: StepRecord): string => `the recorded ${describeOperation(kind, name)}`;
@@ -119,7 +122,8 @@ function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord |
   const location = unreached ? `before ${describeRecord(unreached)}` : "after its recorded operations";
   const problem = `The handler raises ${error.name} ${location}: ${error.message}`;
 
-  // A task that is waiting for its next try may have thrown the same error with the old code.
+  // Decide whether the new code is to blame for the error. If the task is waiting for its next try, the old code may
+  // have thrown the same error.
   const isNew = unreached !== undefined || attempt.stops.length > 0 || isFatal(error);
   if (isNew && !(error instanceof Retry)) return finding("diverges", "raises", step, problem, NEW_VERSION);
   return finding("unchecked", "raises", step, problem, "Check whether the old code raises the same error.");
@@ -145,8 +149,8 @@ function judgeSkipped(attempt: CheckAttempt, record: StepRecord): Finding {
 }
 
 /**
- * Returns the error that a real worker would throw on completing or parking the task at this point. There is none if
- * the check stopped at a step, because a real worker would run the step instead.
+ * Returns the error that a real worker would throw if it completed or parked the task at this point. Returns
+ * `undefined` if the check stopped at a step, because a real worker would run that step and continue.
  */
 function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undefined {
   try {
@@ -164,7 +168,8 @@ function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undef
  */
 function hasSameText({ droppedOutput: dropped, stored, replay }: CheckAttempt, streamed: string): boolean {
   let offset = 0;
-  // Parts with an id are skipped, because they are merged at the position of their first fragment.
+  // Skip the parts that have an id. The stream joins all fragments with the same id at the position of the first one,
+  // so their order cannot be compared.
   for (const piece of dropped.filter(({ id }) => id === undefined).map((part) => textOf([part]))) {
     const found = streamed.indexOf(piece, offset);
     if (found < 0) return false;

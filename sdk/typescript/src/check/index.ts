@@ -102,7 +102,10 @@ export class Check {
     return { attempt, streamed, deadline };
   }
 
-  /** Runs outside the limit on concurrent replays, because it mostly waits. */
+  /**
+   * Returns the finding for a replay that has stopped. This method mostly waits, so it does not count against
+   * `REPLAYS_AT_ONCE`.
+   */
   async #judge(api: ReadOnlyApi, { attempt, streamed, deadline }: StoppedReplay): Promise<Finding> {
     await attempt.awaitOtherBranches(deadline);
     const finding = judge(attempt, streamed);

@@ -27,7 +27,10 @@ const SPANS: Record<string, [string, string]> = {
  */
 class OpenSpans {
   #pendingEnds: RunEvent[] = [];
-  /** Whether the run and each of its sub-agents is still open. Each of them may start only once. */
+  /**
+   * Whether each sub-agent is still open, by its id. The key `undefined` stands for the run itself. Entries are kept
+   * after the end, because the AG-UI client allows only one start for each id.
+   */
   readonly #isOpenById = new Map<unknown, boolean>();
 
   /** Records an event, and returns whether it may be passed to the client. */
@@ -60,7 +63,9 @@ class OpenSpans {
     return this.#pendingEnds.splice(0);
   }
 
-  /** Returns the end events for the sub-agents whose own end event was lost with a connection. */
+  /**
+   * Returns an end event for each sub-agent that is still open. Its real end event was lost when a connection broke.
+   */
   finish(): RunEvent[] {
     const open = [...this.#isOpenById].filter(([id, isOpen]) => id !== undefined && isOpen);
     return open.reverse().map(([subagentRunId]) => ({ type: "SUBAGENT_FINISHED", subagentRunId }));

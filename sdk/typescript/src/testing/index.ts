@@ -417,7 +417,7 @@ export class TestServer {
     if (!dueAt) throw new Error(`the schedule '${name}' ${paused ? "is paused" : "has no future run"}`);
 
     await this.#skipUntil(Date.parse(dueAt), firstWakeMs);
-    // The run is found by its time, because a schedule with a short interval may already have run again.
+    // Look up the run by its due time. The newest run may be a later one, if the schedule has a short interval.
     const run = (await this.client.getSchedule(name, { user })).runs.find(({ due_at }) => due_at === dueAt);
     if (!run) {
       throw new Error(

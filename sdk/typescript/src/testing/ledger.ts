@@ -37,7 +37,7 @@ export class Ledger {
     return balances;
   }
 
-  /** A negative amount is a debit. */
+  /** Adds an amount to an agent's balance. A negative amount reduces the balance. */
   async adjust(agent_id: string, micros: bigint): Promise<void> {
     if (micros === 0n) return;
     const action = micros > 0n ? "credit" : "debit";

@@ -12,7 +12,8 @@ import { MusterError } from "../client/errors.js";
 function findBinary(): string {
   if (process.env.MUSTER_BIN) return path.resolve(process.env.MUSTER_BIN);
   try {
-    // The project's programs are on the PATH only under npm's own commands, so the package is resolved directly.
+    // Resolve the binary through its package. `node_modules/.bin` is on the PATH only if the test was started by an npm
+    // command.
     return createRequire(path.resolve("package.json")).resolve("muster-server/bin/muster");
   } catch {
     return "muster";
@@ -33,7 +34,7 @@ export class TemporaryNode {
     const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("MUSTER_")));
     const flags = settings.map((setting) => `--set=${setting}`);
 
-    // The flag is omitted if the test sets the address, because it would override the setting.
+    // Listen on a free port, unless the test sets `http.listen`. The `--listen` flag would override that setting.
     if (!settings.some((setting) => setting.startsWith("http.listen="))) flags.push("--listen", "127.0.0.1:0");
 
     this.#process = spawn(findBinary(), ["dev", ...flags], { cwd: this.folder, env });

@@ -42,8 +42,8 @@ interface Timing {
 /** The state that a test shares with its workers. */
 export class TestControls {
   /**
-   * The number of requests with step records or a result that remain until the simulated crash. 0 means that no crash
-   * is planned.
+   * Counts down to the simulated crash. Only requests that carry step records or the task's result are counted. 0 means
+   * that no crash is planned.
    */
   countdown = 0;
   crashedAt = "";
@@ -92,7 +92,10 @@ export class TestControls {
     return this.crashedAt ? `after a crash at ${this.crashedAt}` : "in another run without a crash";
   }
 
-  /** Records, from a worker's request, when its task wakes by itself and which events it waits for. */
+  /**
+   * Reads a request that a worker sends about a task. From it, the method notes when the task's timer ends and which
+   * events the task waits for.
+   */
   recordWaits({
     task_id,
     questions = [],
@@ -137,7 +140,7 @@ export class TestWorker extends Worker {
     return { name: workerName(this.options), drainMs: 0, probe: undefined };
   }
 
-  /** Whether its handlers are declared and online. */
+  /** Whether all of this worker's handlers are connected and can receive tasks. */
   get isReady(): boolean {
     return this.#consumers.length > 0 && this.#consumers.every(({ channel }) => channel.isReady);
   }

@@ -102,7 +102,10 @@ export const isPermanent = (error: unknown): error is MusterError =>
 
 export const isNotFound = (error: unknown): boolean => error instanceof MusterError && error.code === "not_found";
 
-/** Rethrows an error, as `Fatal` if another try cannot help. */
+/**
+ * Rethrows an error. If the server would reject the same request again, the error is wrapped in `Fatal`, which prevents
+ * retries.
+ */
 export function throwFatalIfPermanent(error: unknown): never {
   throw isPermanent(error) ? Object.assign(new Fatal(error.message, { cause: error }), { code: error.code }) : error;
 }

@@ -568,7 +568,8 @@ export async function readHistory(
 
 /** @internal */
 export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
-  // The signal is the key, because a copy of the task object has the same signal.
+  // Use the signal as the key instead of the task object. The lookup then also works for a copy of the task object,
+  // which has the same signal.
   attempts.set(attempt.signal, attempt);
   const { id, input, external_client, claims, metadata, tags, is_instruction, schedule: startedBy } = attempt.task;
   const { client_agent_id, price, up_to, trigger } = attempt.task;

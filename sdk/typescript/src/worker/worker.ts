@@ -46,8 +46,8 @@ const STICKY_MS_MAX = 3_600_000;
 const RELEASE_MS = 3_000;
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
 /**
- * `muster-agents check` sets this environment variable, so that a process which the checked program spawns does not
- * claim real tasks.
+ * `muster-agents check` sets this environment variable. If the program under check spawns another worker process, that
+ * process inherits the variable and does not claim real tasks.
  */
 export const CHECKING = "MUSTER_CHECKING";
 const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", "sticky", ...SCHEMA_OPTIONS];
@@ -320,7 +320,8 @@ export class Worker {
 
     const registrations = [...this.#registrations.values()];
     try {
-      // The signing key is checked first, so that a worker that cannot sign does not invite offers.
+      // Load the signing key before declaring the handlers. If the key is unusable, the worker then fails before buyers
+      // can send it offers.
       if (registrations.some(answersOffers)) await signer.identity();
       return await declareHandlers(api, registrations);
     } catch (error) {

@@ -34,15 +34,18 @@ import { type Action, type Claim, withStepName, type Transport, type UsageRespon
 /** A handler that writes without pausing yields to the event loop at this interval. */
 const YIELD_AFTER_MS = 10;
 /**
- * When a step's arguments match no record, the step waits this long for other steps of the same name to start. If any
- * start, the steps run in varying order and are matched by their arguments. An attempt stops waiting like this after
- * `SAME_NAME_WAITS_MAX` waits have timed out.
+ * A step whose arguments match no stored record waits this long for other steps of the same name to start. If one does
+ * start, the order of the steps evidently varies, so they are matched to records by their arguments. After
+ * `SAME_NAME_WAITS_MAX` such waits have timed out, the attempt skips the wait.
  */
 const SAME_NAME_WAIT_MS = 1_000;
 const SAME_NAME_WAITS_MAX = 2;
 /** A step that has run this long is recorded before it ends, so that people can see its progress. */
 const LONG_STEP_MS = 2_000;
-/** The server checks the budgets when it grants a claim. The first steps can rely on that check for this long. */
+/**
+ * The server checks the task's budgets when it grants a claim. For this long after the claim, the handler's first steps
+ * need no budget check of their own.
+ */
 const CLAIM_BUDGET_CHECK_MS = 20;
 
 /** Tells which attempt and scope the calling code runs in. `generation` identifies the try, if the scope is a step. */
@@ -117,8 +120,8 @@ export class Attempt {
   /** True if the response to the last usage report said that a budget is spent. */
   isBudgetSpent = false;
   /**
-   * If this task is the retry of an earlier task, it inherits that task's records. This is the highest `order`
-   * (position in the sequence of ended operations) among the inherited records.
+   * A retry is a new task that inherits the records of the original task. Each record has an `order`, which numbers the
+   * operations as they end. This field is the highest `order` among the inherited records.
    */
   lastInheritedOrder = 0;
   /** How long the task is to sleep, if `parkFor` has interrupted the handler. */
@@ -294,14 +297,15 @@ export class Attempt {
   }
 
   /**
-   * Signals and wakes aborted operations. An operation is aborted when it loses a race, or when the enclosing step
-   * abandons its current try.
+   * Notifies operations that they have been aborted: it fires their abort signals and wakes them. An operation is
+   * aborted when it loses a race, or when the enclosing step abandons its current try.
    */
   signalAborted(scopes: Scope[], reason: Error = new Interrupted()): void {
     for (const scope of scopes) {
       this.#stepControllers.get(scope)?.abort(reason);
       this.#stepControllers.delete(scope);
-      // Put the operation's event back in the queue now, so that the race's winner stores this change in its commit.
+      // An aborted `task.receive` must give back any event that it has taken. Requeue the event now, so that the commit
+      // of the race's winner also stores this change.
       if (scope.operation.kind === "event") this.wakeAll(this.inboxes.withdraw(scope, this.replay.records));
     }
     this.wakeAll(scopes);
@@ -342,8 +346,9 @@ export class Attempt {
     // `participant` is set if the operation is in `task.race`, where concurrent branches compete to finish first.
     const { participant } = scope;
 
-    // In a replay, the child that this call is creating may already exist and have ended. The race must therefore treat
-    // the call as possibly ended until the server has responded.
+    // A call creates a child task. In a replay, an earlier attempt may have created that child, and the child may have
+    // ended since. So until the server responds to the creation request, the race must assume that the call may have
+    // ended.
     const isCall = this.#isReplay && participant?.kind === "call";
     if (participant) participant.mayHaveEnded = () => condition() || (isCall && this.children.isSending);
     this.changed.notify();
@@ -373,7 +378,8 @@ export class Attempt {
     if (this.replay.outbox.isFull) return this.changed.until(() => this.hasEnded || !this.replay.outbox.isFull);
     if (performance.now() - this.#yieldedAt < YIELD_AFTER_MS) return Promise.resolve();
 
-    // Yield to the event loop. Otherwise a handler that only awaits writes would keep the socket from being served.
+    // Yield to the event loop. Otherwise a handler that awaits nothing but writes would block all I/O on the worker's
+    // socket.
     this.#yieldedAt = performance.now();
     return nextTurn().then(() => this.#markStartDeterministic());
   }
@@ -385,9 +391,9 @@ export class Attempt {
   async commit(scope: Scope, write: () => string[]): Promise<void> {
     if (!this.replay.mayCommit(scope)) {
       this.#blockedFromCommit.add(scope);
-      // Another branch has unfinished output, so this scope must wait for that branch to commit. Give up this scope's
-      // place in the order of ending operations. Otherwise the other branch could be waiting for this scope to end, and
-      // the two would deadlock.
+      // Another branch has unfinished output, so this scope must wait for that branch to commit. Operations end in a
+      // fixed order, so that branch may in turn be waiting for this scope to end. To avoid a deadlock, remove this
+      // scope from that order.
       this.replay.setOrder(scope, undefined);
       this.#afterLeaving();
       await this.until(scope, () => {
@@ -403,13 +409,13 @@ export class Attempt {
     await this.#untilStored(scope, commitNumber);
   }
 
-  /** Commits that an operation has begun to wait. */
+  /** Stores the operation's record with the status `waiting`. The optional `part` is written in the same commit. */
   commitWaiting(scope: Scope, changes: RecordChanges, part?: Part): Promise<void> {
     if (part) scope.buffered.push(part);
     return this.commit(scope, () => [this.replay.record(scope, { ...changes, status: "waiting" }).key]);
   }
 
-  /** Commits an operation's end. */
+  /** Stores the record of an operation that has ended. The optional `part` is written in the same commit. */
   finish(scope: Scope, changes: RecordChanges, part?: Part): Promise<void> {
     if (part) scope.buffered.push(part);
     return this.commit(scope, () => [this.replay.finish(scope, changes).key]);
@@ -470,8 +476,8 @@ export class Attempt {
   }
 
   /**
-   * Returns the response to a request that needs the claim. If the claim is lost, it interrupts the attempt and returns
-   * `undefined`.
+   * Awaits a request that is valid only while this worker holds the task's claim, and returns the response. If the
+   * server says that the claim is lost, the method interrupts the attempt and returns `undefined`.
    */
   async interruptIfClaimLost<T>(request: Promise<T>): Promise<T | undefined> {
     try {
@@ -547,8 +553,9 @@ export class Attempt {
   }
 
   /**
-   * Matches a step whose arguments differ from the record at its position. Either the arguments or the order of the
-   * steps has changed, so the method first waits briefly to see whether more steps of the same name start.
+   * Finds the record for a step whose arguments differ from those in the expected record. There are two possible
+   * causes: the arguments have changed, or the steps have started in a different order. To tell which, the method first
+   * waits briefly for more steps of the same name to start.
    */
   async #matchRecordLater(scope: Scope, isStartDeterministic: boolean): Promise<void> {
     await nextTurn();
@@ -571,8 +578,9 @@ export class Attempt {
   }
 
   /**
-   * Sets `#isStartDeterministic` until the microtask queue is empty. An operation that starts while the flag is set has
-   * not waited for I/O or a timer since the previous operation, so it starts at the same point in a replay.
+   * Sets `#isStartDeterministic` until the microtask queue is empty. Suppose that an operation starts while the flag is
+   * set. The handler has then waited for no I/O or timer since its previous operation, so a replay will start the
+   * operation at the same point.
    */
   #markStartDeterministic(): void {
     if (this.#isStartDeterministic) return;

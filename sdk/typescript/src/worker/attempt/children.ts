@@ -19,7 +19,10 @@ import { throwFatalIfPermanent } from "../errors.js";
 import type { Child } from "./outcomes.js";
 
 const BATCH_MAX = 100;
-/** A batch ends at the first child that exceeds this size. */
+/**
+ * The size limit of one request that creates children. The child that takes the total over the limit is the last in the
+ * batch.
+ */
 const BATCH_CHARS = 128 * 1024;
 /**
  * The cancellation reason for a child whose call was aborted before the child was recorded. If a later try finds a
@@ -31,15 +34,15 @@ const ABANDONED_REASON = "its call was abandoned";
  */
 const WATCH_MS = 2_500;
 /**
- * A replay makes its first check after this shorter delay. Otherwise parents that poll could keep handing a slot to
- * each other, and their children would never get it.
+ * A replay checks sooner whether its children can start. Otherwise, parent tasks that poll with short sleeps could take
+ * turns in the worker's slot, and their children would never get to run.
  */
 const FIRST_WATCH_MS = 100;
 /** How often a task that cannot be parked retries a child whose price did not fit the budget. */
 const BUDGET_POLL_MS = 5_000;
 
-// `request.record` is the number of an earlier call's record. It is set if the new child is to continue the work of
-// that call's child.
+// A request to create one child task. If the new child is to continue the work of an earlier child, `request.record` is
+// the number of the record of that earlier call.
 export interface ChildCreation {
   request: { task: Fields; record: number | undefined };
   /** Whether the child is still needed. */
@@ -56,9 +59,9 @@ export const refusalError = (refusal: CreationResult["refusal"] = { reason: "int
   new MusterError(refusal.message ?? refusal.reason, refusal.reason, refusal);
 
 /**
- * Returns how long to wait if a budget has rejected a child's price, and 0 otherwise. If the budget is set to fail
- * instead of waiting, this function fails the task. The handler gets no chance to catch the error, because a refund
- * could let the same call succeed in a replay, which would then take a different path.
+ * Returns how long to wait if a budget cannot cover a child's price, and 0 otherwise. A budget can also be configured
+ * to fail instead of waiting, and this function then fails the task. The handler must not catch that error. After a
+ * refund, the same call could succeed in a replay, and the replay would take a different path.
  */
 export function budgetWaitMs(attempt: Attempt, refusal: CreationResult["refusal"]): number {
   if (refusal?.reason === "budget_spent" && refusal.wait_ms === undefined) attempt.failWith(refusalError(refusal));
@@ -95,7 +98,10 @@ export class Children {
     return this.#isCreating || this.#lookups > 0;
   }
 
-  /** Whether children are queued. Unless `isSending` is true, they wait because of the limit on open children. */
+  /**
+   * Whether some children have yet to be created. If `isSending` is false, the reason is that the task has reached its
+   * limit on open children.
+   */
   get hasQueued(): boolean {
     return this.#queue.length > 0;
   }
@@ -262,7 +268,8 @@ export class Children {
 
     if (deferred.length === 0) return;
     this.#queue = [...deferred, ...this.#queue];
-    // The task was at its limit. Only children that ended during the request have made room since.
+    // The server refused some children, so the task was at its limit on open children. The only free capacity comes
+    // from children that ended while the request was in flight.
     this.#capacity = this.#endedCount - endedCountBefore;
   }
 }

@@ -6,8 +6,8 @@ export const clockOffset = { ms: 0 };
 export const now = (): number => Date.now() + clockOffset.ms;
 
 /**
- * Smaller differences between the clocks are ignored, because a task's `updated_at` may be a few milliseconds ahead of
- * the server's real time.
+ * If the local clock is behind the server's by less than this, it is not corrected. The server's time is read from the
+ * task's `updated_at`, which may itself be a few milliseconds too high.
  */
 const SKEW_MS_MIN = 20;
 

@@ -4,16 +4,18 @@
 // taken the claim away from the worker.
 
 /**
- * The reason why a handler is being stopped. If the reason is "parked" or "shutdown", the task continues later in a new
- * attempt. The value "lost" means that the worker no longer has the task for any other reason, for example because its
- * claim expired.
+ * The reason why a handler is being stopped. After "parked" or "shutdown", the task continues later in a new attempt.
+ * "lost" covers all remaining ways in which a worker can lose a task, such as an expired claim.
  */
 export type StopReason = "parked" | "cancelled" | "timed_out" | "deadline" | "shutdown" | "lost";
 
 export const reasonOfRevocation = (reason: unknown): StopReason =>
   reason === "cancelled" || reason === "deadline" ? reason : "lost";
 
-/** Maps the status of a task whose claim was lost. Only a deadline can fail a task while a worker holds its claim. */
+/**
+ * Derives the stop reason from the task's status, after the worker has lost its claim. "failed" implies a missed
+ * deadline, because nothing else can fail a task while a worker holds its claim.
+ */
 export function reasonOfStatus(status: unknown): StopReason {
   if (status === "cancelled") return "cancelled";
   return status === "failed" ? "deadline" : "lost";

@@ -27,11 +27,14 @@ const HOLD_MS = 2_000;
  */
 const RECORDS_PER_HOLD = 200;
 const HOLDS_MAX = 30;
-/** Enough time for branches that start together to reach their operations. */
+/**
+ * A waiting task keeps its slot for this short time first, so that all of the handler's parallel branches can start
+ * their operations.
+ */
 const SHORT_HOLD_MS = 20;
 /**
- * How long a task is parked if it cannot create a child because its background children fill the limit on open
- * children.
+ * The server limits how many open children a task may have. If background children use up that limit, a new call cannot
+ * create its child. The task is then parked for this long before it tries again.
  */
 const CAPACITY_POLL_MS = 5_000;
 /**
@@ -165,7 +168,10 @@ async function runHandler(
   }
 }
 
-/** Whether every operation that is not waiting is only held back by a retry delay in another branch of its race. */
+/**
+ * Whether all operations that count as working are in fact only held back in a race. Each of them waits for a step in
+ * another branch, and that step is waiting for its retry delay to pass.
+ */
 function awaitsBackoff({ replay: { working } }: Attempt): boolean {
   for (const { participant } of working) {
     if (!participant?.awaitsBackoff) return false;
@@ -227,12 +233,13 @@ async function holdSlotUntilChange({ replay, changed, transport, outcomes, child
   if (children.areBlocked || waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
   if (wakesSoon()) return hasChanged();
   if (children.budgetWaitMs > 0) return false;
-  // Only long timers remain, so nothing can end soon.
+  // Every operation is waiting for a long timer, so none can end soon. Park the task now.
   if (waits.every(({ until, event }) => until !== undefined && event === undefined)) return false;
 
   const holds = Math.min(HOLDS_MAX, Math.ceil((replay.records.size + 1) / RECORDS_PER_HOLD));
   for (let hold = 0; hold < holds && !transport.needsSlot; hold += 1) {
-    // The server notifies only the agent that created a child, so the outcome may have to be fetched.
+    // The server announces a child's end only to the agent that created the child. That may be a different agent, so
+    // fetch the outcomes too.
     if (hold > 0) outcomes.refreshSoon();
     if (await hasChanged(HOLD_MS)) return true;
   }
@@ -249,7 +256,8 @@ function park(attempt: Attempt, { waits, listensForMessages, blocksChild }: Park
     .map((name) => [name, attempt.inboxes.forName(name).knownNumber]);
 
   const { budgetWaitMs, hasQueued } = attempt.children;
-  // A wait without any field is a call whose child has not been created yet. The task then needs a timer to try again.
+  // A wait with no question, event, timer or child belongs to a call whose child could not be created yet. Nothing
+  // would wake the task for such a wait, so it needs a timer.
   const awaitsCreation =
     tasks.length === 0 && waits.some(({ question, event, until }) => !question && !event && until === undefined);
   const lacksCapacity = awaitsCreation && (hasQueued || budgetWaitMs === 0);

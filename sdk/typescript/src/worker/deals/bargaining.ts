@@ -16,7 +16,7 @@ export interface NegotiationState {
   /** How many offers the buyer and the seller have made. */
   bids: number;
   asks: number;
-  /** An unsigned offer cannot be accepted. */
+  /** Whether the buyer has signed its latest offer. An unsigned offer cannot be accepted. */
   isBidSigned: boolean;
   /** The highest amount that the server allows in an offer. */
   amountMax: bigint | undefined;
@@ -27,7 +27,7 @@ export type Move = { kind: "accept" } | { kind: "counter"; amount: bigint } | { 
 const max = (a: bigint, b: bigint): bigint => (a > b ? a : b);
 const min = (a: bigint, b: bigint): bigint => (a < b ? a : b);
 
-/** The amount that an acceptance would sign now. */
+/** Returns the price that the buyer would pay if the latest offer were accepted now. */
 export const currentPrice = ({ bid, ask }: NegotiationState): bigint => (ask === undefined ? bid : (bid + ask) / 2n);
 
 const mayOffer = ({ amountMax }: NegotiationState, amount: bigint): boolean =>
@@ -44,8 +44,9 @@ export function sellerMove(state: NegotiationState, price: bigint, floor: bigint
   const { bid, ask, asks, isBidSigned } = state;
   if (isBidSigned && currentPrice(state) >= (ask === undefined ? price : floor)) return { kind: "accept" };
 
-  // Cap the first ask at twice the bid or twice the floor, whichever is higher. Bids cannot be negative, so a higher
-  // ask would leave the buyer unable to bring the mean back down to that amount.
+  // The agreed price is the mean of the bid and the ask. Even with a bid of 0, the buyer can lower it only to half of
+  // the ask. So cap the seller's first ask at twice the larger of `bid` and `floor`, which keeps that larger amount
+  // within the buyer's reach.
   const openingAsk = ask === undefined ? min(price, 2n * max(bid, floor)) : 0n;
   const amount = max(2n * floor - bid, openingAsk);
   if (asks < SELLER_OFFERS_MAX && mayOffer(state, amount)) return { kind: "counter", amount };

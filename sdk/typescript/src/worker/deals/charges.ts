@@ -13,7 +13,7 @@ import { isFinished, ROOT } from "../replay/records.js";
 import { orderStep } from "../operations/race-waits.js";
 import { replayOutcome, requestOperation, retryOrThrow } from "../operations/steps.js";
 
-/** An agent cannot pay itself. */
+/** Whether the agent submitted this task to itself. Such a task is free, because an agent cannot pay itself. */
 const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.provider_agent_id;
 
 /**

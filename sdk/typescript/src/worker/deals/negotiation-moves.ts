@@ -49,8 +49,8 @@ export async function readIfAtRound(api: Api, id: string, round: number): Promis
 }
 
 /**
- * Summarizes the offers. The buyer always opens the negotiations that the library handles, so the buyer has made an
- * offer.
+ * Summarizes the offers of a negotiation. There is always at least one bid, because the library handles only
+ * negotiations that the buyer has opened.
  */
 export function negotiationState({ offers, client_agent_id, max_amount }: Negotiation): NegotiationState {
   const bids = offers.filter(({ agent_id }) => agent_id === client_agent_id);

@@ -14,7 +14,7 @@ import { signingIdentity, makeMove, type Negotiation, readNegotiation, negotiati
 import { offerStatement } from "./statements.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
 
-/** The reason with which the server ends the negotiation of a task that has failed or was cancelled. */
+/** When a task fails or is cancelled, the server ends the task's negotiations and gives this text as the reason. */
 const TASK_ENDED = "its task has ended";
 
 /** The options of `task.negotiate`. */

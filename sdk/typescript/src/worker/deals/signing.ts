@@ -12,7 +12,7 @@ const PKCS8_PREFIX = Buffer.from("302e020100300506032b657004220420", "hex");
 const signingKeyError = (message: string): InvalidRequest => new InvalidRequest(message, "invalid_signing_key");
 
 export class SigningKey {
-  /** In base64, as the server shows it. */
+  /** The public key in base64, which is the format that the server uses. */
   readonly publicKey: string;
   readonly #key: KeyObject;
 

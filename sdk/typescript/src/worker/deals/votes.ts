@@ -62,8 +62,8 @@ export async function vote(
     const id = await requestStep(attempt, { name: `vote in ${team}`, about: [question, options] }, open);
     // Wait for the event in which the server announces the result of the vote.
     const result = await receiveDeal(attempt, id, timeoutMs + DAY_MS);
-    // The server withdraws a vote when the task that opened it ends. This task is therefore a retry that has inherited
-    // the old vote, and must open a new one.
+    // The server withdraws a vote when the task that opened it ends. So if the vote is withdrawn, this task is a retry
+    // that inherited the vote from the original task. Loop again to open a new vote.
     if (isFields(result) && result.withdrawn) continue;
     if (isFields(result) && "winner" in result) return result.winner as string | null;
     throw new Fatal(`the vote in the team '${team}' has no result, because the team or the vote was erased`);
@@ -84,7 +84,8 @@ export async function castBallot(attempt: Attempt, option: unknown): Promise<voi
     try {
       await attempt.api.request("POST", `${pathOf("teams", team_id)}/votes/${vote_id}/ballot`, { option });
     } catch (error) {
-      // The vote has closed, perhaps because an earlier attempt cast this ballot.
+      // "Not found" means that the vote has closed, perhaps because an earlier attempt already cast this ballot. Ignore
+      // that error.
       if (!isNotFound(error)) throw error;
     }
   });

@@ -152,7 +152,8 @@ export async function schedule(
 
 export function schedules(attempt: Attempt): Promise<unknown> {
   const read = (): Promise<unknown> => scheduleApi.listSchedules(attempt.api, `${taskPath(attempt)}/schedules`);
-  // The fixed id makes a replay match parallel calls by their position alone.
+  // With a fixed id, a replay matches these steps to their records simply in the order in which they start, even if
+  // they run in parallel.
   return libraryStep(attempt, { name: "list schedules", id: "schedules" }, read, []);
 }
 

@@ -33,7 +33,10 @@ import type { Scope } from "../replay/scope.js";
 
 /** The server's default limit on the open children of one task. */
 const MAP_LIMIT = 1_000;
-/** A batch of `map` results ends at the first result that exceeds this size, so that its commit fits in one request. */
+/**
+ * The size limit of one batch of `map` results, which keeps the batch small enough to store in one request. The result
+ * that takes the total over the limit is the last in the batch.
+ */
 const PULL_CHARS = 128 * 1024;
 /** The approximate size of a record without its result. */
 const RECORD_CHARS = 600;
@@ -152,7 +155,8 @@ function restoreRelay(scope: Scope, task: Fields, record: StepRecord | undefined
   if (record?.status !== "waiting" || !record.child || !record.attempt) return;
   const { relayed = 0, relayed_text, restart } = record.state ?? {};
   Object.assign(scope.state, { relayed, relayed_text, restart });
-  // The copied parts name this `task` part as their parent, so it must come first in the record's output.
+  // The `task` part introduces the child in the stream, and the parts copied from the child refer to it. It must
+  // therefore come first in the call's recorded output.
   scope.final = [taskPart({ id: record.child, capability: asText(task.capability ?? scope.label), status: "pending" })];
 }
 
@@ -205,8 +209,9 @@ export function call(
   rawInput: unknown,
   { id, stream, ...rest }: CallOptions,
 ): Promise<unknown> {
-  // If the child's worker dies, the parent needs a new attempt to retract the output that it has copied. A task that
-  // was sent directly to an agent cannot have a new attempt.
+  // If the child's worker dies, the parent must retract the output that it has copied from the child. Only a new
+  // attempt of the parent can do that. A task that was sent directly to an agent never gets a new attempt, so it cannot
+  // use `stream`.
   if (stream && attempt.claim.attempt === undefined) {
     throw new Fatal(
       "the `stream` option works only in queued tasks. This task was sent directly to the agent, so " +
@@ -370,7 +375,8 @@ class MapRun {
 
   async #run(scope: Scope, pullNumber: number): Promise<number[]> {
     this.#currentPull = scope;
-    // If children are already open, this pull continues an earlier wait, as an operation with a stored record does.
+    // `isRestored` tells the replay that an operation is not new. Set it if children are already open, because this
+    // pull then only continues to wait for them.
     scope.isRestored = this.#openChildren.size > 0;
     for (;;) {
       this.#createMore();
@@ -412,8 +418,8 @@ class MapRun {
       outcome instanceof Error ? [] : [{ index, child: outcome }],
     );
 
-    // Two maps to the same agent can have the same key. If an earlier attempt started them in a different order, the
-    // server has returned the other map's child.
+    // Two `task.map` calls to the same agent can have the same key. If an earlier attempt started the two in the
+    // opposite order, the server returns a child of the wrong map. Detect this by comparing the child's capability.
     for (const { child } of children) {
       if (this.#capability && child.capability.trim().toLowerCase() !== this.#capability) this.#diverge();
     }

@@ -69,8 +69,8 @@ async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ 
 }
 
 /**
- * Warns if a step runs again and defers a cleanup that the step's earlier run has withdrawn. The cleanup stays
- * withdrawn although the step may have acquired its resource again, because running it could undo work that was meant
+ * Warns about this case: a step defers a cleanup, withdraws it, and later runs again and defers the same cleanup. The
+ * step may have acquired its resource again, but the cleanup stays withdrawn. Running it could undo work that was meant
  * to stay.
  */
 function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void {

@@ -120,8 +120,8 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
 /** Returns the body of the server's next event about a negotiation or a vote. */
 export async function receiveDeal(attempt: Attempt, id: string, timeoutMs?: number): Promise<unknown> {
   const name = DEAL_PREFIX + id;
-  // The first wait has a timeout only because a timeout extends the task's deadline. After an outage, the event may
-  // come later still, so a second wait follows without a timeout.
+  // The first wait has a timeout only for its side effect: it extends the task's deadline. After an outage, the event
+  // may arrive later than the timeout. So if the first wait times out, wait again without a limit.
   const timelyEvent = timeoutMs === undefined ? null : await receive(attempt, name, { timeoutMs, default: null });
   return ((timelyEvent ?? (await receive(attempt, name, {}))) as TaskEvent<unknown>).body;
 }
@@ -173,7 +173,10 @@ async function runReceive(
   }
 }
 
-/** Resolves once the server has an event for the operation, even a late one, or the timeout has passed. */
+/**
+ * Waits until the timeout has passed, or until an event is available for this `task.receive`. An event that was stored
+ * after the timeout also ends the wait.
+ */
 async function awaitEvent(attempt: Attempt, scope: Scope, inbox: Inbox, until: number | undefined): Promise<void> {
   const { now } = attempt.replay;
   for (;;) {

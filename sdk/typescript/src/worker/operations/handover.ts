@@ -11,11 +11,17 @@ import type { Scope } from "../replay/scope.js";
 
 const isStep = ({ operation }: Scope): boolean => operation.kind === "step";
 
-/** Whether the function of a step below this scope has started, and would be repeated after a handover. */
+/**
+ * Whether a step inside this scope is running its function. If the task moved to another worker now, that function
+ * would run a second time.
+ */
 export const hasRunningStep = ({ open }: Scope): boolean =>
   [...open].some((inner) => (isStep(inner) ? inner.isExecuting : hasRunningStep(inner)));
 
-/** Whether the operation in this scope must not start, and is left to the next worker. */
+/**
+ * Whether this worker must not start the scope's operation. The worker is shutting down in that case, and the next
+ * worker runs the operation.
+ */
 export function mustHandOver({ isDraining, replay }: Attempt, { parent }: Scope): boolean {
   // Work inside a running step continues, because a handover would repeat that step.
   if (!isDraining || parent?.path.some(isStep)) return false;

@@ -99,7 +99,10 @@ function unusedId({ questionIds, lastSuffixes }: Attempt, name: string): string 
   return idOf();
 }
 
-/** The library's ids are always valid, so the server rejects an id only if its question has already been answered. */
+/**
+ * Whether the server rejected a question because it has already been answered. The server reports this as an invalid
+ * id. The library generates only valid ids, so that error can have no other cause.
+ */
 const isAlreadyAnswered = (error: unknown): boolean =>
   error instanceof MusterError && error.details.field === "questions[0].id";
 
@@ -128,8 +131,8 @@ async function awaitAnswer(
     } catch (error) {
       attempt.throwIfEnded(scope);
       if (!isAlreadyAnswered(error)) throw new Fatal((error as Error).message, { cause: error });
-      // The question has already been answered, so fetch the answer. The server finds it through the question's record.
-      // Save the record first, because a question that was imported from an older library's checkpoint has none stored.
+      // The question has already been answered, so fetch the answer. The server needs the question's record to find the
+      // answer, so save the record first. It may be missing if an older library began the task.
       await attempt.save(scope);
       await outcomes.refresh();
     }

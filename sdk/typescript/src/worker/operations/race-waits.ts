@@ -16,14 +16,17 @@ export const TIMER_MS_MAX = 2 ** 31 - 1;
 
 type HoldReason = "outcome" | "timer" | "step" | "branch";
 
-/** The time from which a new sleep or timeout counts. */
+/**
+ * Returns the start time for a new sleep or timeout. Inside a race, that time comes from the branch's virtual clock.
+ */
 export function timerStart({ replay }: Attempt, { participant, isRestored }: Scope): number {
   return participant && !isRestored ? participant.timerStart(replay.now()) : replay.now();
 }
 
 /**
- * Waits until no competitor can have ended earlier. Call it before a wait consumes its outcome. `storedAt` is the time
- * at which the server stored the outcome, if the server reported one.
+ * Waits until no operation in another branch of the race can have ended before this one. Call it when a wait has
+ * received its outcome (such as an answer), before using that outcome. `storedAt` is the time at which the server
+ * stored the outcome, if known.
  */
 export async function orderOutcome(attempt: Attempt, scope: Scope, storedAt?: number, eventNumber = 0): Promise<void> {
   const { participant } = scope;
@@ -31,19 +34,25 @@ export async function orderOutcome(attempt: Attempt, scope: Scope, storedAt?: nu
     const end = participant.positionOf(storedAt ?? attempt.replay.now(), eventNumber);
     await holdForCompetitors(attempt, scope, participant, end);
   } else if (scope.isRestored) {
-    // The wait is outside any race, but a branch may be awaiting its promise. That branch's clock then needs this time.
+    // This wait is outside any race, but a branch of a race may be awaiting its promise. Keep the end time, so that the
+    // virtual clock of that branch can be set to it.
     scope.storedEnd = storedAt;
   }
 }
 
-/** Call this before a sleep, a timeout or a retry delay ends. */
+/**
+ * Waits until no other branch of the race can have finished before this timer. Call it before ending a sleep, a timeout
+ * or a retry delay.
+ */
 export async function orderTimer(attempt: Attempt, scope: Scope, until: number): Promise<void> {
   const { participant } = scope;
   if (participant) await holdForCompetitors(attempt, scope, participant, participant.positionOf(until), "timer");
   else if (scope.isRestored) scope.storedEnd = until;
 }
 
-/** Call this before a step's function runs. */
+/**
+ * Waits for the other branches of the race that may have finished earlier. Call it before running a step's function.
+ */
 export async function orderStep(attempt: Attempt, scope: Scope, participant: RaceParticipant): Promise<void> {
   await holdForCompetitors(attempt, scope, participant, participant.position(attempt.replay.now()), "step");
   // Restart the branch's clock. `false` says that the step did not wait for an outcome or a timer.
@@ -51,7 +60,10 @@ export async function orderStep(attempt: Attempt, scope: Scope, participant: Rac
   attempt.changed.notify();
 }
 
-/** Call this before a branch is declared the winner. */
+/**
+ * Waits until no other branch can have finished before this one. Call it before declaring the branch the winner of its
+ * race.
+ */
 export function orderBranch(attempt: Attempt, scope: Scope, participant: RaceParticipant): Promise<void> {
   return holdForCompetitors(attempt, scope, participant, participant.position(attempt.replay.now()), "branch");
 }
@@ -96,11 +108,12 @@ function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldRea
   const { replay } = attempt;
   for (const competitor of participant.competitors()) {
     const scope = replay.raceScopes.get(competitor);
-    // A competitor cannot store its result (commit) while a step outside the race is writing output. That may take a
-    // long time, so do not delay this step for such a competitor.
+    // While a step outside the race is writing output, the competitor cannot commit its result. That may last a long
+    // time, so start this step without waiting for the competitor.
     if (reason === "step" && scope && !competitor.end && !replay.mayCommit(scope)) continue;
     const ms = competitor.delayMs(participant, replay.now(), isReplaying(attempt, competitor));
-    // Wake the competitor, because its timer is late if the machine was suspended.
+    // Wake the competitor, so that it checks the time. If the machine was suspended, its timer may be due without
+    // having fired.
     if (ms > 0 && scope && competitor.mayHaveEnded) attempt.wake(scope);
     if (ms > 0) return ms;
   }
@@ -108,7 +121,10 @@ function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldRea
   return 0;
 }
 
-/** Whether a competitor has yet to reach recorded operations, which may have ended long ago. */
+/**
+ * Whether a competitor still has recorded operations to replay. Those operations may have ended long ago, so the
+ * competitor may turn out to have won.
+ */
 function isReplaying({ replay }: Attempt, competitor: RaceParticipant): boolean {
   // `jumps` means that no record shows how far the competitor's branch got in earlier attempts.
   if (competitor.clock.jumps) return true;

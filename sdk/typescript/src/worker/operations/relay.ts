@@ -154,7 +154,8 @@ export class Relay {
       if (this.#stream.hasEnded) break;
     }
 
-    // The server notifies only the agent that created the child, so the outcome may have to be fetched.
+    // The server announces a child's end only to the agent that created the child. That may be a different agent, so
+    // fetch the outcome if it is still unknown.
     if (!outcomes.child(this.#childId)) outcomes.refreshSoon();
     changed.notify();
   }
@@ -174,8 +175,9 @@ export class Relay {
     if (this.#lastChunkAt > now || this.#closing.signal.aborted) return;
     this.#setChildRunning((status !== "pending" && waiting_for.length === 0) || !this.#stream.isCurrent);
 
-    // Break a deadlock by parking the task. Another branch cannot commit until this call does, so the task keeps its
-    // slot. This call cannot commit until the child runs, and the child needs that slot.
+    // Detect a deadlock, and break it by parking the task. The child needs this task's slot in order to run. The task
+    // keeps the slot because another branch is waiting to commit. That branch waits for this call to commit first, and
+    // this call waits for the child.
     const isStuck = attempt.children.areBlocked && this.#scope.unfinished.length > 0 && !attempt.replay.isWaiting;
     if (isStuck && !attempt.hasEnded) attempt.parkFor(SILENCE_MS);
   }

@@ -73,8 +73,9 @@ export async function ensureChild(attempt: Attempt, request: ChildRequest): Prom
 }
 
 /**
- * Returns the requests of the children that were started inside a finished step, and that this task has yet to
- * continue. If the step is the winning branch of a race, the children of the other branches are included.
+ * A retry skips finished steps, but must still continue the background children that those steps started. Returns the
+ * requests for this step's children that the task has not continued yet. For the winning branch of a race, the result
+ * also covers the children of the losing branches.
  */
 export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest[] {
   const { records } = attempt.replay;
@@ -85,8 +86,8 @@ export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest
 }
 
 /**
- * Continues the children. An error fails the task without reaching the handler. Otherwise the handler would conclude
- * that the step had failed, although it succeeded.
+ * Continues background children in a retry. If that fails, the whole task fails and the handler never sees the error.
+ * Otherwise the handler would think that the step which started the children had failed, although it succeeded.
  */
 export async function continueChildren(attempt: Attempt, requests: ChildRequest[]): Promise<void> {
   for (const request of requests) {
@@ -107,7 +108,8 @@ function requestsIn(records: Records, outer: StepRecord): ChildRequest[] {
     return [(decodeResult(outer) as StartedChild).request];
   }
   return records.inside(outer.key).flatMap((inner) => {
-    // Children that only an earlier try of the step started are not part of the step's result.
+    // Skip children that were started only by an earlier, failed try of the step. They are not part of the step's
+    // result.
     const isOfEarlierTry = inner.kind === "step" && (inner.status === "pending" || inner.status === "failed");
     // `left_behind` means that a replay took a different path and did not reach the operation.
     return inner.left_behind || (isOfEarlierTry && isFinished(outer)) ? [] : requestsIn(records, inner);

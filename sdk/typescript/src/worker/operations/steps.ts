@@ -145,8 +145,8 @@ interface RequestStep extends Pick<StepOptions, "name" | "id">, Pick<Operation, 
 
 export function requestOperation(step: RequestStep): Operation {
   const about = digest(checkedJson(`the arguments of '${step.name}'`, step.about));
-  // Requests with equal arguments may use each other's records. `isEffect` marks a request that pays or sends
-  // something.
+  // `isInterchangeable` lets a replay give a request the record of any other request with equal arguments. `isEffect`
+  // marks a request that pays or sends something.
   return { ...operationOf(step, [about]), isInterchangeable: true, isEffect: step.isEffect };
 }
 
@@ -250,7 +250,8 @@ function tryOnce(attempt: Attempt, scope: Scope, work: () => unknown, timeoutMs:
       reject(error);
       attempt.signalAborted([...attempt.replay.abandonTry(scope), scope], error);
     }, timeoutMs);
-    // `resolve(promise)` would lock in the outcome, and the timer could no longer reject.
+    // Do not use `resolve(promise)`. It would tie the outer promise to the step's function, and the timer's `reject`
+    // would then have no effect.
     Promise.resolve(attempt.runIn(scope, work)).then(resolve, reject);
   }).finally(() => clearTimeout(timer));
 }

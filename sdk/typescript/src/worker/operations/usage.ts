@@ -18,7 +18,10 @@ import { Interrupted } from "../errors.js";
 import type { UsageReports, Scope } from "../replay/scope.js";
 import { waitUntil } from "./waits.js";
 
-/** A task stays on its worker for a wait up to this long. A task that cannot be parked polls at this interval. */
+/**
+ * A task is not parked for a wait that is this short. If a longer wait cannot park the task either, the task polls the
+ * server at this interval.
+ */
 const SHORT_WAIT_MS = 2_000;
 /** How often a step polls while other branches prevent its task from being parked. */
 const POLL_MS = 5_000;
@@ -47,7 +50,8 @@ export function checkBudget(attempt: Attempt, scope: Scope): Promise<void> {
 }
 
 /**
- * Returns the caller's scope, or `undefined` if the caller has been interrupted. Its usage must be reported even then.
+ * Returns the caller's scope. If the caller has been interrupted, returns `undefined` instead of throwing, because the
+ * caller's usage must still be reported.
  */
 function scopeOf(attempt: Attempt): Scope | undefined {
   try {
@@ -64,8 +68,9 @@ function reportsOf(scope: Scope): UsageReports {
 }
 
 /**
- * Whether parking the task now would make a replay repeat work whose usage has been reported. An unfinished step is
- * repeated entirely. Outside steps, only the work since the handler's last operation counts.
+ * Whether parking the task now would make a replay repeat work whose usage has already been reported. Inside a step,
+ * any report has that effect, because the whole step would run again. Outside steps, only a report since the handler's
+ * last operation does.
  */
 function wouldRepeatUsage(scope: Scope): boolean {
   const { lastOrder } = reportsOf(scope);
@@ -75,7 +80,8 @@ function wouldRepeatUsage(scope: Scope): boolean {
 const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wouldRepeatUsage) ? undefined : scope);
 
 /**
- * Whether an earlier attempt is known to have run past this point of the handler. Attempts of a retried task count too.
+ * Whether an earlier attempt is known to have run past this point of the handler. If this task is a retry, the attempts
+ * of the original task count too.
  */
 function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope): boolean {
   // Numbers up to `lastInheritedOrder` belong to operations that a retry copied from the original task. `isReplaying`
@@ -99,8 +105,9 @@ function buildReport(
   const reports = reportsOf(scope);
   reports.hasAcquired ||= isAcquiring;
 
-  // A report that follows an operation may describe that operation's result, which a replay gets for free. A report is
-  // certainly new only inside a step, and only if the step has called `acquire` or has not ended an operation yet.
+  // Decide whether the usage is certainly new. A handler may report the usage of an operation that has just ended, but
+  // a replay only reads that operation's record and uses nothing. Usage is therefore certainly new in only two cases,
+  // both inside a step: the step has called `acquire`, or no operation has ended in the step yet.
   const isNewUsage = parent !== undefined && (reports.hasAcquired || lastOrder === 0);
   if (!isNewUsage && isPassedThrough(attempt, scope)) return undefined;
   if (reports.lastOrder !== lastOrder) Object.assign(reports, { lastOrder, counts: new Map() });

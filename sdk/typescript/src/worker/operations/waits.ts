@@ -17,8 +17,8 @@ import type { Scope, Wait } from "../replay/scope.js";
 
 const DAY_MS = 86_400_000;
 /**
- * A sleep up to this long does not park the task, and extends the task's deadline only if it would end after the
- * deadline.
+ * A sleep up to this long is short, and does not park the task. A short sleep extends the task's deadline only if the
+ * sleep would otherwise end after that deadline.
  */
 const SHORT_SLEEP_MS = 2_000;
 
@@ -86,7 +86,8 @@ export function sleep(attempt: Attempt, durationMs: number): Promise<void> {
       let until = record?.status === "waiting" ? record.state?.until : undefined;
       if (until === undefined) {
         until = timerStart(attempt, scope) + ms;
-        // In a race, a sleep serves as a timeout, so it may extend beyond the deadline.
+        // A sleep that would end after the task's deadline is an error, except in a race. There the sleep serves as a
+        // timeout, and another branch may finish first.
         if (!(await extendDeadline(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race")) {
           // Do not reword this message. A waiting task may already have passed it as input to a child task, and a
           // replay of that task must build the same input.

@@ -10,7 +10,10 @@ import type { RecordState } from "./records.js";
 
 const RELAYED_TYPES = new Set(["text", "reasoning", "tool_call", "tool_result", "file", "data", "task"]);
 
-/** Returns a child's part as its parent writes it, or `undefined` if it concerns only the child. */
+/**
+ * Converts a part of the child's stream into the part to write to the parent's stream. Returns `undefined` if the part
+ * is not to be copied.
+ */
 function relayedPart(child: string, part: Part): Part | undefined {
   if (!RELAYED_TYPES.has(part.type)) return undefined;
   if (part.type === "text" && part.parent === undefined) {
@@ -22,11 +25,13 @@ function relayedPart(child: string, part: Part): Part | undefined {
 
 export class ChildStream {
   hasEnded = false;
-  /** The seq of the child's last `step` part, up to which its output is final. */
+  /**
+   * The sequence number of the child's last `step` part. The child can no longer retract the output before that part.
+   */
   stepSeq = 0;
   /**
-   * Set if the child has retracted parts that were already copied. It is the seq up to which a replay must read the
-   * child's stream before it copies anything.
+   * Set if the child has retracted parts that the parent had already copied. The value is a sequence number in the
+   * child's stream. The parent's next attempt must read that far before it copies anything.
    */
   restartSeq: number | undefined;
   readonly #childId: string;
@@ -38,8 +43,9 @@ export class ChildStream {
   #storedSeq: number;
 
   /**
-   * `storedSeq` is the seq that the child's stream is known to have reached. `isCurrent` stays false until the buffer
-   * has read that far, because a restart on the way may retract buffered parts.
+   * `storedSeq` is a sequence number that the child's stream is known to have reached. `isCurrent` stays false until
+   * the buffer has read that far. Until then, the buffer could still read a restart event that retracts the buffered
+   * parts.
    */
   constructor(child: string, storedSeq: number) {
     this.#childId = child;
@@ -77,7 +83,7 @@ export class ChildStream {
     }
   }
 
-  /** Removes and returns the parts up to a seq. */
+  /** Removes and returns the buffered parts whose sequence number is at most `lastSeq`. */
   take(lastSeq = Infinity): Part[] {
     const count = this.#parts.findIndex(({ seq }) => seq > lastSeq);
     const taken = this.#parts.splice(0, count === -1 ? Infinity : count);
@@ -87,7 +93,7 @@ export class ChildStream {
     return parts;
   }
 
-  /** The length and the digest of the text that was taken. */
+  /** The length and the hash of all the text that `take` has returned so far. */
   get takenText(): [number, string] {
     return this.#takenText.current();
   }
@@ -100,7 +106,8 @@ export class ChildStream {
     const text = textOf(parts);
     let [finalCharsLeft] = relayed_text;
 
-    // If the server has not kept the parts, the history has only the output, with the seq 0.
+    // Check that the history can replace the stream. If the server has not kept the child's parts, the history contains
+    // only the task's output, in a part whose sequence number is 0.
     const hasOutput = status === "completed" && (text || parts.some(({ seq }) => seq));
     if (!hasOutput || this.#takenSeq > 0 || digest(text.slice(0, finalCharsLeft)) !== relayed_text[1]) {
       throw this.#incompleteError("has expired");

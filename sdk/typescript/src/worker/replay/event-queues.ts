@@ -39,7 +39,8 @@ export class Inbox {
   pendingFetch: Promise<void> | undefined;
 
   /**
-   * The event number to report when the task is parked. The server wakes the task immediately if it has a later event.
+   * The event number to send to the server when the task is parked. If the server has an event with a higher number, it
+   * wakes the task immediately.
    */
   get knownNumber(): number {
     return this.events.length > 0 ? 0 : Math.max(this.lastFetchedNumber, this.lastConsumedNumber);

@@ -25,7 +25,7 @@ export class Failures {
    */
   readonly #startedKeys: string[] = [];
   readonly #indexByKey = new Map<string, number>();
-  /** How many operations had begun at a scope's last write. */
+  /** For each scope key, how many operations had begun when that scope last wrote output. */
   readonly #lastWrites = new Map<string, number>();
 
   constructor(records: Records) {
@@ -69,8 +69,8 @@ export class Failures {
 
     const movedScopes = new Set([outer.key]);
     const failed = [...unhandled].map(({ scope }) => {
-      // A failed call does not move the mark back, because the next try finds the same failed child and writes the same
-      // part.
+      // Move the mark back to the failed operation, so that the next try can write different output from there. A
+      // failed call needs no such change, because the next try finds the same failed child and writes the same output.
       if (scope.parent && scope.operation.kind !== "call") {
         this.#moveMarkBack(scope.parent.key, this.#indexByKey.get(scope.key));
         movedScopes.add(scope.parent.key);
@@ -81,8 +81,9 @@ export class Failures {
     if (!outer.parent) this.#flagCleanup([...unhandled]);
     for (const { scope } of inside) this.#failures.delete(scope);
 
-    // Move the mark back to the last write. The operations after it may be in a `catch` or `finally` block, which the
-    // next try might never reach.
+    // The next try drops its output until it reaches the mark, so the mark must be an operation that it will reach.
+    // Operations after the last write may be in a `catch` or `finally` block that will not run again. So move the mark
+    // back to the last write.
     const lastWrite = this.#lastWrites.get(outer.key);
     if (lastWrite !== undefined) this.#moveMarkBack(outer.key, lastWrite);
     else if (!outer.isReplaying) this.#records.marks.delete(outer.key);
@@ -126,8 +127,8 @@ export class Failures {
   }
 
   /**
-   * Stores the changed marks in the handler's own record. Marks are normally stored with the operation that set them,
-   * but no operation has set these.
+   * Stores the moved marks in the handler's own record. A mark is normally stored in the record of the operation that
+   * set it. These marks were moved because of a failure, so they have no such record.
    */
   #recordMarks(movedScopes: Set<string>): void {
     if (this.#records.size === 0) return;

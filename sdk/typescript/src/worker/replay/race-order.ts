@@ -23,11 +23,14 @@ import { isFinished, type RecordKind, type Records, type StepRecord } from "./re
  */
 const PAUSE_MS = 100;
 /**
- * Replaces `PAUSE_MS` for a branch that won a tie. Two waits tie if both of their outcomes were stored before the waits
- * began.
+ * A longer pause for the clock of a branch that won a tie, used instead of `PAUSE_MS`. A tie occurs if two branches
+ * begin to wait at the same time, and both outcomes are already stored.
  */
 const HEAD_START_MS = 2_000;
-/** How long a branch may take to reach its first wait, and still count as having waited from the start. */
+/**
+ * A branch needs some time to reach its first wait. If it needs no longer than this, the wait counts as having begun
+ * when the branch began.
+ */
 const START_MS = 1_000;
 
 /** A point on a race's timeline. */
@@ -62,8 +65,8 @@ interface BranchClock {
   /** If the branch's last wait was a timer, the real time at which the timer was set. Otherwise 0. */
   timerSetAt: number;
   /**
-   * Used only if `jumps` is set. The time at which a wait outside the race ended, in case the branch was awaiting that
-   * wait.
+   * A branch may await the promise of a wait that began outside the race. This is the time at which such a wait ended.
+   * It is used only if `jumps` is set.
    */
   outsideEnd?: number;
 }
@@ -99,7 +102,10 @@ export class RaceParticipant {
    * earlier.
    */
   readonly began: number;
-  /** The position at which the operation ends or its function starts, once that is known. */
+  /**
+   * The operation's position on the race's timeline, once it is known. It is normally where the operation ends. For a
+   * step that has yet to run, it is where the step's function starts.
+   */
   end: RacePosition | undefined;
   /** Whether the operation is being held back for its competitors. */
   isHeld = false;
@@ -131,7 +137,10 @@ export class RaceParticipant {
     parent?.children.add(this);
   }
 
-  /** Returns the position of the end of a wait whose outcome the server stored at the given time. */
+  /**
+   * Returns the position on the race's timeline at which this wait ends. `storedAt` is the time at which the server
+   * stored the wait's outcome.
+   */
   positionOf(storedAt: number, eventNumber = 0): RacePosition {
     return { time: Math.max(storedAt, this.began), storedAt, eventNumber };
   }
@@ -156,7 +165,8 @@ export class RaceParticipant {
     this.#isTimer = timerSetAt !== undefined;
     this.backoff = undefined;
 
-    // A timer that directly follows a wait only extends that wait, so it does not count as newly set.
+    // Remember when the timer was set. Skip this for a timer that directly follows another wait, because the two count
+    // as one long wait.
     if (this.#isWait && !(this.#isTimer && this.clock.followsWait)) {
       this.clock = { ...this.clock, timerSetAt: timerSetAt ?? 0 };
     }
@@ -184,9 +194,9 @@ export class RaceParticipant {
   }
 
   /**
-   * Returns how long `held`, an operation in another branch, must wait for this operation. `Infinity` means until this
-   * operation's state changes. `isReplaying` is true if this operation may still reach recorded operations that ended
-   * long ago.
+   * Returns how long `held`, an operation in another branch, must wait for this operation. The result `Infinity` means
+   * that `held` must wait until this operation's state changes. `isReplaying` is true if this operation still has
+   * recorded operations to replay, which may have ended long ago.
    */
   delayMs(held: RaceParticipant, now: number, isReplaying: boolean): number {
     const { end } = held;
@@ -197,7 +207,8 @@ export class RaceParticipant {
     const backoffMs = this.#backoffHoldsUntil(held) - now;
     if (backoffMs > 0) return backoffMs;
 
-    // A wait that has not ended delays nothing. A wait that may have ended goes first, unless it began after `end`.
+    // If this operation is a wait that has certainly not ended, `held` can continue. If the wait may have ended, it
+    // could have ended first, so `held` must wait. The exception is a wait that began after the end of `held`.
     if (this.mayHaveEnded && !this.isBeingChecked && !this.mayHaveEnded()) return 0;
     if (this.#isWait || this.mayHaveEnded) return this.began <= end.time ? Infinity : 0;
 
@@ -207,10 +218,13 @@ export class RaceParticipant {
     return Math.max(0, runsFrom + (jumps ? 0 : end.time - position.time) + 1 - now);
   }
 
-  /** Whether the operation is held back at least until a competitor's retry delay ends. Its task may then be parked. */
+  /**
+   * Whether this operation is held back by a step in another branch that is waiting for its retry delay. Nothing can
+   * happen until that delay ends, so the task may be parked.
+   */
   get awaitsBackoff(): boolean {
-    // Only these kinds of operation may be parked here. A replay would repeat a branch's own code, and parking with an
-    // expired question would fail the task.
+    // Only a sleep, an event wait or a call allows parking here. Parking during a branch's own code would make a replay
+    // repeat that code. Parking with an expired question would fail the task.
     if (!this.isHeld || !["sleep", "event", "call"].includes(this.kind)) return false;
     return [...this.competitors()].some((competitor) => competitor.#backoffHoldsUntil(this) > 0);
   }
@@ -249,8 +263,8 @@ export class RaceParticipant {
     } else if (!hasWaited) {
       this.clock = { ...clock, position: end, runsFrom: Math.max(now + pauseMs, clock.runsFrom) };
     } else if (!this.#isWait) {
-      // The step has waited for a retry delay. Do not pause the clock, or a step that polls would lose time on every
-      // try.
+      // The step has waited for a retry delay. Restart its clock without a pause. Otherwise the clock of a step that
+      // polls would fall further behind with every try.
       this.clock = restarted(0);
     } else if (clock.hasWaited && end.storedAt <= clock.position.time) {
       // The outcome was already stored, so keep the clock running. Otherwise the clock of a branch that works through a
@@ -279,8 +293,8 @@ export class RaceParticipant {
     this.end = { time: state?.at ?? ended_ms ?? this.began, storedAt: 0, eventNumber: 0 };
     this.clock = startClock(this.end, 0);
     this.#isRestored = true;
-    // If the record was inherited from a retried task, do not treat the operation as a wait. A timer that follows it
-    // must then count from now, not from the old end time.
+    // `attempt` is 0 if this task is a retry and the record was copied from the original task. Do not treat such an
+    // operation as a wait. Otherwise a timer that follows it would count from the old end time instead of from now.
     this.#isWait &&= Boolean(attempt);
   }
 
@@ -296,7 +310,10 @@ export class RaceParticipant {
     return held.#isTimer || (held.end !== undefined && held.end.time < since);
   }
 
-  /** Returns the real time until which this step's retry delay holds back the competitor `held`, or 0. */
+  /**
+   * While this step waits for its retry delay, an operation in another branch (`held`) may have to wait too. Returns
+   * the real time at which `held` may continue, or 0 if it need not wait.
+   */
   #backoffHoldsUntil(held: RaceParticipant): number {
     if (!this.backoff || !held.end) return 0;
     const { at, until, since } = this.backoff;

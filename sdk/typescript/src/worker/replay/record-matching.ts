@@ -13,7 +13,8 @@ import { ReplayDiverged } from "../errors.js";
 import type { RecordState, StepRecord } from "./records.js";
 
 /**
- * The prefix of a digest that may not identify its step, because the step has no arguments or some could not be hashed.
+ * A digest (the hash of a step's arguments) starts with this prefix if the step has no arguments, or if some could not
+ * be hashed. Different steps may then have the same digest.
  */
 export const PARTIAL = "?";
 
@@ -27,9 +28,15 @@ export class RecordMatcher {
   #isReordered = false;
   /** Whether an operation has taken the record at its position although the arguments differed. */
   #hasMatchedByPosition = false;
-  /** Whether every operation started directly after another operation, and while no other one of this name was open. */
+  /**
+   * Whether the operations of this name have run strictly in sequence. That requires two things: none of them
+   * overlapped, and none started after an unrecorded delay such as I/O.
+   */
   #isSequential = true;
-  /** The name of an effect that matched no record, and was therefore paid or sent in this attempt. */
+  /**
+   * Set if an effect (a step that pays or sends something) matched no record, and so really ran in this attempt. The
+   * value is the effect's name.
+   */
   #newEffect = "";
   /** Whether any recorded operation started before the previous one had ended. */
   readonly #hasOverlapped: boolean;
@@ -66,7 +73,10 @@ export class RecordMatcher {
     }
   }
 
-  /** Whether an operation whose arguments differ from the record at its position can get a key without waiting. */
+  /**
+   * Whether the matcher already knows how to handle an operation whose arguments differ from the expected record's. If
+   * not, such an operation must first wait for others of the same name to start.
+   */
   get isDecided(): boolean {
     return this.#isUnordered || this.#isReordered || this.#hasMatchedByPosition;
   }
@@ -154,8 +164,8 @@ export class RecordMatcher {
     if (recordAtPosition?.digest === digest) return this.#take(recordAtPosition.key);
 
     const match = this.#match(digest);
-    // A record at another position has these arguments, and no other step had them (`repeated`). Assume that the order
-    // has changed.
+    // A record at another position has this step's arguments. Its `repeated` flag is unset, so no other step had the
+    // same arguments. Assume that the record belongs to this step, and that the order of the steps has changed.
     if (match && !match.state?.repeated) {
       this.#isReordered = true;
       this.#suspectDigests.add(digest);
@@ -180,8 +190,9 @@ export class RecordMatcher {
       return this.#take(match.key);
     }
 
-    // The operations run one after another, so their order cannot have changed. An earlier operation took this
-    // position's record only because its arguments happened to match. Use the record that it left unmatched.
+    // The record at this position is already taken. The operations run one after another, so their order cannot have
+    // changed. An earlier operation must have taken the record because its arguments happened to match. That operation
+    // left its own record unmatched, so use that one.
     if (this.#isSequential && this.#takenKeys.has(`${this.keyPrefix}#${position}`)) {
       [recordAtPosition] = this.#unmatchedRecords();
     }

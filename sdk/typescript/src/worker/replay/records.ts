@@ -48,7 +48,10 @@ export interface RecordState {
   repeated?: boolean;
   /** The end of a sleep, a backoff or the wait for an event. */
   until?: number;
-  /** In a race: the time on its branch's clock at which the operation ended, or at which its backoff ends. */
+  /**
+   * Set only in a race. It is the time at which the operation ended, or at which its retry delay ends. The time is
+   * measured on the virtual clock of the operation's branch.
+   */
   at?: number;
   /** How many failed tries count against the step's own `retries`, and whether the retries are used up. */
   failures?: number;
@@ -60,7 +63,7 @@ export interface RecordState {
   output_omitted?: boolean;
   idempotency_key?: string;
   /**
-   * The ids under which the question was asked before it was withdrawn. They cannot be reused, because the server
+   * The ids that this question had before it was withdrawn and asked again. They cannot be reused, because the server
    * treats them as answered.
    */
   former_ids?: string[];
@@ -68,7 +71,10 @@ export interface RecordState {
   message?: string;
   /** The hash of the capability and the agreement, for a child whose target is an agent's id. */
   variant?: string;
-  /** For a call with `stream`: the sequence number in the child's stream up to which the copied output is final. */
+  /**
+   * Set for a call with `stream: true`, which copies its child's output. It is a sequence number in the child's stream.
+   * Everything up to that number has been copied to the parent's stream and is final there.
+   */
   relayed?: number;
   /** The length and the digest of the child's text up to `relayed`. */
   relayed_text?: [number, string];
@@ -80,7 +86,10 @@ export interface RecordState {
   text?: string;
 }
 
-/** The manual describes the fields. A record is never modified in place, because the outbox may still refer to it. */
+/**
+ * The stored state of one operation. The manual describes the fields. Never modify a record in place, because a queued
+ * request may still refer to it.
+ */
 export interface StepRecord {
   number: number;
   revision: number;
@@ -108,8 +117,9 @@ export interface StepRecord {
   cleanup?: boolean;
   error?: unknown;
   /**
-   * The marks that this record has set, by scope key. The field is present once the record's output is final in the
-   * stream. If several records have a mark for the same scope, the record with the highest `at` wins.
+   * The marks that this record has set, by scope key. A mark says where a scope's final output ends. The field is
+   * absent until the record's own output is final in the stream. If several records have a mark for the same scope, the
+   * record with the highest `at` wins.
    */
   marks?: { at: number; scopes: Record<string, string | null> } | undefined;
   state?: RecordState;
@@ -143,8 +153,8 @@ export class Records {
   readonly #byKeyPrefix = new Map<string, string[]>();
   readonly #pending = new Map<string, StepRecord>();
   /**
-   * The keys of the records that an older library wrote. Later replays recognise these records by their missing
-   * `language`, so it is never added.
+   * The keys of the records that an older library wrote. Such a record has no `language` field. This library must not
+   * add the field, because later replays use its absence to recognise the record.
    */
   readonly olderKeys: Set<string>;
   #revision = 0;

@@ -68,7 +68,7 @@ export class Replay {
   readonly #reachedKeys = new Set<string>();
   /** The records that were converted from an older library's checkpoint. They are sent before the first new record. */
   readonly #imported: StepRecord[];
-  /** The scope whose output follows the stream's last `step` part. */
+  /** The scope that has written output to the stream since the last `step` part. That output is not final yet. */
   #writer = this.root;
   /** Whether a step has failed since the last `step` part. */
   #hasFailed = false;
@@ -357,8 +357,8 @@ export class Replay {
   }
 
   /**
-   * Updates a record directly inside a scope. The enclosing steps get records too, because a replay must match those
-   * steps before it can find this record.
+   * Updates or adds the record of an operation in the scope `parent`. It also records the enclosing steps if they have
+   * no record yet, because a replay finds the operation's record through theirs.
    */
   put(parent: Scope, key: string, changes: RecordChanges): StepRecord {
     if (parent.parent && !parent.isRecorded) this.record(parent, { status: "running" });
@@ -409,8 +409,8 @@ export class Replay {
       const parts = output && [...scope.final, ...unfinished];
       const { state, marks: earlier } = this.records.get(scope.key) ?? {};
 
-      // An event wait committed when it began, which made earlier output final. Keep the marks from that commit,
-      // because a replay has no other way to know about it.
+      // A `task.receive` commits when it begins to wait, which makes the earlier output final. The marks in its record
+      // are the only evidence of that commit for a replay, so keep them.
       const eventMarks = scope.operation.kind === "event" ? earlier : undefined;
       const marks = eventMarks ?? (unfinished.length > 0 ? undefined : this.records.marksOf([]));
       this.records.put(scope.key, { output: parts, marks, state: { ...state, final: finalCount } });
@@ -439,8 +439,9 @@ export class Replay {
     const isStep =
       scope.operation.kind === "step" || scope.operation.kind === "branch" || scope.operation.kind === "race";
 
-    // A step has failed, and this step wrote nothing, so it may be cleaning up before the handler rethrows. Send no
-    // `step` part, so that the next try can still retract the failed step's output.
+    // An earlier step has failed, and this step wrote no output. This step may be a cleanup, after which the handler
+    // rethrows the error. So save the record without a `step` part. That part would make the failed step's output
+    // final, and the next try could not retract it.
     if (this.#hasFailed && isSilent && isStep) return this.save();
 
     for (const outer of scope.path) {
@@ -540,7 +541,8 @@ export class Replay {
 
   #restore(scope: Scope, record: StepRecord): void {
     const { status, state = {}, tries = 0 } = record;
-    // The operation either continues with its record's outcome or wait, or runs again as a new try.
+    // Decide whether the operation continues from its record, by reusing the outcome or resuming the wait. Otherwise
+    // the operation runs again as a new try.
     const continuesRecord =
       isFinished(record) || status === "waiting" || (status === "failed" && record.kind === "call");
 

@@ -45,7 +45,10 @@ export interface Operation {
   isInterchangeable?: boolean;
   /** True for a step that pays or sends something. */
   isEffect?: boolean | undefined;
-  /** Distinguishes calls to the same agent id, whose keys omit the capability and the agreement. */
+  /**
+   * A hash of the capability and the agreement of a call whose target is an agent id. The key of such a call contains
+   * neither, so a replay needs the hash to tell the calls apart.
+   */
   variant?: string | undefined;
 }
 
@@ -91,7 +94,10 @@ export class Scope {
   wait: Wait | undefined;
   /** Set if the operation is a race or is inside a race. */
   participant: RaceParticipant | undefined;
-  /** For a wait outside races that a replay has resumed, the time at which the server stored its outcome. */
+  /**
+   * The time at which the server stored the outcome of this wait. It is set only if the wait is outside all races and
+   * began in an earlier attempt.
+   */
   storedEnd: number | undefined;
   /** The operation's position in the order in which operations have ended. */
   order: number | undefined;

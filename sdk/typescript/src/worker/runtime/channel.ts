@@ -134,8 +134,9 @@ export class Channel {
   }
 
   /**
-   * Whether the server may have closed the socket while the event loop was blocked. The socket must then be read before
-   * it is written to. A write would reset the connection, and discard task assignments that are still unread.
+   * Whether the event loop was blocked for so long that the server may have closed the socket. In that case, read from
+   * the socket before writing to it. Writing to a closed socket resets the connection, which discards any unread task
+   * assignments.
    */
   get #mayBeClosed(): boolean {
     return performance.now() - this.#pingedAt > SILENCE_MS - PING_MS;

@@ -38,7 +38,10 @@ const FRAME_BYTES_MAX = 256 * 1024;
  * proper error. The message itself may be closing the socket, for example because its JSON nests too deeply.
  */
 const DISCONNECTS_MAX = 2;
-/** The interval for renewing claims. It is well below the shortest `quiet_ms` that a task may have. */
+/**
+ * The interval for renewing claims. A task's `quiet_ms` is how long its claim lasts without a renewal, and this
+ * interval is well below the lowest allowed value.
+ */
 const RENEW_MS = 3_000;
 const UPGRADE_POLL_MS = 2_000;
 /** How long a stopping worker waits for a reply from a server that may have stopped too. */
@@ -207,7 +210,7 @@ export class Consumer implements Transport, ChannelListener {
     if (this.#attempts.size === 0 && !this.channel.isReady) return;
 
     await this.#closeSlots();
-    // The server may already have sent another assignment.
+    // Wait briefly, because the server may have assigned another task just before it learned that the slots are closed.
     await sleep(200);
     await this.#changed.until(() => this.#attempts.size === 0);
     await this.#closeSlots({ holding: [] });

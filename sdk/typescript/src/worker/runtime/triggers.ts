@@ -69,13 +69,17 @@ export function bargain(attempt: Attempt, capability: string, price: bigint, flo
 }
 
 function moveOf(decision: unknown, { isBidSigned }: NegotiationState, price: string): Move {
-  // An unsigned offer cannot be accepted, so the seller offers the same price for the buyer to accept.
+  // `true` means that the handler accepts. If the buyer's offer is unsigned, it cannot be accepted. The seller then
+  // makes a counter-offer at the same price, which the buyer can accept.
   if (decision === true) return isBidSigned ? { kind: "accept" } : { kind: "counter", amount: toMicros(price) };
   if ((decision ?? false) === false) return { kind: "reject", reason: "the seller has declined the offer" };
   return { kind: "counter", amount: checkedAmount("the counter-offer that the handler returns", decision) };
 }
 
-/** Lets the application decide, unless the offer is already out of date. */
+/**
+ * Asks the application's handler (`decide`) how to respond to an offer. The handler is not called if the offer is
+ * already out of date.
+ */
 async function answerOffer(attempt: Attempt, decide: (offer: OfferInput) => Promise<unknown>): Promise<unknown> {
   const price = await requestStep(attempt, { name: "read the offer" }, async () => {
     const negotiation = await readIfCurrent(attempt);

@@ -20,8 +20,8 @@ function contain(error: unknown): boolean {
   if (isInterruption(error)) return true;
 
   const { attempt, scope, generation } = context;
-  // The error comes from code that has already been given up: the attempt has ended, or the step (`scope`) was aborted
-  // or has moved on to another try (`generation`).
+  // Only warn if the error comes from abandoned code. That is the case if the attempt has ended, if the step (`scope`)
+  // was aborted, or if the step has begun a new try (`generation`).
   if (attempt.hasEnded || scope.isAborted || scope.generation !== generation) {
     warn(
       `task ${attempt.task.id}: the handler started background work without awaiting it, and that work ` +

@@ -74,7 +74,10 @@ const PROGRAM = `import("node:worker_threads").then(async ({ parentPort, workerD
 export class Watchdog {
   readonly #thread: Thread;
   readonly #timer: NodeJS.Timeout;
-  /** Shared with the thread, so that the probe never lags behind the worker. */
+  /**
+   * Whether the worker is ready. The value is in memory that is shared with the thread, so the readiness probe sees a
+   * change at once.
+   */
   readonly #readiness = new Int32Array(new SharedArrayBuffer(4));
   #lastHeartbeatAt = performance.now();
   #previousHeartbeatAt = this.#lastHeartbeatAt;
@@ -133,7 +136,10 @@ export class Watchdog {
     return () => this.#thread.postMessage({ remove: body });
   }
 
-  /** Makes the thread fail the claim's task if the event loop is blocked once `timeoutMs` has passed. */
+  /**
+   * Tells the thread about the handler's timeout. If the main event loop is blocked when `timeoutMs` has passed, the
+   * thread fails the task itself.
+   */
   startTimeout(claim: object, timeoutMs: number): void {
     const message = `the handler took longer than ${timeoutMs} ms, and the worker's event loop is blocked`;
     this.#thread.postMessage({ add: JSON.stringify(claim), timeoutMs, error: { type: "TimedOut", message } });
