@@ -14,7 +14,8 @@ import { DurableObject, env } from "./objects/workers.js";
 export type Exports = Record<string, unknown> & { hostOptions?: HostOptions; default?: { fetch?: unknown } };
 
 /**
- * Returns the file's exports, or `undefined` if it needs Cloudflare's own classes and must run as a Cloudflare project.
+ * Imports the file and returns its exports. Returns `undefined` if the file needs Cloudflare's own classes. Such a file
+ * must run as a Cloudflare project instead.
  */
 export async function loadFile(file: string): Promise<Exports | undefined> {
   if (!existsSync(file)) throw new Error(`there is no file named ${file}: check the path`);
@@ -28,8 +29,8 @@ export async function loadFile(file: string): Promise<Exports | undefined> {
       !classes.some(isAgentClass) && classes.some((Class) => Class.prototype instanceof DurableObject);
     return hasOnlyDurableObjects ? undefined : exported;
   } catch (error) {
-    // The file uses a package, such as @cloudflare/ai-chat, that imports a name from `agents` which this library does
-    // not export. It must therefore run as a Cloudflare project.
+    // The file uses a package such as @cloudflare/ai-chat. That package imports a name from `agents`, and this library
+    // does not export the name. The file must therefore run as a Cloudflare project.
     if (
       error instanceof SyntaxError &&
       /^file:.*node_modules.*module 'agents' does not provide/s.test(inspect(error))

@@ -1,4 +1,5 @@
-// The `Agent` base class that applications extend. Each object of it is one instance, with a name, a state and clients.
+// The `Agent` base class that applications extend. Each `Agent` object is one instance, with its own name, state and
+// clients.
 //
 // Instances are loaded into memory on demand. A host is the process that runs them. The clients' WebSockets connect to
 // the Muster server, which forwards their messages to the host. A capability is a named kind of task that workers
@@ -327,8 +328,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   }
 
   /**
-   * The public methods share this private method instead of calling each other. A subclass may override one of them to
-   * call another, which would then recurse forever.
+   * Several public methods list schedules. They all call this private method, and never call each other. Otherwise a
+   * subclass that overrides one public method to call another could cause infinite recursion.
    */
   #schedules<T>(criteria: ScheduleCriteria): Schedule<T>[] {
     const all = this.#instance.timers.list("schedule").map(toSchedule<T>);

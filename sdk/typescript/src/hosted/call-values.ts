@@ -1,5 +1,5 @@
-// Encodes the arguments and results of calls between hosted agents. They are sent as JSON, which every library can
-// read, and also as a structured clone if JSON would change them.
+// Encodes the arguments and results of calls between hosted agents. Values are sent as JSON, which every library can
+// read. If JSON would change a value, such as a `Map`, the value is also sent as a structured clone.
 
 import { deserialize, isClassInstance, isPlain, type Reducers, type Revivers, serialize } from "./clone.js";
 
@@ -46,8 +46,10 @@ const REVIVERS: Revivers = {
 };
 
 /**
- * Returns the value as a serialized structured clone, or an empty string if JSON is sufficient. The function returns a
- * promise only if it has to read HTTP bodies. All other calls are sent synchronously, and so keep their order.
+ * Returns the value as a serialized structured clone, or an empty string if JSON is sufficient.
+ *
+ * The result is a promise only if the value contains an HTTP body, which must be read first. Otherwise the result is
+ * synchronous, so that calls between agents are sent in the order in which they were made.
  */
 export function cloneOf(value: unknown): string | Promise<string> {
   if (value === undefined || isJson(value)) return "";

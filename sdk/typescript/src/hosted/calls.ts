@@ -67,8 +67,8 @@ export async function handleCall(
     const args = clone ? (fromClone(clone) as unknown[]) : jsonArgs;
     if (!options?.streaming) {
       const result = await method.apply(agent, args);
-      // Return a structured clone only if the caller can read one. Such a caller always sends the `clone` field, even
-      // if empty.
+      // Return a structured clone only if the caller can read one. A caller shows that it can by sending the `clone`
+      // field, which may be an empty string.
       return reply.doneValue(clone === undefined ? result : await wrapResult(result));
     }
 

@@ -31,8 +31,8 @@ export const isAgentClass = (value: unknown): value is AgentClass =>
   typeof value === "function" && value.prototype instanceof Agent;
 
 /**
- * Merges a class's options with those of its base classes, so that a subclass that sets one option does not lose
- * `access`.
+ * Merges a class's options with the options of its base classes. Without the merge, a subclass that declares any option
+ * would lose the inherited `access` restriction.
  */
 function optionsOf(Class: unknown): AgentOptions {
   return isAgentClass(Class) ? { ...optionsOf(Object.getPrototypeOf(Class)), ...Class.options } : {};
@@ -65,7 +65,8 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
     const options = optionsOf(Class);
     checkOptions(className, options);
 
-    // This call warns at startup if the class has a `fetch` method that will not receive requests.
+    // The result is unused. The call only logs a warning at startup if the class has a `fetch` method that does not
+    // look like a request handler.
     hasFetchHook(Class.prototype as object);
 
     // A class that is exported under two names receives tasks under the first name.

@@ -59,7 +59,8 @@ const REDUCERS: Reducers = {
   NamedArray: (value) =>
     Array.isArray(value) &&
     /\D/.test(Object.keys(value).at(-1) ?? "") && { ...(value as object), length: value.length },
-  // devalue rejects objects with these keys.
+  // The devalue package rejects an object that has a `__proto__` key or a symbol key. Such an object is serialized as a
+  // list of entries instead.
   Entries: (value) =>
     isPlain(value) &&
     (Object.hasOwn(value, "__proto__") || Object.getOwnPropertySymbols(value).length > 0) &&

@@ -10,7 +10,7 @@ export interface EventContext {
   instance: Instance;
   connection?: Connection | undefined;
   request?: Request;
-  /** Accepts the client. It is set while the client's handshake passes through the agent's `fetch`. */
+  /** The function that accepts a client's WebSocket. It is set only while the agent's `fetch` handles the handshake. */
   accept?: ((request: Request) => Promise<void>) | undefined;
   caller?: Caller | undefined;
   /** True if the code handles a call or message from `connection`, and therefore has that client's permissions. */

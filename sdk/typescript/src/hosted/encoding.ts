@@ -1,6 +1,6 @@
-// Encodes values for the connection between a host (a process that runs agent instances) and Muster. Invalid values
-// throw here, in the code that produced them. If they were sent, Muster would drop the connection, which would stop
-// every instance on the host.
+// Encodes values for the connection between a host (a process that runs agent instances) and Muster. Encoding an
+// invalid value throws, so the error reaches the code that produced the value. If the value were sent, Muster would
+// drop the connection, and every instance on the host would stop.
 
 import type { FrameContent } from "./frames.js";
 
@@ -55,7 +55,7 @@ export function toBuffer(data: ArrayBuffer | ArrayBufferView): Buffer {
   return ArrayBuffer.isView(data) ? Buffer.from(data.buffer, data.byteOffset, data.byteLength) : Buffer.from(data);
 }
 
-/** Returns the `text` or `b64` field of a `send` frame. */
+/** Encodes a WebSocket message as one JSON field: `text` for a string, or `b64` for bytes. */
 export function messageField(message: WSMessage, bytesMax: number): string {
   if (typeof message === "string") return `"text":${json(checkSize("The message", message, bytesMax))}`;
   const bytes = toBuffer(message);

@@ -1,5 +1,5 @@
-// Encodes many WebSocket text frames into one buffer. Sending them individually through `ws` costs two buffers and two
-// stream writes per frame, even on a corked socket.
+// Encodes many WebSocket text frames into one buffer. This is faster than the `ws` package, which needs two buffers and
+// two stream writes for each frame.
 
 import { randomFillSync } from "node:crypto";
 
@@ -31,8 +31,8 @@ function writeLength(buffer: Buffer, offset: number, length: number): number {
 /** Encodes the texts as masked frames, as a client must send them (RFC 6455, section 5.2). */
 export function encodeBatch(texts: string[]): Buffer {
   const lengths = texts.map((text) => Buffer.byteLength(text));
-  // Masking works on 32-bit words, so it may overwrite up to three bytes after a frame. The next frame is written there
-  // later, and the last frame needs three spare bytes.
+  // Masking works on four bytes at a time, so it may overwrite up to three bytes past the end of a frame. That is
+  // harmless, because the next frame is written afterwards. The buffer has three spare bytes for the last frame.
   const buffer = Buffer.allocUnsafe(lengths.reduce((sum, length) => sum + HEADER_BYTES_MAX + length, 3));
   const words = new DataView(buffer.buffer, buffer.byteOffset, buffer.length);
 

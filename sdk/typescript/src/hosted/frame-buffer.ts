@@ -43,7 +43,8 @@ export class FrameBuffer {
       this.#bufferedChars -= length;
     }
 
-    // The array is compacted only occasionally. Otherwise every acknowledgement would move a long backlog.
+    // Remove acknowledged frames only once they fill half of the array. Removing them after every acknowledgement would
+    // be slow, because `splice` moves all remaining frames.
     if (this.#head * 2 >= this.#frames.length) {
       this.#frames.splice(0, this.#head);
       this.#next -= this.#head;

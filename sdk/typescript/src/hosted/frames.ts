@@ -106,7 +106,7 @@ export type TunnelFrame =
   | { t: "tunnel_ready"; s: number }
   | { t: "tunnel_close"; s: number; code: number; reason: string };
 
-// The frames that are counted and acknowledged, and therefore sent again after a reconnect.
+// The host counts and acknowledges these frames. After a reconnect, Muster resends the ones that the host has missed.
 export type CountedFrame =
   | TunnelFrame
   | InstanceFrame

@@ -168,8 +168,8 @@ export class Host<C extends Classes = Classes> {
    */
   async close(): Promise<void> {
     this.#services.link.drain();
-    // Release the running tasks to other hosts. If its instance is still busy here, a released task may be assigned to
-    // this host again, and then runs until the instance stops.
+    // Release the running tasks, so that other hosts can continue them. Muster may send a released task back to this
+    // host if the task's instance has not stopped yet. In that case, the task runs here until the instance stops.
     for (const instance of this.#instances.values()) {
       if (instance instanceof Instance) instance.handOverTasks();
     }
@@ -207,7 +207,8 @@ export class Host<C extends Classes = Classes> {
     }
     const instance = hosted.start(this.#services, start);
     this.#instances.set(start.i, instance);
-    // Start the instance now, unless it must first receive stored connections or database pages.
+    // Report that zero items have loaded. This starts the instance now if it has no stored connections or database
+    // pages to wait for.
     instance.loaded(0);
   }
 

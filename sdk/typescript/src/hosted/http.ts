@@ -16,8 +16,8 @@ const PART_BYTES_MAX = 256 * 1024;
 const HEADERS_BYTES_MAX = 64 * 1024;
 
 /**
- * Prepares headers for the Fetch API, which throws for characters above U+00FF. A value with such characters is encoded
- * as UTF-8, with one character for each byte.
+ * Prepares headers for the Fetch API, which throws for characters above U+00FF. A value with such characters is
+ * converted to UTF-8 bytes. Each byte then becomes one character of the header.
  */
 export const toHeaders = (list: HeaderList): HeaderList =>
   list.map(([name, value]) => [name, /[\u0100-\uffff]/.test(value) ? Buffer.from(value).toString("latin1") : value]);
@@ -36,8 +36,9 @@ export async function guard(
 }
 
 /**
- * Converts the HTTP status of a rejected handshake to a WebSocket close code, because Muster has already opened the
- * client's socket. A 4xx status becomes a code from 4000, which tells the client not to reconnect.
+ * Converts the HTTP status of a rejected handshake to a WebSocket close code. Muster has already opened the client's
+ * socket, so it is too late to send an HTTP status. A 4xx status becomes 4000 plus the status, such as 4403. That code
+ * tells the client not to reconnect.
  */
 export const rejectionCloseCode = (status: number): number => (status >= 400 && status < 500 ? 4000 + status : 1011);
 

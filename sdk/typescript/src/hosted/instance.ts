@@ -26,7 +26,9 @@ export class Instance extends InstanceRun {
   readonly timers = new Timers(this);
   readonly attempts = new Set<Attempt>();
   readonly state: SharedState;
-  /** Set by the constructor of `Agent`, so that a subclass's constructor can already use the whole agent. */
+  /**
+   * The constructor of `Agent` sets this field early, so that a subclass's constructor can call the agent's methods.
+   */
   agent!: Agent;
   /**
    * Whether Muster has told the instance to finish its work and stop, for example because its host is shutting down.
@@ -79,8 +81,8 @@ export class Instance extends InstanceRun {
   }
 
   /**
-   * Gives each frame its own tick of the event loop while the instance is busy. Handlers that started in the same tick
-   * would interleave their calls of `ctx.storage`.
+   * Handles a frame from the server. If the instance is busy, the frame is deferred to its own tick of the event loop.
+   * Otherwise two handlers could start in the same tick, and their `ctx.storage` calls would interleave.
    */
   override receive(frame: InstanceFrame): void {
     if (frame.t === "stop") {

@@ -18,8 +18,8 @@ import { FrameBuffer } from "./frame-buffer.js";
 import { sizesOf } from "./size-limits.js";
 
 /**
- * The host gives up its session after these timeouts. Both are shorter than Muster's, so that the instances have
- * stopped here before Muster starts them on another host.
+ * The host gives up its session after either of these two timeouts. Muster's own timeouts are longer. The instances
+ * have therefore stopped on this host before Muster starts them on another host.
  */
 const RESUME_WITHIN_MS = 1_500;
 const SILENCE_MAX_MS = 6_000;
@@ -27,11 +27,15 @@ const ACK_EVERY = { ms: 1_000, frames: 64, bytes: 1024 * 1024 };
 const RECONNECT_MS = { resuming: 25, first: 200, max: 2_000 };
 /** How long queued requests wait for a session before they fail. */
 const OFFLINE_MAX_MS = 25_000;
-/** Muster gives busy instances 30 seconds to finish, and their handlers another 15 seconds. */
+/**
+ * How long a shutdown waits for Muster to close the link. Muster may take 45 seconds: 30 for busy instances to finish,
+ * and another 15 for their handlers.
+ */
 const DRAIN_MAX_MS = 50_000;
 /** Larger than any frame that Muster's settings allow in practice. */
 const INCOMING_BYTES_MAX = 1024 * 1024 * 1024;
-// `foreignClass` means that Muster rejects one of the host's classes, for example because another owner has its name.
+// WebSocket close codes. `foreignClass` means that Muster rejects one of the host's classes, for example because
+// another owner already uses that class name.
 const CLOSE = { normal: 1000, protocolError: 1002, foreignClass: 4403 };
 
 export interface LinkOptions {
@@ -83,7 +87,8 @@ export class Link {
 
   constructor(options: LinkOptions) {
     this.#options = options;
-    // Errors are logged, so these promises are marked as handled in case nobody awaits them.
+    // Mark both promises as handled, so that Node reports no unhandled rejection if nobody awaits them. Their errors
+    // are logged anyway.
     void Promise.allSettled([this.ready, this.closed]);
   }
 
@@ -189,7 +194,7 @@ export class Link {
     // Bun has its own implementation of `ws`, which does not expose the TCP socket.
     if (!process.versions.bun) socket.on("upgrade", (response) => (this.#tcp = response.socket));
     socket.on("open", () => {
-      // Any bytes count as a sign of life, because one frame may take a long time on a slow connection.
+      // Any received bytes show that the connection is alive. A complete frame may take too long on a slow network.
       this.#tcp?.on("data", () => (this.#lastReceivedAt = performance.now()));
       socket.send(
         json({
@@ -288,7 +293,10 @@ export class Link {
     this.#reconnect(RECONNECT_MS.resuming);
   }
 
-  /** A key that comes from a function may have expired, so only the second rejection in a row is final. */
+  /**
+   * Handles Muster's rejection of the key. A key from a key function may only have expired, so the host tries once more
+   * with a new key. A second rejection in a row ends the link.
+   */
   #onKeyRejected(why: string): void {
     if (this.#wasKeyRejected || !this.#options.key.isRenewable) this.#endAsRejected(why);
     this.#wasKeyRejected = true;

@@ -1,5 +1,5 @@
-// Module hooks with which `muster-agents` runs code that was written for a bundler, such as TypeScript, decorators and
-// imports without extensions.
+// Node module hooks that let `muster-agents` run code that was written for a bundler. Such code may use TypeScript,
+// decorators and imports without file extensions.
 //
 // On recent Node versions, `registerHooks` runs the hooks in this thread. Otherwise they run in a separate thread,
 // where their `next` argument returns a promise, so the hooks must handle both cases.
@@ -81,8 +81,8 @@ export const resolve: ResolveHook = (specifier, context, next) => {
 };
 
 /**
- * Resolves an import with esbuild, which also applies the `paths` of tsconfig.json. It bundles only this import, and
- * treats the imported file as empty.
+ * Finds the file that an import refers to. It uses esbuild, so the `paths` of tsconfig.json apply. To keep the lookup
+ * fast, esbuild bundles a one-line program with this import, and treats the imported file as empty.
  */
 function resolveAsBundler(specifier: string, importer: string): string | undefined {
   const folder = path.dirname(importer);
@@ -126,7 +126,7 @@ export const load: LoadHook = (url, context, next) => {
   }
 
   const file = fileURLToPath(url);
-  // `build` reads the file's tsconfig.json, which `transform` does not.
+  // Use esbuild's `build` instead of its `transform`, because only `build` reads tsconfig.json.
   const { outputFiles } = esbuild().buildSync({
     entryPoints: [file],
     outfile: `${file}.js`,

@@ -113,12 +113,14 @@ export async function handleTask(
   const saved = mayHaveProgress ? await readSavedProgress(instance, record.id) : {};
 
   const claim = {
-    // A redelivered event may have an outdated `charged`, so the value that was fetched with the records is preferred.
+    // `charged` is the amount charged for the task so far. Prefer the value that was just fetched, because the value in
+    // a redelivered event may be outdated.
     task: { ...record, ...(saved.charged && { charged: saved.charged }) },
     attempt: isDirect ? undefined : record.attempt,
     ...saved,
-    // Only "0 or not" matters here: 1 says that an earlier attempt may have streamed output. A record whose `attempt`
-    // is 0 does not count, because it was copied from the original task of a retry.
+    // `last_seq` serves only as a flag here: 1 means that an earlier attempt may have streamed output. A checkpoint or
+    // a step record shows that there was such an attempt. Records with `attempt` 0 are ignored, because a retry copies
+    // them from the original task.
     last_seq: (saved.checkpoint ?? saved.records?.records.some(({ attempt }) => attempt)) ? 1 : 0,
   };
 
@@ -156,7 +158,7 @@ export async function handleTask(
   // Muster normally completes the task when this event ends. If the task was parked or released instead, this message
   // tells Muster to leave it open.
   reply.partValue("released");
-  // Keep the instance busy until an interrupted handler has returned.
+  // An interrupted handler may still be running. Wait for it, so that the instance counts as busy until then.
   await running?.catch(() => {});
 }
 

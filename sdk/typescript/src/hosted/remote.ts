@@ -120,7 +120,8 @@ export class Namespace<T = Untyped> {
   ask(serverRequest: ServerRequest): Promise<unknown> {
     const scope = eventContexts.getStore();
     const sender = scope?.instance.services.requests === this.#requests ? scope.instance : this.#requests;
-    // Each response gets its own tick of the event loop, as events do.
+    // Deliver each response in its own tick of the event loop, so that the code waiting for different responses does
+    // not interleave.
     return sender.ask({ ...serverRequest, class: this.#class, level: (scope?.level ?? 0) + 1 }).finally(nextImmediate);
   }
 }
@@ -161,8 +162,8 @@ async function forward(request: Request, ask: (serverRequest: ServerRequest) => 
 let defaultRequests: ServerRequests | undefined;
 
 /**
- * Sets the host connection that `getAgentByName("Class", name)` uses when it is called outside any instance. Each new
- * host replaces the previous one.
+ * Sets the default connection to Muster. `getAgentByName("Class", name)` uses this connection when it is called outside
+ * any instance. If the process has several hosts, the newest host's connection is the default.
  */
 export function setDefaultRequests(requests: ServerRequests): void {
   defaultRequests = requests;

@@ -8,7 +8,7 @@ import { Deferred } from "../deferred.js";
 import { errorText, opaqueJson } from "./encoding.js";
 import type { InstanceRun } from "./run.js";
 
-/** The maximum number of bytes by which a response may be ahead of its reader. */
+/** Sending pauses when this many bytes of a response have been sent but not yet read. */
 const UNREAD_BYTES_MAX = 2 * 1024 * 1024;
 
 const valueField = (value: unknown, { sizes }: InstanceRun) =>
@@ -78,7 +78,8 @@ export class Reply {
     this.acknowledge(0);
   }
 
-  // Handles Muster's report of how many bytes the reader has consumed. A report of zero bytes confirms a flush.
+  // Handles Muster's report of how many bytes the reader has consumed. Zero has a special meaning: it is Muster's
+  // confirmation of a `flush` request.
   acknowledge(bytes: number): void {
     this.#unreadBytes -= bytes;
     if (bytes === 0) this.#confirmedFlushes += 1;

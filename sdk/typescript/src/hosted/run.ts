@@ -39,19 +39,19 @@ export abstract class InstanceRun {
   #loading: { start: Frame<"start">; missing: number } | undefined;
   #database: Database | undefined;
   /**
-   * Frames that wait until the changed database pages are sent, so that no client learns of a write that a crash could
-   * undo.
+   * Outgoing frames that are held back until the changed database pages have been sent. Otherwise a client could learn
+   * of a write that is then lost in a crash.
    */
   readonly #bufferedFrames: string[] = [];
   #outputHolds = 0;
   #hasUnconfirmedPages = false;
   #syncing: Promise<unknown> | undefined;
-  /** The number of running handlers and tracked promises, for which a stop has to wait. */
+  /** The number of running handlers and tracked promises. A stopping instance waits for this count to reach zero. */
   #busyCount = 0;
   #keepAliveCount = 0;
   /**
-   * The time since which the instance has been idle. Any activity resets it to `undefined`, and `checkIdle` sets it, so
-   * that handling a message does not have to read the clock.
+   * The time at which `checkIdle` first found the instance idle. Any activity resets it to `undefined`. Only
+   * `checkIdle` reads the clock, which keeps message handling fast.
    */
   #idleSince: number | undefined;
   #stopDeadline: NodeJS.Timeout | undefined;
@@ -130,8 +130,8 @@ export abstract class InstanceRun {
   }
 
   /**
-   * Counts the connections and database pages that have arrived. The agent's code reads both synchronously, so it
-   * starts only after the last one.
+   * Records that `count` more connections or database pages have arrived, and starts the instance once all have
+   * arrived. The instance cannot start earlier, because the agent's code reads this data synchronously.
    */
   loaded(count: number): void {
     if (!this.#loading) return;
@@ -220,8 +220,8 @@ export abstract class InstanceRun {
   }
 
   /**
-   * Holds back all output while a change has yet to be written to the database file. Returns the function that releases
-   * it.
+   * Holds back all outgoing messages until the returned function is called. Use it while a change is still waiting to
+   * be written to the database file.
    */
   holdOutput(): () => void {
     this.#outputHolds += 1;
@@ -300,8 +300,8 @@ export abstract class InstanceRun {
   }
 
   /**
-   * Reports the stop if no work is left. The check runs one tick later, because code that awaited the last promise may
-   * start more work.
+   * Tells Muster that the instance has stopped, if no work is left. The check is delayed by one tick, because code that
+   * awaited the last promise may still start more work.
    */
   #stopIfDone(): void {
     setImmediate(() => {

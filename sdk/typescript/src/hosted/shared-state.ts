@@ -1,5 +1,5 @@
-// The state that a hosted agent instance shares with its clients. Only the host writes it, so a client's new value is a
-// request that can be rejected.
+// The state that a hosted agent instance shares with its clients. Only the host writes the state. A client can request
+// a change, and the host may reject it.
 //
 // The host is this process, which runs the instance. It sends each new value to the Muster server, which stores the
 // value and forwards it to the clients.
@@ -31,8 +31,8 @@ export class SharedState {
   }
 
   /**
-   * Stores the initial state when it is first read. It may contain a timestamp or a random id, and would otherwise
-   * change with every restart.
+   * Stores the agent's `initialState` if the instance has no state yet. The initial state may contain a timestamp or a
+   * random id. If it were not stored, it would change with every restart.
    */
   initialize(): void {
     if (this.#value !== undefined || this.#instance.isDestroyed) return;
@@ -42,7 +42,7 @@ export class SharedState {
     const { className, sizes } = this.#instance;
     const { text, value, problem } = encodeSharedState(initialState, sizes.messageBytesMax);
 
-    // This is only a warning, because an error would be thrown on every read of the state.
+    // Only warn about a problem in `initialState`. Throwing an error here would make every read of the state fail.
     if (problem && !warnedClasses.has(className)) {
       warnedClasses.add(className);
       console.warn("%s.initialState: %s", className, problem);
@@ -71,7 +71,7 @@ export class SharedState {
   #change(value: unknown, source: Connection | "server"): void {
     if (this.#instance.isDestroyed) throw new Error("The agent is destroyed");
     const verdict: unknown = this.#instance.agent.validateStateChange(value, source);
-    // A validator that is declared `async` would otherwise accept every change.
+    // Reject an `async` validator. Its errors would come too late, so every change would be accepted.
     if (verdict instanceof Promise) throw new TypeError("validateStateChange must be synchronous");
 
     const encoded = encodeSharedState(value, this.#instance.sizes.messageBytesMax);

@@ -9,7 +9,7 @@ const MIB = 1024 * 1024;
 
 export interface SizeLimits {
   frameBytesMax: number;
-  /** This limit also applies to a state and to a call's result. */
+  /** The size limit for a WebSocket message. It also applies to an agent's state and to the result of a method call. */
   messageBytesMax: number;
   databaseBytesMax: number;
 }

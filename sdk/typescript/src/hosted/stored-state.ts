@@ -6,8 +6,8 @@ import { isClassInstance, isPlain, type Reducers, serialize } from "./clone.js";
 import { checkSize, json, opaqueJson } from "./encoding.js";
 
 /**
- * Encodes the instance's state, which must be JSON because clients receive it. `problem` describes a `Set` or `Map`
- * whose content JSON would drop.
+ * Encodes the instance's state, which must be JSON because clients receive it. If the state contains a `Set` or `Map`,
+ * JSON would drop its entries. The returned `problem` then describes that loss.
  */
 export function encodeSharedState(state: unknown, bytesMax: number): { text: string; value: unknown; problem: string } {
   const exact = opaqueJson("The state", state, bytesMax);
@@ -28,8 +28,8 @@ export function encodeSharedState(state: unknown, bytesMax: number): { text: str
 }
 
 /**
- * Whether a value should be stored as the result of its `toJSON`. A `Date` or `Buffer` should not, because a structured
- * clone preserves its type.
+ * Whether to store the result of the value's `toJSON` method instead of the value itself. `Date` and `Buffer` are
+ * exceptions, because a structured clone can store them with their original types.
  */
 const hasOwnJson = (value: unknown): value is { toJSON: () => unknown } =>
   typeof (value as { toJSON?: unknown } | null)?.toJSON === "function" &&
@@ -40,8 +40,8 @@ const WITHOUT_CLASSES: Reducers = {
 };
 
 /**
- * Whether a value can be stored as JSON. It is acceptable that JSON drops undefined properties and duplicates shared
- * references.
+ * Whether a value can be stored as JSON. Two harmless changes are tolerated: JSON drops undefined properties, and it
+ * copies an object that is referenced twice.
  */
 function fitsJson(value: unknown, enclosing: unknown[] = []): boolean {
   if (enclosing.includes(value)) return false;
@@ -52,8 +52,8 @@ function fitsJson(value: unknown, enclosing: unknown[] = []): boolean {
 }
 
 /**
- * Encodes a connection's state. It uses a structured clone only if JSON or UTF-8 would lose something, because older
- * hosts cannot read clones.
+ * Encodes a connection's state. JSON is preferred, because older hosts cannot read structured clones. A clone is used
+ * only if JSON or UTF-8 would lose part of the state.
  */
 export function encodeConnectionState(state: unknown, bytesMax: number): { stored: unknown; value: unknown } {
   const what = "The connection's state";

@@ -21,7 +21,10 @@ import { type Action, sendByRest, type Transport } from "../worker/attempt/trans
 /** Larger chunks go by REST, to stay within the connection's size limit for a value. */
 const PART_BYTES_MAX = 512 * 1024;
 const UPGRADE_POLL_MS = 2_000;
-/** How long the interruption of a handler may be delayed to fetch its reason. */
+/**
+ * When Muster cancels a task's event, the host fetches the reason before it interrupts the handler. This is the timeout
+ * for that request.
+ */
 const REASON_MS = 2_000;
 
 /**
@@ -73,8 +76,8 @@ export class TaskTransport implements Transport {
   }
 
   /**
-   * Interrupts the attempt. Muster does not say why it has cancelled a task's event, so the reason is read from the
-   * task.
+   * Interrupts the attempt after Muster has cancelled the task's event. The cancellation includes no reason, so this
+   * method fetches the task and infers the reason from its status.
    */
   onCancel(attempt: Attempt): void {
     const { hasEnded, isStopping } = this.#instance;
@@ -94,12 +97,14 @@ export class TaskTransport implements Transport {
   async send(action: Action, payload: Fields): Promise<void> {
     const reply = this.#reply;
     if (action === "complete") return reply.done({ value: payload.output });
-    // The handler threw an ordinary error, so report it as the failure of the event. `exhausted` means that a step has
-    // used all its retries. That case, fatal errors and `Retry` need the options of the REST request below.
+    // Report an ordinary error of the handler as the failure of the event. Three cases are excluded: a fatal error, a
+    // `Retry` error, and a step that has used all its retries (`exhausted`). They need extra options, which only the
+    // REST request below supports.
     if (action === "fail" && payload.retry && !payload.exhausted && !(this.#failure instanceof Retry)) {
       const { step } = (payload.error as { details: Fields }).details;
       if (!step) return reply.fail(this.#failure);
-      // This is the error that Muster would store for a failed reply, with the step's name added.
+      // A failed reply cannot name the step that failed. Build the same error here, add the step's name, and send it by
+      // REST.
       const error = { type: "failed", message: errorText(this.#failure), details: { step } };
       return this.#sendByRest(action, { ...payload, error, retry: undefined });
     }
@@ -129,8 +134,8 @@ export class TaskTransport implements Transport {
     // assume that its step was stored, and would start the next one.
     if (!this.#reply.isOpen) return this.#interrupting;
 
-    // Use a random idempotency key. The usual keys count from 1 within an attempt, but a task that was sent directly to
-    // the agent has only one attempt, so its later runs would reuse them.
+    // Use a random idempotency key. The usual keys are numbered from 1 within an attempt. A task that was sent directly
+    // to the agent can run several times within one attempt, so its later runs would repeat those keys.
     await sendByRest(this.api, action, {
       ...payload,
       idempotency_key: action === "stream_chunk" ? randomUUID() : undefined,

@@ -19,8 +19,9 @@ export class Timers {
   readonly #instance: Instance;
   readonly #entries = new Map<string, TimerEntry>();
   /**
-   * The timer runs that ended while a change was in flight. A timer that is due at once may fire before Muster's
-   * response to `add` arrives. Such a timer must not be added to the local copy afterwards.
+   * The timers that fired and finished while a request to Muster was pending. A timer that is due immediately may
+   * finish before Muster's response to `add` arrives. This set stops `add` from putting that finished timer in the
+   * local copy.
    */
   readonly #finishedRuns = new Set<string>();
   #isChanging = false;
@@ -92,8 +93,9 @@ export class Timers {
   }
 
   /**
-   * Makes changes one at a time. The local copy then sees them in the server's order, and a long loop cannot exhaust
-   * the host's limit on open requests.
+   * Sends a request that changes the timers, after all earlier requests have finished. The local copy therefore applies
+   * changes in the same order as the server. Sending one at a time also keeps the host within its limit on open
+   * requests.
    */
   #change<T>(request: ServerRequest, apply: (response: T) => void): Promise<T> {
     // The request is copied, because the agent's code may modify the payload while the request waits.
@@ -138,7 +140,10 @@ export class Timers {
     }
   }
 
-  /** Updates the local copy after a run, unless the method has cancelled or replaced its own timer. */
+  /**
+   * Updates the local copy after a timer has fired. A repeating timer gets its next due time, and a one-time timer is
+   * removed. Nothing changes if the agent's method has cancelled or replaced the timer meanwhile.
+   */
   #finish({ entry, next_at: nextAt }: Frame<"timer">): void {
     const current = this.#entries.get(entry.id);
     if (nextAt !== undefined) {

@@ -25,7 +25,7 @@ export const RESTART_REASON = "The Durable Object was restarted";
 
 /** How much a tunnel sends before it waits for Muster to confirm that it may continue. */
 const WINDOW = 1024 * 1024;
-/** The overhead that each message counts against the window, in addition to its length. */
+/** Each message counts towards `WINDOW` with its length plus this fixed overhead. */
 const MESSAGE_WEIGHT = 1_024;
 
 class Tunnel implements Sink {

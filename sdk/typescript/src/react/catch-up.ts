@@ -17,7 +17,7 @@ import type { UserClient } from "./user-client.js";
 
 /** The delay before reconnecting to an answer's stream or to the conversation's events. */
 const RECONNECT_MS = 500;
-/** How long to wait for the next render. It is longer than the delay with which `useChat` usually throttles renders. */
+/** How long to wait for the next render. `useChat` can throttle renders, and this is longer than its usual delay. */
 const RENDER_MS = 100;
 
 /** The fields and methods that `useLiveChat` needs from the AI SDK's `useChat` hook to keep a chat up to date. */
@@ -37,7 +37,7 @@ export class CatchUp<Message extends UIMessage> {
   /** The chat as it was last rendered. */
   #chat: Chat<Message> | undefined;
   #isBehind = false;
-  /** Whether events may have been missed, so that an answer could be streaming without this class knowing. */
+  /** Whether events may have been missed. If so, an answer may be streaming that this class does not know about. */
   #mayHaveMissed = false;
   /**
    * The turns whose stream must be resumed. These are the unfinished turns, and also the newest turn if it has failed,
@@ -143,7 +143,8 @@ export class CatchUp<Message extends UIMessage> {
 
   async #load(signal: AbortSignal, onLoaded: () => void): Promise<void> {
     const chat = this.#chat as Chat<Message>;
-    // Resuming a stream shows the answer again from its start, so an answer that had already ended is not resumed.
+    // Resume the stream only if an answer may be unfinished. Resuming replays the answer from its start, which the user
+    // should not see for an answer that has ended.
     const mustResume = this.#mayHaveMissed || this.#turns.size > 0;
     this.#isBehind = false;
     this.#mayHaveMissed = false;
@@ -153,7 +154,8 @@ export class CatchUp<Message extends UIMessage> {
       const stored = await this.#client.json<Message[]>(`${this.#path}/messages`, { signal });
       const isWaiting = this.#isWaiting(chat, stored);
       chat.setMessages((displayed) => {
-        // The user may have sent a message or answered a question meanwhile.
+        // The user may have sent a message or answered a question while the history was loading. In that case, keep the
+        // displayed messages, and load again later.
         isDone = this.#isIdle && displayed.at(-1) === chat.messages.at(-1);
         if (!isDone) return displayed;
         return isWaiting ? [...stored.slice(0, -1), ...displayed.slice(-1)] : stored;

@@ -32,9 +32,11 @@ export interface ChatOptions<Message extends UIMessage = UIMessage> {
 export const sendErrors = new WeakSet<Error>();
 
 /**
- * Parses a chat's id, which encodes the client, the target and the conversation name. All three are in the id because
- * `useChat` resets its state only when the id changes. Also, `useChat` may pass a late request from an earlier chat to
- * the newest transport, and only the id says where that request belongs. @internal
+ * Parses a chat's id, which encodes the client, the target and the conversation name.
+ *
+ * There are two reasons to put all three in the id. First, `useChat` resets its state only when the id changes. Second,
+ * `useChat` may send a late request from an earlier chat through the newest transport. Only the id then shows which
+ * conversation the request belongs to. @internal
  */
 export function addressOf(client: UserClient, chatId: string): ChatAddress & { endpoint: string; path: string } {
   const [clientNumber, target, id] = chatId.split("/");
@@ -53,7 +55,7 @@ export function addressOf(client: UserClient, chatId: string): ChatAddress & { e
 /** Whenever Muster accepts a chat's request, an event is dispatched here. The event's type is the chat's id. */
 const posts = new EventTarget();
 
-/** Resolves once Muster has accepted a chat's next request, or `sending` has ended without one. @internal */
+/** Resolves when Muster accepts the chat's next request. Also resolves if `sending` settles first. @internal */
 export function whenPosted(chatId: string, sending: Promise<void>): Promise<void> {
   return new Promise((resolve) => {
     const end = (): void => {

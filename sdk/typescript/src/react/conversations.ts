@@ -59,8 +59,8 @@ interface Locks {
 const INITIAL: ListState = { ...LOADING, conversations: [], hasMore: false, query: undefined };
 
 /**
- * If the server has no TLS, lets only one list in the browser use long polling. Without TLS, the browser uses HTTP/1.1,
- * and all its windows share six connections to the server.
+ * Limits long polling to one conversation list per browser, if the server has no TLS. Without TLS, the browser uses
+ * HTTP/1.1, which allows only six connections to the server for all windows together.
  */
 function withLongPollLock<T>({ url }: UserClient, request: (mayWait: boolean) => Promise<T>): Promise<T> {
   const locks = (globalThis as { navigator?: { locks?: Locks } }).navigator?.locks;
@@ -123,8 +123,8 @@ async function follow(client: UserClient, query: Query, signal: AbortSignal, upd
   if (query.search) await pause(GAP_MS, signal);
   let revision: string | undefined;
   const report = (status: LiveStatus): void => {
-    // Forget the revision, so that the next request returns without long polling and clears the error as soon as Muster
-    // is back.
+    // Forget the revision, so that the next request does not wait for a change. The error is then cleared as soon as
+    // Muster is reachable again.
     revision = undefined;
     update({ ...status, query });
   };

@@ -34,7 +34,10 @@ export function statusAfter(error: unknown): LiveStatus {
 export type Update<State> = (changes: Partial<State>) => void;
 export type Follow<State> = (signal: AbortSignal, update: Update<State>) => unknown;
 
-/** Runs `follow` while the component is mounted. The state belongs to `subject`, and is reset when that changes. */
+/**
+ * Runs the update loop `follow` while the component is mounted, and returns the latest state. `subject` identifies what
+ * is being followed. When `subject` changes, the state is reset to `initial`.
+ */
 export function useLive<State>(subject: unknown, initial: State, follow: Follow<State>): State {
   const [current, setCurrent] = useState({ subject, state: initial });
   if (current.subject !== subject) setCurrent({ subject, state: initial });

@@ -15,7 +15,7 @@ export interface Chunk {
   keep_seq?: number;
 }
 
-/** Later fields replace earlier ones, and objects are merged this many levels deep. */
+/** Merges two values. Objects are merged field by field, up to `levels` levels deep. Otherwise the later value wins. */
 function merged(earlier: unknown, later: unknown, levels: number): unknown {
   if (levels === 0 || !isFields(earlier) || !isFields(later)) return later;
   const fields = Object.entries(later).map(([name, value]) => [name, merged(earlier[name], value, levels - 1)]);

@@ -66,8 +66,8 @@ export class Progress {
   isComplete = false;
   isTruncated = false;
   /**
-   * Set if the task has continued after the server was restored from a backup. The server needs it to resume the
-   * stream.
+   * Set if the server was restored from a backup and the task then continued. The value must be sent back to the server
+   * to resume the stream.
    */
   generation: number | undefined;
   #merger = new PartMerger();
@@ -110,7 +110,8 @@ export class Progress {
     this.isTruncated ||= truncated && !this.#history;
     if (more) return;
     this.#advance(status);
-    // If the store has lost chunks, the stream ends with an error although the task continues.
+    // An error also ends the stream. If the server has lost chunks, it sends an error even though the task is still
+    // running.
     this.isComplete = !isOpen(status) || error !== undefined;
     this.#result = result;
     this.#failure = error === undefined ? undefined : new TaskFailed(error);
@@ -146,8 +147,8 @@ export class Progress {
   }
 
   /**
-   * A status only moves forward, because the parent's `task` part about a child may be older than the child's own
-   * stream.
+   * Updates the status, but never moves it backwards. A child's status comes both from its own stream and from its
+   * parent's stream, and the parent's report may be out of date.
    */
   #advance(status: TaskStatus): void {
     if (isOpen(this.#status) && status !== "pending") this.#status = status;

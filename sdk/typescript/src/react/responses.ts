@@ -3,7 +3,10 @@
 import { Conflict, InvalidRequest, type MusterError, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
 import type { Fields } from "../client/values.js";
 
-/** The server sends a comment on an idle event stream every 15 seconds, and answers a long poll after 25 seconds. */
+/**
+ * A longer silence means that the connection is dead. The server sends a comment on an idle event stream every 15
+ * seconds, and answers a long poll after 25 seconds.
+ */
 const SILENCE_MAX_MS = 40_000;
 const ERROR_CLASSES: Record<number, typeof MusterError> = {
   401: Unauthorized,
@@ -93,7 +96,7 @@ export class PendingRequest {
   }
 }
 
-/** Muster writes an event's data on one line. */
+/** Parses one server-sent event. Muster always writes the data on one line, so only one `data:` line is read. */
 function eventOf(block: string): ServerEvent {
   const lines = block.split("\n");
   const field = (start: string): string => (lines.find((line) => line.startsWith(start)) ?? "").slice(start.length);

@@ -15,7 +15,7 @@ import { interrupted } from "./responses.js";
 import { withRetries, type UserClient } from "./user-client.js";
 
 const ROUND_MS = 1_000;
-/** How many descendants one round reads. */
+/** Descendant tasks are polled in rounds. This is the maximum number of tasks that one round reads. */
 const ROUND_READS_MAX = 10;
 /** The minimum time between two renders of a stream. */
 const RENDER_MS = 30;
@@ -107,7 +107,7 @@ export class Follower {
         const { data } = await this.#client.json<{ data: [Turn] }>(path, { signal: this.#signal });
         root.takeHistory(data[0].parts);
       } catch (error) {
-        // An end user may read a child's stream, but not its history.
+        // An end user may read a child task's stream, but gets `NotFound` for its history. Ignore that error.
         if (!(error instanceof NotFound)) throw error;
       }
     }
@@ -159,7 +159,8 @@ export class Follower {
       this.#lastRounds.set(progress, this.#round);
       await this.#read(progress).catch((error: unknown) => {
         if (!(error instanceof NotFound)) throw error;
-        // The task was deleted, so only its parent's `task` part about it remains.
+        // The task was deleted, so stop reading it. The only remaining information is the `task` part in its parent's
+        // stream.
         progress.isComplete = true;
         progress.isTruncated = true;
       });

@@ -67,7 +67,8 @@ export function useTasks<Task extends { id: string }>(
   client: UserClient,
   { list }: TasksOptions<Task>,
 ): LiveTasks<Task> {
-  // An inline function is a new object in each render, which must not trigger a request.
+  // Keep `list` in a ref. An inline function is a new object in each render, and would otherwise trigger a request each
+  // time.
   const latest = useRef(list);
   useEffect(() => {
     latest.current = list;

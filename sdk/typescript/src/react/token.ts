@@ -4,8 +4,8 @@ import { MusterError, Unavailable } from "../client/errors.js";
 import { Key, type KeyFunction } from "../client/http/settings.js";
 
 /**
- * A token is replaced this long before it expires. Waiting for a rejection is avoided, because Muster rate-limits IP
- * addresses that send invalid tokens.
+ * A token is replaced this long before it expires. The client does not wait for Muster to reject the token, because
+ * Muster rate-limits IP addresses that send invalid tokens.
  */
 const MARGIN_MS = 10_000;
 

@@ -23,8 +23,8 @@ export function hasAnswers(message: UIMessage | undefined): boolean {
 }
 
 /**
- * Whether the page shows the same questions as the server. The page may have answered some without having sent the
- * answers yet.
+ * Whether the page shows the same questions as the server. A question still counts as the same if the user has answered
+ * it on the page, but the answer has not been sent yet.
  */
 export function showsSameQuestions(shown: UIMessage, stored: UIMessage): boolean {
   const statesOf = ({ parts }: UIMessage): Map<string, string> =>

@@ -11,7 +11,10 @@ const TOPIC = "agents:discovery";
 const HEARTBEAT_MS = 10_000;
 const SILENT_HEARTBEATS_MAX = 2;
 const FIRST_CONNECTS_MAX = 6;
-/** A reader that is this far behind is disconnected. After reconnecting, it gets only the net changes. */
+/**
+ * If this many frames are waiting to be read, the socket is closed. After reconnecting, the reader learns only which
+ * agents are now in a different state than before.
+ */
 const UNREAD_FRAMES_MAX = 10_000;
 
 /** The options of `watchAgents`. */

@@ -33,7 +33,8 @@ function encodingOf(bytes: Uint8Array, mediaType: string): string {
 }
 
 /**
- * Decodes the first `bytesMax` bytes. The encoding is detected from all bytes, because the cut may split a character.
+ * Decodes the first `bytesMax` bytes. The encoding is detected from the whole input, because the shortened input may
+ * end in the middle of a character.
  */
 export function decodeText(bytes: Uint8Array, mediaType = "", bytesMax = bytes.length): string {
   return decodeAs(encodingOf(bytes, mediaType), bytes.subarray(0, bytesMax), false);

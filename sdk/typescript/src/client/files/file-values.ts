@@ -48,7 +48,10 @@ export function idOf(file: FileLike): string | undefined {
   return referencedId(url) ?? ID.exec(candidateId ?? "")?.[0] ?? EXACT_SIGNED_URL.exec(url)?.[1];
 }
 
-/** Replaces signed file URLs, which differ in each replay, with stable references. */
+/**
+ * Replaces signed file URLs with stable `muster:file:` references. A signed URL is different each time a task's handler
+ * is replayed.
+ */
 export const withoutSignatures = (text: string): string =>
   text.includes("?expires=") ? text.replace(ANY_SIGNED_URL, referenceTo("$1")) : text;
 
@@ -87,8 +90,8 @@ export function inputWith(input: unknown, files: readonly Attachment[]): Fields 
 }
 
 /**
- * Returns the files in a task's input. For a conversation turn, only the files of its message count, not those of its
- * context.
+ * Returns the files in a task's input. For a conversation turn, only the files in the new message are returned. Files
+ * in earlier, imported messages (the turn's `context`) are ignored.
  */
 export function filesOf(input: unknown): TaskFile[] {
   const { text, message } = isFields(input) ? input : {};

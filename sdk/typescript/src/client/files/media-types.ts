@@ -1,5 +1,5 @@
-// Guesses a file's media type from its name. All three libraries have this table, so that the result does not depend on
-// the machine.
+// Guesses a file's media type from its name. The Python, TypeScript and Rust libraries all use this same table instead
+// of the operating system's, so the result is the same on every machine.
 
 import { UNKNOWN_TYPE } from "./file-values.js";
 

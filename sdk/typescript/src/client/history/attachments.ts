@@ -68,7 +68,10 @@ export class Attachments {
     this.#mode = files;
   }
 
-  /** Loads the files of the turns' messages in place. Files that a handler has written remain references. */
+  /**
+   * Loads the files that are attached to the turns' messages, and modifies the turns in place. Files in the answers are
+   * not loaded.
+   */
   async loadTurns(turns: Turn[]): Promise<Turn[]> {
     const messages = turns.flatMap(({ context, message }) => [...(context ?? []), ...(message ? [message] : [])]);
     await this.load(messages.flatMap(({ parts }) => parts));
@@ -92,7 +95,10 @@ export class Attachments {
     await Promise.all(newest.map(({ part }, index) => this.#loadOne(part, storedFiles[index])));
   }
 
-  /** Deducts from the byte limit before it awaits anything, so that the files count in the order of the calls. */
+  /**
+   * Loads one file. Its size is subtracted from the remaining bytes before the first `await`. Concurrent calls
+   * therefore use up the limit in the order in which they were made.
+   */
   async #loadOne(part: Part, file: StoredFile | undefined): Promise<void> {
     if (!file) return;
     if (this.#mode === "url" && FETCHED_TYPE.test(part.media_type ?? "")) {

@@ -10,7 +10,10 @@ import { referenceTo, UNKNOWN_TYPE as UNKNOWN } from "../files/file-values.js";
 import { isFields, type Part } from "../values.js";
 
 const PDF = "application/pdf";
-/** The formats that every provider accepts. Anthropic rejects a file whose content does not match its media type. */
+/**
+ * Maps each file format that every provider accepts to the first bytes of such a file. The content is checked, because
+ * Anthropic rejects a file that does not match its media type.
+ */
 const SIGNATURES = new Map([
   ["image/png", /^\x89PNG/],
   ["image/jpeg", /^\xff\xd8\xff/],
@@ -28,12 +31,14 @@ const CONTENT_FIELDS = ["data", "base64", "blob"];
 /** A shorter string is not treated as base64, because it could be a word or an id. */
 const BASE64_CHARS_MIN = 64;
 
-/** Anthropic allows 5 MiB of base64. */
+/**
+ * The largest image that Anthropic accepts. Its limit is 5 MiB after base64 encoding, which adds a third to the size.
+ */
 const IMAGE_BYTES_MAX = ((5 * 1024 * 1024) / 4) * 3;
 const IMAGE_SIDE_PIXELS_MAX = 8000;
 /**
- * The limit for a text file in an earlier message, so that one long log does not fill the model's context in every
- * later turn.
+ * The size limit for a text file in any message but the last. Without it, one long log file could fill the model's
+ * context in every later turn.
  */
 const EARLIER_TEXT_BYTES_MAX = 256 * 1024;
 const URL_CHARS_MAX = 2048;
@@ -45,12 +50,15 @@ export class HistoryFile {
   /** The file's URL. It is empty if the content is inline. */
   readonly link: string = "";
   /**
-   * The `muster:file:` reference of a stored file whose part has its content or a signed URL. Otherwise it is empty.
+   * The file's original `muster:file:` URL. It is set only if the library has replaced that URL with the file's content
+   * or a signed URL.
    */
   readonly reference: string;
   /** The content as a string with one character per byte, because browsers have no `Buffer`. */
   readonly #content: string = "";
-  /** The media types of the part and of its URL, whose parameters may name a charset. */
+  /**
+   * The media types from the part and from its `data:` URL, joined. They are kept because either may name a charset.
+   */
   readonly #declaredTypes: string = "";
   readonly #isInLastMessage: boolean;
 
@@ -96,7 +104,10 @@ export class HistoryFile {
     return this.#content !== "" || /^https:\/\//i.test(this.link);
   }
 
-  /** Other schemes are excluded, because a provider would fetch an s3:// URL with the application's permissions. */
+  /**
+   * Whether the file is inline or has an HTTP(S) URL. Other schemes are excluded for safety. For example, a provider
+   * would fetch an s3:// URL with the application's permissions.
+   */
   get #isReachable(): boolean {
     return this.#isInlineOrHttps || /^http:\/\//i.test(this.link);
   }
@@ -118,8 +129,9 @@ export class HistoryFile {
   }
 
   /**
-   * Whether the file can be passed to the AI SDK, whose model provider is unknown. A file that only some providers
-   * accept is included only while it is in the last message. If the provider rejects it, later turns still work.
+   * Whether the file can be passed to the AI SDK. The model provider behind that SDK is unknown, and some file types
+   * work only with some providers. Such a file is passed only if it is in the last message. A provider that rejects the
+   * file then fails only this turn, and not all later turns.
    */
   isSupportedByAiSdk(): boolean {
     if (!this.#isInLastMessage) return this.isSupportedByAnthropic();
@@ -128,8 +140,8 @@ export class HistoryFile {
   }
 
   /**
-   * Returns the content of a text file, and a placeholder for any other file. `usesOlderFormat` decodes as older
-   * libraries did.
+   * Returns the content of a text file, or a placeholder for any other file. If `usesOlderFormat` is true, the text is
+   * decoded in the same way as in older releases of the library.
    */
   asText(usesOlderFormat: boolean, bytesMax = Infinity): string {
     const included = this.#isInLastMessage ? this.#content : this.#content.slice(0, EARLIER_TEXT_BYTES_MAX);

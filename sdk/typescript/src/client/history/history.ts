@@ -2,8 +2,8 @@
 // is one user message together with its answer.
 //
 // A message consists of parts, such as text, files and tool calls. A turn's `context` holds earlier messages that were
-// imported with the turn. `usesOlderFormat` is true if an older library began the task, whose replay must get exactly
-// the same messages as before.
+// imported with the turn. `usesOlderFormat` is true if an older library began the task. When such a task is replayed,
+// it must get exactly the same messages as before.
 
 import {
   type NormalizedMessage,
@@ -65,8 +65,9 @@ export function historyOf(turns: Turn[], usesOlderFormat = false): History {
 }
 
 /**
- * Returns the turns whose content may have made a model fail. Each failed turn is a suspect, and so is every turn
- * between it and the previous completed turn.
+ * Returns the turns whose content may have made a model fail. These are the failed turns, and the turns that lead up to
+ * a failed turn without a completed turn in between. For example, in "completed, cancelled, failed", the last two are
+ * suspects.
  */
 function suspectsAmong(turns: Turn[]): Set<Turn> {
   const suspects = new Set<Turn>();

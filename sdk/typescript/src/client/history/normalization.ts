@@ -30,10 +30,16 @@ const NO_MESSAGE = "[No message]";
 export const NO_ANSWER = "[No answer]";
 const NO_RESULT = "[No result]";
 const SYSTEM_ROLES = ["system", "developer"];
-/** The characters that Anthropic allows in a tool call's id, and the length that OpenAI allows. */
+/**
+ * Matches a tool call id that both providers accept. Anthropic restricts the characters, and OpenAI restricts the
+ * length.
+ */
 const CALL_ID = /^[\w-]{1,40}$/;
 const NAME_CHARS_MAX = 64;
-/** A longer text may be the reason why its turn failed. The unit is characters, or bytes for a file. */
+/**
+ * If a message may have caused a turn to fail, its texts are limited to this many characters. Its text files are
+ * limited to this many bytes.
+ */
 const SUSPECT_LENGTH_MAX = 32 * 1024;
 
 /**
@@ -156,11 +162,11 @@ class HistoryReader {
   readonly #isSupported: (file: HistoryFile) => boolean;
   /** The last normalized message, if it belongs to the history message that is being read. */
   #current: NormalizedMessage | undefined;
-  /** Whether a text would continue the last paragraph. */
+  /** True if the next text part continues the last paragraph, and false if it starts a new one. */
   #isInText = false;
   #isSuspect = false;
   #usesOlderFormat = false;
-  /** The newest message that contains each tool call id. Some models reuse ids in every reply. */
+  /** Maps a tool call id to the newest message that contains it. Some models reuse the same ids in every reply. */
   readonly #messageByCallId = new Map<string, NormalizedMessage>();
   /** The ids of the calls that the client was asked to run, by question id. */
   readonly #clientCalls = new Map<unknown, string>();
@@ -187,7 +193,8 @@ class HistoryReader {
 
     if (role === "tool" && message.text) this.#addResult("", { output: message.text });
 
-    // A later message may still supply a missing result, but must not replace an existing one.
+    // Forget the tool calls that already have a result, so that a later message cannot replace the result. Keep the
+    // other calls, because a later message may still supply their results.
     for (const [id, { calls }] of this.#messageByCallId) {
       if (!calls.some(({ part, hasResult }) => part.id === id && !hasResult)) this.#messageByCallId.delete(id);
     }
@@ -278,7 +285,7 @@ class HistoryReader {
   }
 
   #addText(role: string, text: string): void {
-    // Some models write a line break between parallel calls.
+    // Ignore blank text after a tool call. Some models write a line break between parallel calls.
     if (this.#current?.role === role && this.#current.hasCalls && isBlank(text)) return;
     const { paragraphs } = this.#messageForContent(role);
     paragraphs.push(this.#truncated(this.#isInText ? `${paragraphs.pop()}${text}` : text));

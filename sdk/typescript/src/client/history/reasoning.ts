@@ -26,7 +26,8 @@ export class Reasoning {
   }
 
   /**
-   * Unsigned reasoning is included only with tool calls. Some models require it there, and others reject it elsewhere.
+   * Returns the reasoning as fields of an OpenAI message. Unsigned reasoning is included only if the message has tool
+   * calls. Some models require reasoning in such messages, and some reject it in all other messages.
    */
   openai(hasCalls: boolean): Fields {
     const joined = (name: string) => this.deltas.map((delta) => stringIn(delta, name)).join("");
@@ -56,7 +57,7 @@ export class Reasoning {
       const last = blocks.at(-1) ?? {};
       const isSame = last.type === piece.type && (last.index ?? null) === (piece.index ?? null);
       if (isSame && stringIn(last, text) && !stringIn(last, "signature")) {
-        // Some servers repeat the whole text beside its signature.
+        // Some servers send the whole text again in the fragment that has the signature. Do not append that repetition.
         const isRepeat = stringIn(piece, "signature") && piece[text] === last[text];
         const joined = stringIn(last, text) + (isRepeat ? "" : stringIn(piece, text));
         blocks[blocks.length - 1] = { ...last, ...piece, [text]: joined };
@@ -74,8 +75,8 @@ export const isReasoning = (delta: Fields): boolean =>
   [...TEXT_FIELDS, ...BLOCK_FIELDS].some((name) => (delta[name] ?? null) !== null);
 
 /**
- * Returns the metadata that providers have attached to a part, by provider. `itemId` is omitted, because OpenAI rejects
- * it without the items that surrounded it.
+ * Returns the metadata that providers have attached to a part, keyed by provider. OpenAI's `itemId` is omitted. OpenAI
+ * accepts that id only if the request also contains the neighbouring items of the original response.
  */
 export function providerOptions(part: Part): { providerOptions: Fields } | undefined {
   const metadata = {

@@ -14,7 +14,10 @@ const FIRST_CONTACT_MS = 5_000;
 const OUTAGE_MS = 300_000;
 /** The server sends a comment on an idle event stream every 15 seconds, so a longer silence means a dead connection. */
 const SILENCE_MAX_MS = 40_000;
-/** `fetch` does not report upload progress, so an upload's timeout is the time that it would need at this rate. */
+/**
+ * The slowest upload rate that is tolerated. `fetch` does not report upload progress, so an upload's timeout is
+ * calculated from the file's size and this rate.
+ */
 const UPLOAD_BYTES_PER_MS_MIN = 16;
 const CONCURRENT_REQUESTS = 32;
 const PAGE_ITEMS_MAX = 100;
@@ -62,7 +65,10 @@ export const headersWith = (key: string): Record<string, string> => ({
   "content-type": "application/json",
 });
 
-/** Waits before a retry. The delay stays well below ten seconds, after which a disconnected worker loses its tasks. */
+/**
+ * Waits before a retry. The delay stays well below ten seconds, because a worker that is disconnected for that long
+ * loses its tasks.
+ */
 export function backOff(failures: number, error?: MusterError): Promise<void> {
   const ms = Number(error?.details.retry_after_ms ?? 0) + 125 * 2 ** Math.min(failures, 4) * (1 - Math.random() / 2);
   return new Promise((resolve) => setTimeout(resolve, ms));
@@ -300,7 +306,10 @@ export class Api {
     }
   }
 
-  /** Prepares the next try, or throws the error. */
+  /**
+   * Prepares a failed request for another try, by renewing the key or by waiting. Rethrows the error if the request
+   * should not be retried.
+   */
   async #prepareRetry(error: unknown, retryState: RetryState): Promise<void> {
     retryState.hasRenewed = error instanceof Unauthorized && this.key.isRenewable && !retryState.hasRenewed;
     if (retryState.hasRenewed) {

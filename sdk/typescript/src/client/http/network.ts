@@ -15,7 +15,10 @@ export { disk } from "../files/disk.js";
 const TUNNEL_WITHIN_MS = 5_000;
 const UPLOAD_SILENCE_MAX_MS = 40_000;
 const SLICE_BYTES = 256 * 1024;
-/** An idle connection is dropped after this timeout, before a server would close it. */
+/**
+ * This client closes a connection that has been idle for four seconds. Otherwise it might reuse a connection just as
+ * the server closes it.
+ */
 const KEEP_ALIVE = { keepAlive: true, timeout: 4_000 };
 
 const moduleFor = (url: URL): typeof http | typeof https => (isTls(url) ? https : http);
@@ -23,16 +26,16 @@ const moduleFor = (url: URL): typeof http | typeof https => (isTls(url) ? https 
 const serverNameOf = (url: URL): string => (isIP(hostOf(url)) ? "" : hostOf(url));
 
 /**
- * Returns the environment in which to look for proxy variables. It is empty in Deno, which applies the variables itself
- * and implements only part of `node:http`.
+ * Returns the environment variables that may configure a proxy. In Deno, it returns none. Deno applies those variables
+ * itself, and its incomplete `node:http` cannot run this file's proxy code.
  */
 const variables = (): NodeJS.ProcessEnv => (process.versions.deno ? {} : process.env);
 
 const proxyFor = (url: string): Proxy | undefined => findProxy(new URL(url), variables());
 
 /**
- * Sends a request to the proxy. Without `servername`, Node would check the proxy's certificate against the request's
- * `Host`.
+ * Sends a request to the proxy. `servername` is set to the proxy's name. Otherwise Node would check the proxy's
+ * certificate against the `Host` header, which names the target server.
  */
 function toProxy(
   { origin, headers }: Proxy,

@@ -32,11 +32,12 @@ function lostPaths(options: unknown, path: string[] = []): string[][] {
 }
 
 /**
- * Creates or replaces a schedule or a rule. Throws if a value would be lost in JSON.
+ * Creates or replaces a schedule or a rule. Throws if the request has a value that JSON would lose, such as an
+ * undefined tag.
  *
- * There is one exception. Earlier releases dropped such values silently, and programs repeat their declarations at
- * every start. If the stored declaration already lacks the value, the function only warns, so that an upgrade does not
- * break the program.
+ * There is one exception: if the stored schedule or rule already lacks that value, the function only warns. Earlier
+ * releases dropped such values silently. A program that declares its schedules at every start would otherwise break
+ * after an upgrade.
  */
 export async function declare<View>(
   api: Api,

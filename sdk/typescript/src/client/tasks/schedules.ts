@@ -148,8 +148,8 @@ export function scheduleRequest(
   const input = isStandalone ? rawInput : asScheduledInput(rawInput, Boolean(type), taskOptions.options !== undefined);
   const task = taskRequest(name, input, taskOptions, Boolean(type) && isStandalone);
 
-  // Undo the conversions that `taskRequest` applied to the options. `declare` must see the original values to validate
-  // them, and steps in existing tasks were recorded with hashes of the original values.
+  // `taskRequest` has converted some options, so put the original values back. `declare` needs the originals to
+  // validate them. Existing tasks also need them, because their recorded steps contain hashes of the original values.
   for (const [option, value] of Object.entries(taskOptions)) {
     if (option in task && option !== "input") task[option] = value;
   }

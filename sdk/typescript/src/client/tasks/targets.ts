@@ -38,7 +38,7 @@ interface ResolvedTarget<Options> {
   type: TaskType | undefined;
   /** The caller's options, with defaults from the target. */
   options: Options;
-  /** The target's name in the keys and digests of step records. */
+  /** The string that identifies this target when a handler's call to it is recorded as a step. */
   recordedAs: string;
 }
 

@@ -1,5 +1,6 @@
-// JSON drops a tag or an amount that is `undefined`, and turns a limit that is NaN into `null`, which means no limit.
-// These functions keep such values in a request, so that the server rejects it and names the field.
+// JSON silently changes some invalid values. It drops a tag or an amount that is `undefined`. It turns a NaN limit into
+// `null`, which means no limit. These functions keep such values visible in a request, so that the server rejects the
+// request and names the field.
 
 import { type Fields, isFields } from "../values.js";
 

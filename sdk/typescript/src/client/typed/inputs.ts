@@ -1,5 +1,5 @@
-// Wraps a typed task's input for sending, and finds it again in the input that a worker receives. All three libraries
-// use the same rules.
+// Wraps the input of a typed task before it is sent, and unwraps the input in the worker. The Python, TypeScript and
+// Rust libraries use the same rules.
 //
 // A typed task has schemas for its input and output. A turn is the task that answers one message of a conversation. A
 // turn's input has the form `{ text, message: { parts } }`, where a `data` part holds a JSON value.
@@ -48,9 +48,9 @@ export function asTaskInput(input: unknown, hasOptions: boolean): unknown {
 }
 
 /**
- * Returns the input for a schedule that may add turns to a conversation. The result is decoded correctly whether the
- * run becomes a turn or a plain task. Throws if there are options and the input is not text, because a turn supports
- * options only with text.
+ * Returns the input to store in a schedule. A run of the schedule may become a conversation turn or a plain task, and
+ * the worker can decode this input in both cases. A turn supports options only with text input, so the function throws
+ * if other input has options.
  */
 export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: boolean): unknown {
   const sent = asSent(input);

@@ -79,7 +79,10 @@ export function inputSchemaOf({ capability, input, inputSchema }: TaskType): obj
   }
 }
 
-/** Validates a JSON value. Null is also tried as undefined, because JSON cannot express the difference. */
+/**
+ * Validates a JSON value. If the schema rejects `null`, `undefined` is tried too, because JSON represents both as
+ * `null`.
+ */
 async function validateJson(schema: Schema, value: unknown): Promise<ValidationResult> {
   const checked = await validateSchema(schema, value ?? null);
   if (!checked.issue || (value ?? null) !== null) return checked;
@@ -112,8 +115,8 @@ export async function checkOutput({ output }: TaskType, json: unknown): Promise<
 export async function decodeOutput({ output }: TaskType, json: unknown): Promise<unknown> {
   if (!output) return json;
   const checked = await validateJson(output, json);
-  // If a child task returns nothing, its streamed text becomes its result. If the schema rejects that text but accepts
-  // null, the caller expects no result, so ignore the text.
+  // If a child task returns nothing, its streamed text becomes its result. The caller may expect no result at all. So
+  // if the schema rejects a string, try `null` instead.
   const asNull = checked.issue && typeof json === "string" ? await validateJson(output, null) : checked;
   return valueOf("output", asNull.issue ? checked : asNull);
 }

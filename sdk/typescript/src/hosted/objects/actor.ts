@@ -32,7 +32,9 @@ export interface ActorOptions {
   /** The facet's path within its instance. It is empty for the instance's top-level object. */
   path: string;
   onAbort?: () => void;
-  /** The alarm and the sockets belong to the instance, and outlive an aborted actor. A facet gets neither. */
+  /**
+   * The instance owns the alarm and the sockets, so they survive if the actor is aborted. Both are unset for a facet.
+   */
   alarm?: Alarm;
   sockets?: AcceptedSockets;
 }
@@ -80,7 +82,7 @@ export class Actor {
       this.gate.wait(section, () => {
         try {
           const result = run();
-          // Avoid a promise if possible, because it costs as much as the rest of a short handler.
+          // Create no promise if the handler returned nothing. A promise would double the cost of a short handler.
           if (result === undefined) resolve(result);
           else Promise.resolve(result).then(resolve, reject);
         } catch (error) {
@@ -90,7 +92,7 @@ export class Actor {
     );
   }
 
-  /** Keeps the instance busy until `work` settles, or rejects when the actor is aborted. */
+  /** Waits for `work`, and keeps the instance busy meanwhile. The result rejects early if the actor is aborted. */
   unlessAborted<T>(work: Promise<T>): Promise<T> {
     return this.#track((resolve, reject) => void Promise.resolve(work).then(resolve, reject));
   }
@@ -130,8 +132,8 @@ export class Actor {
   }
 
   /**
-   * Rejects the actor's pending events and closes its sockets. Its code then receives no input and cannot store
-   * anything.
+   * Rejects the actor's pending events and closes its sockets. Any code that is still running in the actor receives no
+   * more input, and cannot store anything.
    */
   abort(reason: unknown): void {
     if (this.signal.aborted) return;

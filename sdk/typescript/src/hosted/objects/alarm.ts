@@ -1,9 +1,9 @@
 // The alarm of a Durable Object. Its time is stored in the object's database, so that it commits together with other
 // writes. A timer on the Muster server wakes the instance at that time.
 //
-// The timer and the database cannot change atomically. The timer is therefore moved to an earlier time before the
-// commit, but to a later time only after the commit. If the host crashes in between, the timer fires too early, which
-// is harmless, and is then corrected.
+// The timer and the database cannot change atomically, so the order of the changes matters. If the alarm moves earlier,
+// the timer is updated before the commit. If the alarm moves later, the timer is updated after the commit. A crash in
+// between can then only make the timer fire too early. That is harmless, because the host then corrects the timer.
 //
 // `run` is the running instance, and `run.ask` sends a request to the server. `run.actor.deliver` runs an event in the
 // Durable Object. In a timer's event, `last` means that no retry will follow, and `again` means that the event is being
@@ -26,7 +26,10 @@ export class Alarm {
   #timerAt: number | undefined;
   /** True while the handler is running and has neither set nor deleted the alarm. */
   #isRunning = false;
-  /** True while a fired timer waits for its handler to start. Setting the timer again would reset its retry count. */
+  /**
+   * True if the timer has fired but the alarm handler has not started yet. The timer must not be set during this time,
+   * because that would reset its retry count.
+   */
   #isStarting = false;
   #isUpdatePending = false;
 
@@ -116,7 +119,7 @@ export class Alarm {
     const { database } = this.#run;
     if (database.isInTransaction) return database.afterTransaction(() => this.updateSoon());
     const at = this.get();
-    // `false` sends the request after the pending database writes.
+    // The argument `false` makes the timer request wait until the pending database writes have been sent.
     if (at !== this.#timerAt) this.#setTimer(at, false);
   }
 

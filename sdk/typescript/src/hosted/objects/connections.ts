@@ -65,8 +65,8 @@ export class Connections {
   }
 
   /**
-   * Closes the connections that cannot survive a restart. If running work is being aborted, it closes all of them, so
-   * that clients recover by reconnecting.
+   * Closes the connections that cannot survive a restart. If `isAbortingWork` is true, running handlers are being
+   * interrupted. All connections are then closed, so that clients notice and reconnect.
    */
   stop(isAbortingWork: boolean): void {
     for (const [connectionNumber, connection] of this.#open) {

@@ -37,8 +37,8 @@ export async function callFetch(object: Handlers, request: Request): Promise<Res
 }
 
 /**
- * Serves a request, and aborts it if its response is cancelled. An unread request body is cancelled, because it would
- * keep the RPC session open.
+ * Passes a request to the object's `fetch`. If the caller cancels the response, the request's signal is aborted. When
+ * the response ends, an unread request body is cancelled, because the body would keep the RPC session open.
  */
 async function serveRequest(object: Handlers, received: Request): Promise<Response> {
   const controller = new AbortController();

@@ -13,7 +13,7 @@ import type { DurableObjectId } from "./ids.js";
 
 const TABLE = "_cf_FACETS";
 
-/** The class and props that each entry of `ctx.exports` represents. */
+/** Maps each entry of `ctx.exports` to its Durable Object class and its `props` (the startup parameters). */
 export const exportedClasses = new WeakMap<object, Pick<ActorOptions, "Class" | "props">>();
 
 interface StartupOptions {
@@ -143,15 +143,16 @@ export class Facets {
     try {
       this.#write(savePages);
     } catch (error) {
-      // The facet has committed changes that cannot be stored, so it must not continue.
+      // The facet has already committed these changes in memory, but storing them failed. Abort the facet, so that it
+      // does not continue with data that was never stored.
       facet.abort(error);
       throw error;
     }
   }
 
   /**
-   * Writes to the instance's database. If the instance has an open transaction, the write waits for its end, because a
-   * rollback must not undo a facet's commit.
+   * Writes a facet's changes to the instance's database. If the instance has an open transaction, the write waits until
+   * that transaction ends. Otherwise a rollback would undo changes that the facet has already committed.
    */
   #write(change: (database: Database) => unknown): void {
     const { run } = this.#parent;

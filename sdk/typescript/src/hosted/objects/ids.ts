@@ -1,7 +1,7 @@
 // The ids of Durable Objects.
 //
-// Muster identifies an instance by its name, so the name must be recoverable from the id. Unlike on Cloudflare, an id
-// is therefore not a hash. It consists of a checksum, a byte that tells named ids from unique ids, the name or random
+// Muster identifies an instance by its name, so the name must be recoverable from the id. An id is therefore not a
+// hash, as it is on Cloudflare. An id has four parts: a checksum, a type byte (named or unique), the name or random
 // bytes, and padding up to 64 hex digits.
 
 import { createHash, randomBytes } from "node:crypto";
@@ -66,8 +66,8 @@ export function parseId(className: string, text: string): DurableObjectId {
 }
 
 /**
- * Returns the name under which Muster knows the instance. This is normally the name that the id contains. If the id has
- * no name, or a name that Muster does not allow, it is `#` followed by the id.
+ * Returns the name under which Muster knows the instance. This is normally the name that the id contains. Some ids
+ * contain no name, or a name that Muster does not allow. For those, the result is `#` followed by the id.
  */
 export function instanceName(id: DurableObjectId): string {
   const embeddedName = nameIn(id.toString());

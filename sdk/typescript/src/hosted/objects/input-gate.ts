@@ -1,12 +1,13 @@
 // Admits events into a Durable Object one at a time. During `blockConcurrencyWhile`, it admits only the events that the
 // callback itself has caused.
 //
-// Each event gets its own tick of the event loop. Storage calls finish within a tick, so no event can run between two
-// of them.
+// Each event gets its own tick of the event loop. Storage calls finish within a tick, so no other event can run between
+// two consecutive storage calls.
 
 /**
- * The maximum number of ticks that are scheduled at once. Scheduling several lets the replies to a burst of events go
- * out in one write. The number is limited because the ticks are wasted if the gate closes.
+ * The maximum number of event loop ticks to schedule in advance. Each tick admits one event. With several ticks, the
+ * replies to a burst of events go out in one write. There is a limit because the scheduled ticks are wasted if the gate
+ * closes.
  */
 const TICKS_MAX = 64;
 

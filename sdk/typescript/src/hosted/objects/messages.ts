@@ -135,7 +135,8 @@ async function fetchThroughGates(input: Request | string | URL, init?: RequestIn
   const request = new StreamRequest(input, init);
   const send = () => {
     actor?.signal.throwIfAborted();
-    // The signal is passed again, since a Request stops following its signal once it is garbage-collected.
+    // Pass the abort signal to `fetch` directly. If only the `Request` held the signal, aborting would stop working
+    // once the `Request` is garbage-collected.
     return isUpgrade(request) ? upgrade(request) : nodeFetch(request, init?.signal ? { signal: init.signal } : {});
   };
   const response = await throughInputGate(Promise.resolve(run?.sync()).then(send));

@@ -21,8 +21,9 @@ export class DurableObjectNamespace {
   readonly #class: string;
   readonly #tunnels: () => Tunnels;
   /**
-   * The RPC sessions, by caller and then by the callee's name. Callers do not share sessions, because each call waits
-   * until its caller's storage writes are durable. One session for each caller and callee keeps their calls in order.
+   * The RPC sessions, keyed by caller and then by the callee's name. All calls from one caller to one callee use the
+   * same session, which keeps them in order. Different callers cannot share a session, because a session waits for the
+   * storage writes of one specific caller.
    */
   readonly #sessions = new WeakMap<object, Map<string, Session>>();
 
@@ -75,7 +76,10 @@ export class DurableObjectNamespace {
     return fetcherOf(endpoint, { id, name: id.name });
   }
 
-  /** Returns a local endpoint if the calling code runs in the instance with this name. */
+  /**
+   * If an instance calls itself, returns an endpoint that handles the call in this process. Otherwise returns
+   * `undefined`.
+   */
   #localEndpoint(name: string): Endpoint | undefined {
     const { run } = currentScope();
     run?.signal.throwIfAborted();

@@ -12,7 +12,10 @@ import { currentScope, throughOutputGate } from "./scope.js";
 
 /** A socket with more unsent data than this is closed, because a program has no way to wait for a slow reader. */
 const UNREAD_BYTES_MAX = 64 * 1024 * 1024;
-/** Proxies close a silent connection after a minute, and only a write can detect a dead peer. */
+/**
+ * The interval between pings. Pings stop proxies from closing a silent connection, which they do after a minute. Pings
+ * also detect a dead peer.
+ */
 const PING_EVERY_MS = 25_000;
 
 function sinkOf(socket: NetworkSocket): Sink {

@@ -23,8 +23,8 @@ const BACKGROUND_MS_MAX = 15 * 60_000;
 
 export interface ObjectOptions {
   /**
-   * Undefined if this name is only a binding's name, which differs from the name of the binding's class. Clients can
-   * connect to such a name, but no Durable Object is stored under it.
+   * The Durable Object class. It is undefined for a name that exists only for routing. For example, if the binding
+   * `ROOMS` refers to the class `Chat`, clients can connect to "rooms", but the objects are stored under "chat".
    */
   Class: ObjectClass | undefined;
   /** The `fetch` handler of the project's default export. */
@@ -42,7 +42,9 @@ export class ObjectRun extends InstanceRun {
   readonly #alarm = new Alarm(this);
   #actor: Actor | undefined;
   #backgroundCount = 0;
-  /** The events up to this number no longer count against Muster's limit on an instance's concurrent events. */
+  /**
+   * The number of the last event that `checkIdle` has exempted from Muster's limit on an instance's concurrent events.
+   */
   #lastReleasedEvent = 0;
 
   constructor(services: HostServices, options: ObjectOptions, start: Frame<"start">) {
@@ -87,16 +89,16 @@ export class ObjectRun extends InstanceRun {
   }
 
   fetchFromClient(request: Request): Promise<Response> {
-    // Remove the header, because programs trust it and the client could have forged it. The client's real address is
-    // known only for requests to the host's own port.
+    // Remove the client IP header, because programs trust it and the client could have forged it. The real address is
+    // not available here, because the request came through Muster.
     request.headers.delete("cf-connecting-ip");
     return enter({ run: this }, () => this.#options.fetch(request));
   }
 
   /**
-   * Besides checking for idleness, this sends an empty `part` frame for each open event. Muster then stops counting the
-   * event against its limit on concurrent events. Otherwise handlers that wait for a later event could fill the limit
-   * and deadlock.
+   * Checks whether the instance is idle, and also sends an empty `part` frame for each unfinished event. That frame
+   * makes Muster stop counting the event against its limit on concurrent events. Without it, handlers that wait for a
+   * later event could use up the limit, and the later event would never arrive.
    */
   override checkIdle(now: number): void {
     for (const [eventNumber, reply] of this.replies) {

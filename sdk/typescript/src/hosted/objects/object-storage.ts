@@ -65,8 +65,9 @@ export class ObjectStorage extends Storage {
   }
 
   /**
-   * Waits until all writes are durable. As with any storage call, no other event runs meanwhile. Cloudflare's Agents
-   * SDK relies on that when it recovers a chat, and would otherwise store the start of an answer twice.
+   * Waits until all writes are durable. No other event runs during the wait, as with any storage call. Cloudflare's
+   * Agents SDK depends on this when it recovers a chat. If other events could run, that SDK would store the start of an
+   * answer twice.
    */
   async sync(): Promise<void> {
     await withGateClosed(Promise.resolve(this.#actor.run.sync()));

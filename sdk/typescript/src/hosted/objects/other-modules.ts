@@ -1,7 +1,7 @@
 // Minimal versions of `cloudflare:email`, `cloudflare:workflows` and `cloudflare:sockets`. Libraries import these
 // modules even if a program does not use them.
 
-/** Only useful with a `send_email` binding that the user supplies. */
+/** An email to send. Muster cannot send email itself, so the user must supply a `send_email` binding. */
 export class EmailMessage {
   constructor(
     readonly from: string,

@@ -1,5 +1,5 @@
-// One end of a `WebSocketPair`. It passes messages to its peer, and underlies the `WebSocket` objects that programs
-// see.
+// A `Port` is one end of a `WebSocketPair`, and passes messages to the other end. Each `WebSocket` object that a
+// program sees wraps a `Port`.
 //
 // A `Sink` is anything with `send` and `close` methods.
 

@@ -13,8 +13,9 @@ import type { CriticalSection } from "./input-gate.js";
 import type { ObjectRun } from "./object-run.js";
 
 /**
- * `actor` is absent while the project's default export is running. `run` is absent too if the request arrived at the
- * host's own port.
+ * Identifies the code that is running. `actor` is absent in the project's default export, which runs outside any
+ * Durable Object. `run` is also absent if the request came directly to this process's HTTP port instead of through
+ * Muster.
  */
 export interface ObjectContext {
   run?: ObjectRun;
@@ -38,7 +39,10 @@ export function deliver<T>(scope: ObjectContext, work: () => T | PromiseLike<T>)
   return scope.actor?.deliver(work, scope.section) ?? Promise.resolve().then(() => enter(scope, work));
 }
 
-/** Settles like `input`, but only once the input gate admits it. It never settles if the object has been aborted. */
+/**
+ * Returns the outcome of `input`, but delays it until the input gate lets the object continue. If the object has been
+ * aborted, the returned promise never settles.
+ */
 export function throughInputGate<T>(input: Promise<T>): Promise<T> {
   const { actor, section } = currentScope();
   if (!actor) return input;

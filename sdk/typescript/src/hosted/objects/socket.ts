@@ -13,7 +13,10 @@ import { dial } from "./network-socket.js";
 import { Port } from "./port.js";
 import { currentScope, deliver, type ObjectContext } from "./scope.js";
 
-/** Twice Cloudflare's limit, because the text encoding is larger than Cloudflare's binary one. */
+/**
+ * The size limit for a socket's attachment. It is twice Cloudflare's limit, because this library encodes attachments as
+ * text, which is larger than Cloudflare's binary format.
+ */
 const ATTACHMENT_BYTES_MAX = 32 * 1024;
 export const NO_STATUS = 1005;
 export const ABNORMAL = 1006;

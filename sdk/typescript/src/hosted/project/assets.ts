@@ -10,7 +10,7 @@ import { readText } from "../../client/http/env-file.js";
 import { warn } from "./bindings.js";
 import { type AssetsConfig, type Config, readConfig } from "./config.js";
 
-/** These files are never served, which matters if the assets folder is the project's root. */
+/** These files are never served. If the assets folder is the project's root, it may contain secrets such as `.env`. */
 const NEVER_SERVED = ["/.assetsignore", "/_headers", "/_redirects", ".env*", ".dev.vars*", ".git", ".muster"];
 
 /** Finds the assets folder. For a Vite project, that is the output of its last build. */

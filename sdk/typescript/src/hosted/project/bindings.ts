@@ -12,7 +12,10 @@ const USER_BINDINGS_FILE = "muster.bindings.mjs";
 /** The entries of these configuration sections have a `name` field. Other sections use `binding`. */
 const KINDS_WITH_NAME = ["durable_objects", "send_email", "ratelimits", "unsafe", "logfwdr"];
 
-/** The configuration keys that Muster reads, or can ignore because they concern only deployment on Cloudflare. */
+/**
+ * The configuration keys that cause no warning. Muster either reads them, or can safely ignore them because they only
+ * affect deployment on Cloudflare.
+ */
 const ACCEPTED_KEYS = new Set([
   "folder",
   "main",
@@ -89,7 +92,10 @@ function namesIn(section: unknown, field: string): string[] {
 const isEmpty = (section: unknown): boolean =>
   typeof section === "object" && Object.values(section ?? {}).every(isEmpty);
 
-/** A binding whose every method throws. Code that only passes the binding on still works. */
+/**
+ * Returns a substitute for a binding that Muster does not provide. Calling any of its methods throws, but code that
+ * never uses the binding still works.
+ */
 function unavailable(problem: string): object {
   const throwError = () => {
     throw new Error(problem);

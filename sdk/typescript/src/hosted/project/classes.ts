@@ -45,8 +45,8 @@ export function notExportedMessage(main: string, name: string, exported: string[
 }
 
 /**
- * Throws if two classes have the same stored name. `classOf` is called for all names first, so that a misspelt name is
- * reported as missing and not as a conflict.
+ * Throws if two classes have the same stored name. All classes are first looked up with `classOf`, which throws for a
+ * missing class. A misspelt class name therefore gets that clearer error instead of a conflict error.
  */
 export function checkClasses(storedNames: Map<string, string>, classOf: (name: string) => unknown): void {
   const classes = [...storedNames].map(([name, storedName]) => ({ name, storedName, Class: classOf(name) }));

@@ -170,8 +170,8 @@ export function readSecrets(folder: string, environment: string | undefined): Re
 }
 
 /**
- * Whether a Cloudflare behaviour applies. It is enabled from a compatibility date onwards, unless a flag overrides
- * that.
+ * Returns whether the project has opted in to a change in Cloudflare's behaviour. The change applies if the project's
+ * compatibility date is `since` or later. A compatibility flag can turn it on or off regardless of the date.
  */
 export function hasBehaviour(
   { compatibility_date: date, compatibility_flags: flags = [] }: Config,

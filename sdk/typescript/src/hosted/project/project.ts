@@ -30,7 +30,10 @@ export interface ProjectOptions {
   prefix?: string | undefined;
   slots?: number | undefined;
   sleepAfterMs?: number | undefined;
-  /** Binds each exported class under its own name. It is used for a single file that has no configuration. */
+  /**
+   * If true, each exported class is added to `env` under its own name. This is for a single file that has no
+   * configuration to declare bindings.
+   */
   bindsExports?: boolean;
 }
 
@@ -160,7 +163,8 @@ export class Project {
   #checkExports(): void {
     const { main, name, services = [] } = this.#config;
     checkClasses(this.#storedNames, (exported) => this.#classOf(exported));
-    // Only a warning, since the project works until it uses that binding.
+    // A service binding to a missing entry point causes only a warning. The project still works until it uses that
+    // binding.
     for (const { service, entrypoint } of services) {
       if (service === name && entrypoint !== undefined && !(entrypoint in this.#module)) {
         console.error(`muster-agents: ${notExportedMessage(main, entrypoint, Object.keys(this.#module))}`);

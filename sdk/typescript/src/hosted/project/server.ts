@@ -115,7 +115,7 @@ export class Server {
   readonly #fetch: Fetch;
   readonly #http = createServer({ keepAliveTimeout: 75_000 });
   readonly #sockets: WebSocketServer;
-  /** Keeps each `Request` alive, because it stops following its abort signal once it is garbage-collected. */
+  /** Protects each `Request` from garbage collection. Otherwise the request's abort signal could stop working. */
   readonly #requests = new WeakMap<IncomingMessage, Request>();
   readonly #upgrades = new WeakMap<IncomingMessage, Response>();
 

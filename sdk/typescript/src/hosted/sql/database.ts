@@ -8,9 +8,11 @@ import { PageFile } from "./page-file.js";
 import { type Bindable, query } from "./statement.js";
 
 /**
- * The SQLite `application_id` of a database in which JavaScript integers are bound as floats, as on Cloudflare. Older
- * databases lack this id, and keep binding integers. Their TEXT columns contain `5`, which a search for the float `5.0`
- * would not find.
+ * The SQLite `application_id` that marks newer databases. In these, a JavaScript integer is bound as a float, as on
+ * Cloudflare.
+ *
+ * Older databases lack this id, and must keep binding integers. Their TEXT columns already contain values such as "5".
+ * A float would be compared as "5.0", and would not match.
  */
 const APPLICATION_ID = 0x4d_53_54_52;
 const BEGIN = "SAVEPOINT _cf_work";
@@ -28,8 +30,8 @@ export class SqlError extends Error {
 }
 
 /**
- * The `object` dialect is exactly the SQL of a Durable Object. The `agent` dialect also supports bigints, booleans as 0
- * and 1, and `BEGIN … COMMIT` within one query.
+ * The SQL features that a database supports. The `object` dialect matches Cloudflare's Durable Objects exactly. The
+ * `agent` dialect adds bigints, booleans (stored as 0 and 1), and `BEGIN … COMMIT` within one query.
  */
 export type Dialect = "agent" | "object";
 
@@ -61,7 +63,7 @@ export class Database {
   /** The library's internal tables that are known to exist. */
   readonly #tables = new Set<string>();
 
-  /** @param onChange Called at the first commit after the file's changes were last collected. */
+  /** @param onChange Called when a commit changes a file that had no unsent changes before. */
   constructor(
     dialect: Dialect,
     readonly bytesMax: number,

@@ -6,7 +6,7 @@ import type { Database, Sqlite3Static } from "@sqlite.org/sqlite-wasm";
 import { PAGE_BYTES, type PageFile } from "./page-file.js";
 
 const VFS = "muster";
-/** The start of 1970 in milliseconds of the Julian day count, which is SQLite's clock. */
+/** The Unix epoch on SQLite's clock, which counts milliseconds from the start of the Julian day calendar. */
 const UNIX_EPOCH_MS = 210_866_760_000_000n;
 
 /**
@@ -17,7 +17,7 @@ const SETTINGS = { page_size: PAGE_BYTES, journal_mode: "MEMORY", cache_spill: "
 /** The page cache is small, because the file is in memory anyway and all instances share one WebAssembly heap. */
 const CACHE_PAGES = 32;
 
-/** Queries may not change these pragmas. The heap limits would affect all instances. */
+/** Queries may not change these pragmas. The list includes the heap limits, because all instances share one heap. */
 const FIXED_PRAGMAS = [
   ...Object.keys(SETTINGS),
   "max_page_count",
@@ -25,14 +25,17 @@ const FIXED_PRAGMAS = [
   "soft_heap_limit",
   "writable_schema",
 ];
-/** SQLite handles these constructs recursively, and its default limits assume a larger stack than WebAssembly has. */
+/**
+ * Lower limits for SQL features that SQLite evaluates recursively. The default limits could overflow WebAssembly's
+ * small stack.
+ */
 const LIMITS = {
   SQLITE_LIMIT_LIKE_PATTERN_LENGTH: 1_000,
   SQLITE_LIMIT_EXPR_DEPTH: 500,
   SQLITE_LIMIT_COMPOUND_SELECT: 500,
   SQLITE_LIMIT_TRIGGER_DEPTH: 100,
 };
-/** The exit code EX_SOFTWARE. */
+/** The exit code after a crash inside WebAssembly. 70 is the conventional code for an internal error (EX_SOFTWARE). */
 const EXIT_TRAPPED = 70;
 
 /** @internal */
@@ -96,8 +99,8 @@ export function isInTransaction(database: Database): boolean {
 }
 
 /**
- * Exits after a WebAssembly trap, which leaves the engine that all instances share in an unknown state. The instances
- * then restart from their stored data on another host.
+ * Exits the process if the error is a WebAssembly trap (a crash inside SQLite). All instances share one SQLite engine,
+ * and its state is unknown after a trap. The instances then restart from their stored data on another host.
  */
 export function exitIfTrapped(error: unknown): void {
   if (!(error instanceof Error) || !(error.name === "RuntimeError" || error.message.startsWith("Maximum call stack"))) {
@@ -140,7 +143,8 @@ function authorize(_context: number, action: number, name: string | 0, value: st
   const { SQLITE_PRAGMA, SQLITE_ATTACH, SQLITE_DENY, SQLITE_OK } = sqlite.capi;
   if (isRestricted && isReserved(action, name, value)) return SQLITE_DENY;
   if (action === SQLITE_PRAGMA && value && FIXED_PRAGMAS.includes(String(name).toLowerCase())) return SQLITE_DENY;
-  // An attached database would not be stored. VACUUM attaches one without a name.
+  // Deny ATTACH, because Muster would not store the attached database. An empty name is allowed, because VACUUM
+  // attaches an unnamed temporary database.
   return action === SQLITE_ATTACH && name !== "" ? SQLITE_DENY : SQLITE_OK;
 }
 
@@ -183,7 +187,8 @@ function installFileSystem(): void {
         xLock: () => capi.SQLITE_OK,
         xUnlock: () => capi.SQLITE_OK,
         xFileControl: () => capi.SQLITE_NOTFOUND,
-        // The package's types wrongly declare a result code here and for `xRandomness`.
+        // The cast is needed because the package's types wrongly say that this function returns a result code. The same
+        // applies to `xRandomness`.
         xSectorSize: () => PAGE_BYTES as never,
         xDeviceCharacteristics: () => 0,
       },

@@ -34,7 +34,10 @@ export class PageFile {
     this.#pages[pageNumber] = page;
   }
 
-  /** Reads bytes, which SQLite never requests across a page boundary. Returns false beyond the end of the file. */
+  /**
+   * Copies bytes into `target`. SQLite never reads across a page boundary, so one page is enough. Returns false if the
+   * offset is beyond the end of the file.
+   */
   read(target: Uint8Array, offset: number): boolean {
     const page = this.#pages[Math.floor(offset / PAGE_BYTES)];
     if (page) page.copy(target, 0, offset % PAGE_BYTES);
@@ -56,8 +59,8 @@ export class PageFile {
   }
 
   /**
-   * Restores the changed pages, and returns whether it did. After a truncation it cannot, because the previous pages
-   * are gone.
+   * Restores the previous content of the changed pages, and returns true. Returns false if nothing has changed. Also
+   * returns false if the file was truncated, because the previous pages are then gone.
    */
   discardChanges(): boolean {
     if (this.#isTruncated || !this.isChanged) return false;

@@ -107,7 +107,7 @@ function run(database: number, statement: number, bindings: Bindable[], hasBigIn
     rows.push(columns.map((column) => readColumn(statement, column, hasBigInts)));
   }
 
-  // SQLite counts the steps between the rows of a scan, which is one less than the number of rows.
+  // SQLite counts how often a table scan moves to the next row. A scan of 10 rows therefore has 9 steps.
   const scanSteps = native.sqlite3_stmt_status(statement, capi.SQLITE_STMTSTATUS_FULLSCAN_STEP, 0);
   return {
     columnNames: columns.map((column) => wasm.cstrToJs(native.sqlite3_column_name(statement, column)) ?? ""),

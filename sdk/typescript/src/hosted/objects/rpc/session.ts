@@ -17,7 +17,7 @@ import { type Gate, StreamReceiver, StreamSender } from "./streams.js";
 import { access, dispose, type Invoke, referenceStub, retain } from "./stub.js";
 import { decode, encode } from "./values.js";
 
-/** The id of the object that the session was opened to, which needs no exported reference. */
+/** The reserved id of the session's target object. Calls can address this object without it being exported first. */
 const ROOT = 0;
 const ERROR_LENGTH_MAX = 256 * 1024;
 
@@ -25,8 +25,8 @@ type PacketHeader =
   | ["call", id: number, target: number, path: string[]]
   | ["return" | "throw" | "release" | "chunk" | "end" | "taken", id: number];
 /**
- * Serves a call. It calls `finish` with the result inside the callee's async context, because references in the result
- * belong to the callee.
+ * A function that handles an incoming call and passes the result to `finish`. It must call `finish` inside the callee's
+ * async context, so that any references in the result are registered as the callee's.
  */
 type Serve = (path: string[], args: unknown[] | undefined, finish: (result: unknown) => Promise<void>) => Promise<void>;
 
@@ -46,9 +46,12 @@ export function writeError(thrown: unknown): string {
 }
 
 /**
- * Delivers each chunk of a stream argument in its own tick, without waiting at the input gate (which admits an object's
- * events one at a time). Node starts reading a request's body as soon as the request is copied. If that read waited at
- * the gate, code inside `blockConcurrencyWhile` could never read the body.
+ * Delivers each chunk of a stream argument in its own tick. The chunks bypass the input gate, which admits an object's
+ * events one at a time.
+ *
+ * The reason is that Node starts reading a request's body as soon as the request is copied. During
+ * `blockConcurrencyWhile`, the gate would hold back that early read. Code inside the callback could then never get the
+ * body.
  */
 const inOwnTick: Gate = (arrival) => arrival.then(nextImmediate);
 

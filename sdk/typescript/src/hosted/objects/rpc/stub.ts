@@ -6,7 +6,7 @@ import { promiseTry } from "../../storage.js";
 /** Calls the method at `path`. Without `args`, it reads that property instead. */
 export type Invoke = (path: string[], args?: unknown[]) => Promise<unknown>;
 
-/** Objects of its subclasses are passed by reference. */
+/** An object whose class extends `RpcTarget` is passed over RPC by reference, instead of being copied. */
 export class RpcTarget {}
 
 /**
@@ -25,7 +25,7 @@ export class RpcStub {
 }
 
 const invokers = new WeakMap<object, Invoke>();
-/** Releases the references that the program drops without disposing of them. */
+/** Releases a remote reference when it is garbage-collected, in case the program forgot to dispose of it. */
 export const releaseWhenCollected = new FinalizationRegistry<() => void>((release) => release());
 
 export const isStub = (value: unknown): boolean => invokers.has(value as object);
@@ -49,7 +49,10 @@ function pipelined(result: Promise<unknown>): unknown {
   return member((path, args) => result.then((value) => access(value, path, args)), []);
 }
 
-/** @param local The members that are not forwarded. If it is a function, the stub can be called. */
+/**
+ * Creates a stub. The members of `local` stay in this process, and all other members are forwarded to `invoke`. If
+ * `local` is a function, the stub itself can be called.
+ */
 export function stubOf(invoke: Invoke, local: object): object {
   const isLocal = (name: string) =>
     (typeof local === "function" ? name === "dup" : Object.hasOwn(local, name)) ||
@@ -68,7 +71,10 @@ export function stubOf(invoke: Invoke, local: object): object {
   return stub;
 }
 
-/** A stub for a function or an `RpcTarget`. `release` is called when it and all its duplicates are disposed of. */
+/**
+ * Creates a stub for a function or an `RpcTarget`. The stub's `dup()` method makes copies. `release` is called once the
+ * stub and all its copies have been disposed of.
+ */
 export function referenceStub(invoke: Invoke, release: () => void): object {
   let referenceCount = 0;
   releaseWhenCollected.register(invoke, release, invoke);
