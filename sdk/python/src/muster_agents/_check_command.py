@@ -88,8 +88,8 @@ def _parse_arguments(arguments: list[str]) -> argparse.Namespace:
 def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
     """Runs the program as `__main__`.
 
-    `runpy` is not used, because it restores the previous `__main__`, and step records find classes by their
-    modules.
+    A step record names a class by its module, so the program must remain the `__main__` module during the
+    check. `runpy` is not used, because it would restore the previous `__main__`.
     """
     module = types.ModuleType("__main__")
     path = Path(file).resolve()
@@ -111,8 +111,8 @@ def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
     sys.modules["__main__"] = module
     sys.argv = [file, *arguments]
     exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))
-    # If the file does not run its worker, another file imports it in production. The records then refer to
-    # its classes by the real module name, so register that name too.
+    # In production, another file may import this file and run its worker. The step records then name its
+    # classes by the real module name, not by `__main__`. Register the module under that name too.
     sys.modules.setdefault(path.stem if is_file else file, module)
     return module
 
@@ -148,7 +148,8 @@ class _Command:
             await asyncio.sleep(_OTHER_WORKERS_SECONDS)
             await self._check()
 
-        # The check replaces the call that runs the worker, so handlers see whatever the program has set up around it.
+        # Replace `serve` and `run` with the check. The handlers then run with whatever the program sets up
+        # before it starts the worker.
         Worker.serve = serve  # type: ignore[method-assign, assignment]
         Worker.run = lambda worker: asyncio.run(serve(worker))  # type: ignore[method-assign, assignment]
         try:

@@ -62,22 +62,22 @@ log = logging.getLogger("muster_agents")
 _WAKE_AFTER_END_SECONDS = 0.005
 # The longest time for which an error is delayed while the steps of other branches finish.
 _OTHER_BRANCHES_SECONDS = 10
-# If a step's arguments match no record, the step waits this long to see whether other steps with its name
-# begin. That would show that their order varies. The second constant limits how many of these waits may time
-# out in one attempt.
+# A step's arguments may match no record because the steps began in a different order. The step then waits
+# this long for other steps with the same name, which would confirm that the order varies. In one attempt, at
+# most `_MATCH_WAITS_MAX` of these waits may time out.
 _MATCH_WAIT_SECONDS = 1
 _MATCH_WAITS_MAX = 2
 # A step that has run for this long is recorded before it ends, so that people can see it.
 _LONG_STEP_MS = 2_000
-# The server checks the budgets when a task is claimed. Steps that begin within this time, and before any
-# operation has ended, do not check again.
+# The server checks the budgets (spending limits) when a task is claimed. For this long after the claim, a new
+# step skips its own budget check, unless an operation has already ended.
 _CLAIM_BUDGET_CHECK_SECONDS = 0.02
 
 
 class ExecutionContext(NamedTuple):
-    """Tells running code which scope it is in, and which try of that scope.
+    """Identifies the scope (the handler or one of its operations) in which the current code runs.
 
-    `owner` is the asyncio task that began the try.
+    `generation` identifies the try of that scope. `owner` is the asyncio task that began the try.
     """
 
     attempt: "Attempt"
@@ -127,9 +127,10 @@ class Attempt:
         self.is_budget_spent = False
         # The total that the task has charged so far, including charges that are not yet sent to the server.
         self.charged_micros = micros_of(self.task["charged"]) if "charged" in self.task else 0
-        # The calls that relay their children's streams.
+        # The child task calls that are copying their child's output into this task's stream.
         self.relaying: set[Scope] = set()
-        # The end order of the last operation whose record was copied from the task that this task retries.
+        # If this task is a retry, it starts with records that were copied from the original task. This is the
+        # highest `order` (position among the ended operations) in those records.
         self.last_inherited_order = 0
         # Set if the handler was interrupted so that the task can be parked for this long.
         self.sleep_ms: int | None = None
@@ -140,9 +141,11 @@ class Attempt:
         self.stop = StopState(self.loop)
         self.has_moved: bool = claim.get("moved", False)
         self.middleware: Sequence[Callable[..., Awaitable[Any]]] = ()
-        # The steps whose functions are running, except steps begun by a thread that has no execution context.
+        # The steps whose functions are running. A step is left out if it was begun by a thread that has no
+        # `current_context`.
         self.running_steps: set[ExecutionContext] = set()
-        # Whether the handler has raised an error, so that its other branches must not begin new operations.
+        # Whether the handler has raised an error. After that, its parallel code must not begin new
+        # operations.
         self.is_failing = False
         # An error that fails the task even if the handler catches it.
         self.fatal_error: Exception | None = None
@@ -164,7 +167,8 @@ class Attempt:
 
         self._match_waits = 0
         self._wakers: dict[Scope, asyncio.Future[None]] = {}
-        # The operations that wait for the server to store their commits, each with its commit's number, in order.
+        # The operations that are waiting for the server to store their records. Each entry is (commit number,
+        # operation), oldest first.
         self._committing: deque[tuple[int, Scope]] = deque()
         # The operations that may not commit yet. The dict is an ordered set.
         self._blocked: dict[Scope, None] = {}
@@ -189,7 +193,7 @@ class Attempt:
         return self.task["client_agent_id"] == self.task["provider_agent_id"]
 
     async def load(self) -> None:
-        """Reads the records that did not fit into the claim."""
+        """Loads the task's step records. The claim includes only the first page, so the rest are fetched."""
         first_page = self._first_records
         checkpoint = self._checkpoint
         self._first_records = None
@@ -206,7 +210,8 @@ class Attempt:
         for record in self.replay.records.all():
             self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
             self.message_ids.add(state_of(record).get("message"))
-            # A record that was copied from the retried task has the attempt number 0.
+            # If this task is a retry, some records were copied from the original task. Their attempt number
+            # is 0.
             if not record.get("attempt"):
                 self.last_inherited_order = max(self.last_inherited_order, record.get("order") or 0)
 
@@ -281,7 +286,8 @@ class Attempt:
         finally:
             self.stop.leave()
             self.running_steps.discard(context)
-            # The garbage collector closes an abandoned coroutine in another context.
+            # `reset` fails if the garbage collector closes this coroutine, because that happens in another
+            # context.
             with suppress(ValueError):
                 current_context.reset(token)
 
@@ -297,8 +303,8 @@ class Attempt:
             raise asyncio.CancelledError
 
         # An operation has a fixed start if it begins right after another operation began or ended. Every
-        # replay then starts it at the same position. So does a charge or a message (an effect) in sequential
-        # code.
+        # replay then starts it in the same order. A charge or a message (an effect) also counts as having a
+        # fixed start, unless it runs in a parallel branch.
         has_fixed_start = self.fixed_start_window.is_open and not is_started_by_as_completed()
         is_sequential_effect = operation.is_effect and not _is_in_branch()
         scope = replay.enter(parent, operation, has_fixed_start or is_sequential_effect)
@@ -330,8 +336,9 @@ class Attempt:
     def end_aborted(self, scopes: Iterable[Scope]) -> None:
         """Ends operations that have lost a race or whose try is over."""
         for scope in scopes:
-            # Put the event back now, without waiting for the operation to wake up. The winner's commit must
-            # already include that change.
+            # If the operation has received an event, return the event to its queue now, without waiting for
+            # the operation to wake up. In a race, this change must be stored together with the winner's
+            # result.
             if scope.operation.kind == "event":
                 self.wake(*self.event_queues.withdraw(scope, self.replay.records))
             self.wake(scope)
@@ -355,7 +362,8 @@ class Attempt:
         if not condition():
             self.replay.set_wait(scope, wait)
             if race_operation := scope.race_operation:
-                # In a replay, a child that is being created may turn out to exist and to have ended.
+                # During a replay, a request to create a child may return an existing child that has already
+                # ended. The wait may therefore be over whenever such a request is in flight.
                 is_call = self._is_replay and race_operation.kind == "call"
                 race_operation.may_be_over = lambda: condition() or (is_call and self.children.is_sending)
             self.changed.notify()
@@ -374,7 +382,7 @@ class Attempt:
         if outbox.is_full:
             await self.changed.until(lambda: self.has_ended or not outbox.is_full)
             self.raise_if_ended()
-        # A handler that awaits nothing else must not starve the connection.
+        # Yield to the event loop. Otherwise a handler that only writes would keep the output from being sent.
         await asyncio.sleep(0)
 
     async def commit(self, scope: Scope, write: Callable[[], list[str]]) -> None:
@@ -384,9 +392,9 @@ class Attempt:
         """
         replay = self.replay
         if not replay.may_commit(scope):
-            # Another branch has unfinished output, so this operation must wait. That branch may need to end
-            # an operation before it can commit. Leave the queue of ending operations, so that the two
-            # branches do not wait for each other.
+            # Another branch has unfinished output, so this operation must wait for that branch to commit. But
+            # operations end in a fixed order, so that branch may in turn be waiting for this operation to
+            # end. Give up this operation's place in the order to avoid a deadlock.
             replay.set_order(scope, None)
             self._wake_next_to_leave()
 
@@ -411,7 +419,10 @@ class Attempt:
         await self.commit(scope, lambda: [self.replay.finish(scope, changes)["key"]])
 
     async def replay_output(self, scope: Scope, record: Record) -> None:
-        """Writes the output of an operation that an earlier attempt or task finished, unless the stream has it."""
+        """Writes the recorded output of an operation that has already finished.
+
+        Output that is already in the task's stream is not written again.
+        """
         if state_of(record).get("output_omitted") and not record["attempt"]:
             message = (
                 "task %s: step %r streamed too much text to store, so this retry cannot stream that "
@@ -537,7 +548,8 @@ class Attempt:
             return
 
         def are_done() -> bool:
-            # A race cancels its other branches anyway, and they may be waiting for this one.
+            # Do not wait for competing branches of the same race. The race cancels them anyway, and they may
+            # be waiting for the failing operation.
             competitors = set(failing.race_operation.competitors()) if failing.race_operation else set()
             others = (scope.race_operation for scope in replay.working - self._failing)
             return all(other and (other.is_blocked or other in competitors) for other in others)
@@ -557,13 +569,15 @@ class Attempt:
             replay.end_later(failing)
 
     def _wake_others(self) -> None:
-        """Wakes the operations that may continue after another operation has ended or given up its end order.
+        """Wakes the waiting operations that may now be able to continue.
 
-        The operation that must end next is not woken here. It is woken when `fixed_start_window` closes.
+        Call this after an operation has ended, or has given up its place in the order in which operations
+        end. The operation that is next in that order is woken later, when `fixed_start_window` closes.
         """
         self.fixed_start_window.open()
         self._wake_blocked()
-        # A streamed call can write its child's output once it is the only open operation.
+        # A call that copies its child's output can write only while no other operation is open. That may now
+        # be the case, so wake the call.
         if len(self.relaying) == 1:
             self.wake(*self.relaying)
         self.changed.notify()

@@ -26,18 +26,20 @@ if TYPE_CHECKING:
     from .attempt import Attempt
 
 _BATCH_MAX = 100
-# A batch ends with the child that makes it exceed this size.
+# No more children are added to a batch once the batch has exceeded this size.
 _BATCH_BYTES = 128 * 1024
-# The reason that is sent when cancelling a child whose call was abandoned before it had a record. If a later
-# try repeats the call, it gets the cancelled child back, recognises this reason, and creates a new child.
+# A call may be abandoned after its child task was created, but before the call was recorded. The library then
+# cancels the child with this reason. If a later try repeats the call, the server returns the cancelled child.
+# This reason tells the library to create a new child instead.
 _ABANDONED_REASON = "its call was abandoned"
 # How often a running task asks whether its children are able to start. Most waiting tasks are parked before
 # the first request.
 _WATCH_SECONDS = 2.5
-# A replay asks after this shorter delay. A parent that polls in a loop is replayed often, and would otherwise
-# keep taking the slot that its children need.
+# In a replay, the first check for blocked children comes after this shorter delay. A parent that polls in a
+# loop is replayed often. With the normal delay, it would keep occupying the worker that its children need.
 _FIRST_WATCH_SECONDS = 0.1
-# How often a task that cannot be parked repeats the request for a child whose price exceeded the budget.
+# If a child's price exceeds the budget and the parent cannot be parked, the parent requests the child again
+# at this interval.
 _BUDGET_POLL_SECONDS = 5
 _STATUSES = {"not_found": 404, "forbidden": 403}
 
@@ -52,10 +54,10 @@ def refusal_error(refusal: Refusal) -> MusterError:
 
 
 def budget_wait_ms(attempt: "Attempt", refusal: Refusal) -> int:
-    """Returns how long to wait if a budget rejected a child's price, and otherwise 0.
+    """Returns how long to wait before requesting a rejected child again, or 0 if no budget asks for a wait.
 
-    If the budget does not allow waiting, the task fails. If the handler could catch that error, a replay
-    after a refund would take a different path.
+    If a budget is spent and does not allow waiting, this fails the whole task. The handler must not be able
+    to catch that error. After a refund, a replay would not get the error, and would take a different path.
     """
     if refusal.get("reason") == "budget_spent" and "wait_ms" not in refusal:
         attempt.fail_with(refusal_error(refusal))
@@ -63,7 +65,11 @@ def budget_wait_ms(attempt: "Attempt", refusal: Refusal) -> int:
 
 
 async def request_children(attempt: "Attempt", requests: list[ChildRequest]) -> list[CreatedChild]:
-    """Creates the children and returns one result for each. An unknown DID fails only the children that use it."""
+    """Creates the children and returns one result for each.
+
+    A request may name its agent by a decentralized identifier (DID). If the DID is unknown, only that request
+    fails.
+    """
     agent_ids: dict[str, str] = {}
     refusals: dict[int, CreatedChild] = {}
     valid_requests: list[ChildRequest] = []
@@ -122,7 +128,9 @@ class ChildCreator:
 
     @property
     def are_blocked(self) -> bool:
-        """Whether this attempt may be preventing a child that it waits for from running."""
+        """Whether this task is waiting for a child that may be unable to start until this task leaves the
+        worker.
+        """
         return bool(self._blocked_ids) and any(
             not self._blocked_ids.isdisjoint(wait.children) for wait in self._attempt.replay.waits
         )
@@ -263,5 +271,6 @@ class ChildCreator:
 
         if deferred:
             self._queue.extendleft(reversed(deferred))
-            # There is room only for as many children as have ended since the batch was sent.
+            # The server's limit on open children was reached. Each child that has ended since the batch was
+            # sent makes room for one more.
             self._capacity = self._ended_count - ends_before

@@ -28,7 +28,8 @@ class Outcomes:
     def __init__(self, attempt: "Attempt") -> None:
         # Increases whenever a steering message may have arrived.
         self.message_notifications = 0
-        # How many listeners are fetching steering messages. Parking the task during a fetch could leave one unread.
+        # How many listeners are fetching steering messages (user input for a running task). The task must not
+        # be parked during a fetch, or a message could stay unread.
         self.message_readers = 0
         self._attempt = attempt
         # These three dicts have keys of the form `question:<id>` or `child:<id>`.
@@ -72,7 +73,7 @@ class Outcomes:
         self._attempt.changed.notify()
 
     async def refresh(self) -> None:
-        """Fetches the outcomes that no event has delivered."""
+        """Fetches answers and child results from the server, in case their notifications were missed."""
         await self.read_records({"records": [], "next": 0}, waiting=True)
 
     def refresh_soon(self) -> None:

@@ -45,7 +45,10 @@ class FixedStartWindow:
 
 
 def is_started_by_as_completed() -> bool:
-    """Returns whether `as_completed` runs the caller. It starts coroutines in an order that varies between runs."""
+    """Returns whether the caller was started by `asyncio.as_completed`.
+
+    That function starts its coroutines in an order that varies between runs.
+    """
     callbacks = getattr(asyncio.current_task(), "_callbacks", None) or ()
     names = (getattr(callback, "__qualname__", "") for callback, _ in callbacks)
     return any(name.startswith(("as_completed.", "_AsCompletedIterator.")) for name in names)

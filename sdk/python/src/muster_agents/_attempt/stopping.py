@@ -33,7 +33,8 @@ def to_stop_reason(value: object) -> StopReason:
     """Converts the reason of a revoked claim, or the task status in an error response, into a `StopReason`."""
     if value == "cancelled":
         return "cancelled"
-    # A task with a live claim can only fail because of its deadline.
+    # While a worker has the claim, the server fails a task only when its deadline passes. So "failed" also
+    # means "deadline".
     return "deadline" if value in ("deadline", "failed") else "lost"
 
 
@@ -53,7 +54,8 @@ class StopState:
         self.timeout_at = math.inf
         self._loop = loop
         self._has_raised = False
-        # Counts the handler, the functions of its steps, and their threads.
+        # How many pieces of application code are still running: the handler, step functions, and their
+        # threads.
         self._running_count = 0
         self._all_exited = Notifier()
 
@@ -75,7 +77,8 @@ class StopState:
                 handler.cancel()
 
         if asyncio.current_task() is handler:
-            # The operation that ended the attempt usually raises the cancellation itself.
+            # The handler itself has ended the attempt, so it is probably about to raise `CancelledError`.
+            # Postpone `cancel`, which does nothing if that has happened.
             self._loop.call_soon(cancel)
         else:
             cancel()
@@ -96,7 +99,10 @@ class StopState:
             self._all_exited.notify()
 
     async def in_thread(self, function: Callable[[], T]) -> T:
-        """Runs the application's code in a thread, which counts as running even after its caller is cancelled."""
+        """Runs the application's code in a thread.
+
+        The thread counts as running until the function returns, even if the caller is cancelled earlier.
+        """
 
         def leave_soon() -> None:
             # The loop is closed if the thread has outlived its worker.

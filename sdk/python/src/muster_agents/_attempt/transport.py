@@ -22,7 +22,7 @@ class Transport(Protocol):
 
     async def send(self, action: Action, payload: Frame) -> None: ...
 
-    # Returns whether the worker is too busy to take another task unless a running task leaves.
+    # Returns whether the worker is full, so that it can take a new task only if a running task leaves.
     def needs_slot(self) -> bool: ...
 
     # Returns the seconds to wait between two chunks of streamed output.

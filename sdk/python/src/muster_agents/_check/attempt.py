@@ -28,7 +28,8 @@ from .._shared.parts import Part, WorkerPart
 T = TypeVar("T")
 
 # A real worker keeps a waiting task for this long before parking it. During that time, other branches
-# continue and short sleeps end, so the dry run allows the same.
+# continue and short sleeps end. The dry run therefore lets branches continue and skips sleeps of up to this
+# length.
 _LINGER_SECONDS = 2
 
 
@@ -87,7 +88,8 @@ class CheckAttempt(Attempt):
         super().__init__(_NoTransport(api, Negotiator(api)), claim)
         # The records as the server stores them, by key.
         self.stored_records: dict[str, Record] = {}
-        # The output that the replay dropped, because it assumes that the stream already has it.
+        # The output that the handler wrote during the dry run. A replay does not send this output, because it
+        # assumes that an earlier attempt already did.
         self.dropped_parts: list[Part] = []
         self.has_returned = False
         self.error: BaseException | None = None
@@ -163,13 +165,15 @@ class CheckAttempt(Attempt):
     ) -> AsyncIterator[tuple[Scope, Record]]:
         try:
             async with super().operation(operation, within) as (scope, record):
-                # Questions and calls only stop in `wait`, because they must first be compared with their records.
+                # Stop before an unfinished step, sleep or wait for an event. Questions and calls are stopped
+                # later, in `wait`, because they must first be compared with their records.
                 needs_stop = has_function(scope) or operation.kind in ("sleep", "event")
                 if needs_stop and not is_finished(record) and not self._may_pass(scope):
                     await self._stop(scope, Wait())
                 yield scope, record
         finally:
-            # The operation that caused the fatal error is the first one to end after it.
+            # Remember which operation caused the fatal error. It is the first operation to end after the
+            # error is set.
             if self.fatal_error and not self.diverged_operation:
                 self.diverged_operation = operation
 
@@ -189,11 +193,11 @@ class CheckAttempt(Attempt):
         return self.has_ended or ((self.has_returned or self.error is not None) and not self.replay.working)
 
     def _may_pass(self, scope: Scope) -> bool:
-        """Returns whether an operation without a finished record may end, instead of stopping its branch."""
+        """Returns whether the dry run may continue past an operation that has no finished record."""
         operation = scope.operation
         if scope.is_restored:
-            # Older releases saved a finished call as waiting, but gave it an `order` (its position among the
-            # ended operations).
+            # Older releases left the status of a finished call as "waiting". Such a call can be recognised by
+            # its `order`, which only ended operations have.
             return operation.kind == "call" and scope.order is not None
         is_added = operation.kind == "step" and operation.label in self._mock_results
         is_short = operation.kind == "sleep" and int(operation.digest or 0) <= _LINGER_SECONDS * 1000

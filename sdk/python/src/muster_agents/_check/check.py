@@ -81,7 +81,8 @@ class Check:
             await attempt.until_stopped(deadline)
 
         try:
-            # This runs outside the semaphore, because it mostly waits.
+            # This call mostly waits, so it runs outside the semaphore and does not delay the checks of other
+            # tasks.
             await attempt.await_other_branches(deadline)
             finding = judge(attempt, streamed)
         finally:

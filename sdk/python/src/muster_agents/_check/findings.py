@@ -62,7 +62,9 @@ def unreadable(error: BaseException) -> Finding:
 
 
 def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
-    """Returns the finding for a dry run. `streamed` has the parts that are permanently in the task's stream."""
+    """Returns the finding for a dry run. `streamed` is the output that the real task has already stored in
+    its stream.
+    """
     unreached = attempt.unreached
     if attempt.has_ended and not attempt.fatal_error:
         return RESUMED
@@ -78,7 +80,8 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
     failed = [
         scope for scope in steps if attempt.stored_records[scope.key]["status"] not in ("running", "waiting")
     ]
-    # Operations that began after a failed step can only be reached by running that step, so they were not skipped.
+    # Find the records that the new code has skipped. Ignore those that began after a failed step. The dry run
+    # stops at that step, so it could not have reached them.
     skipped = [
         record for record in unreached if all(record.get("began", 0) < scope.began for scope in failed)
     ]
@@ -133,7 +136,8 @@ def _judge_error(attempt: CheckAttempt, error: BaseException, unreached: list[Re
     step = unreached[0]["name"] if unreached else None
     location = f"before {_describe_record(unreached[0])}" if unreached else "after its recorded operations"
     problem = f"The handler raises {type(error).__name__} {location}: {error}"
-    # A task that waits for its next try may have raised the same error with the old code.
+    # The error may not be caused by the new code. If the task is waiting to be tried again, the old code may
+    # have raised the same error at the same point.
     is_new = unreached or attempt.stopped_scopes or isinstance(error, Fatal)
     if is_new and not isinstance(error, Retry):
         return Finding("diverges", "raises", step, problem, _NEW_VERSION_ADVICE)
@@ -177,9 +181,10 @@ def _judge_skipped(attempt: CheckAttempt, record: Record) -> Finding:
 
 
 def _error_at_end(attempt: CheckAttempt) -> ReplayDiverged | None:
-    """Returns the error that a real worker would raise when it completes or parks the task.
+    """Returns the error that a real worker would raise when it completes or parks the task, or None.
 
-    If a step still has to run, a worker would neither complete nor park the task, so there is no error.
+    If the dry run stopped at a step, a real worker would run that step next. It would not complete or park
+    the task yet, so the result is None.
     """
     try:
         if attempt.has_returned:
@@ -194,8 +199,8 @@ def _error_at_end(attempt: CheckAttempt) -> ReplayDiverged | None:
 def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
     """Returns whether the text that the replay wrote matches the text that is already in the stream.
 
-    The stream must contain the handler's own pieces of text in order. The step records must account for the
-    length of the remaining text.
+    Each piece of text that the handler wrote outside its steps must appear in the stream, in the same order.
+    The rest of the stream must be as long as the text in the step records.
     """
     offset = 0
     # Parts with an id are skipped, because the stream merges them into the first part with that id.
@@ -217,8 +222,8 @@ def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
 def _have_all_output(records: Iterable[Record]) -> bool:
     """Returns whether the records contain everything that their operations streamed.
 
-    They lack the output of open steps and calls, earlier tries, losing race branches, and steps from a
-    checkpoint.
+    Some output is never in a record. Examples are the output of unfinished steps and calls, of earlier tries,
+    of branches that lost a race, and of steps that an older release saved in a checkpoint.
     """
 
     def has_all_output(record: Record) -> bool:

@@ -41,7 +41,8 @@ from .selection import BulkAction, BulkResult, OpenQuestion, QuestionFilter, Tas
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-# A reader that resumes at this sequence number receives only the end of the stream.
+# This sequence number is higher than that of any chunk. A reader that resumes from it skips all output, and
+# receives only the event that ends the stream.
 _AFTER_ALL_CHUNKS = str(2**53 - 1)
 
 
@@ -76,7 +77,8 @@ class AsyncTaskHandle(Generic[Output]):
         stored_seq = 0
         yielded_seq = 0
         first_text_seq = math.inf
-        # Stored parts are buffered until all of them are read, because a restart among them may discard some.
+        # Parts that the server has already stored are buffered until all of them have been read. One of them
+        # may be a `restart` part, which discards some of the earlier ones.
         buffered: list[Part] = []
 
         async with aclosing(self._api.events(f"{self._path}/stream?parts=true", "0")) as events:

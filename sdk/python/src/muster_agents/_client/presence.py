@@ -18,7 +18,8 @@ _FIELDS = ("did", "name", "capabilities", "base_price", "reputation", "status")
 class Presence:
     def __init__(self, capability: str | None) -> None:
         self._capability = capability
-        # For each online agent, the Phoenix presence metadata of each of its connections, by `phx_ref`.
+        # Maps the id of each online agent to its connections. The inner dict maps a connection's `phx_ref` to
+        # its Phoenix presence metadata.
         self._online: dict[str, dict[str, Object]] = {}
 
     def apply(self, event: str, payload: Object) -> list[AgentChange]:

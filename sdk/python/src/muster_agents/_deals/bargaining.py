@@ -74,7 +74,8 @@ def seller_move(offers: Offers, price: int, floor: int) -> Move:
         return Accept()
 
     bid = offers.buyer[-1]
-    # The first counteroffer aims higher. Later ones make the mean equal to the floor.
+    # If a side accepts, the price is the mean of the bid and the counteroffer. `2 * floor - bid` makes that
+    # mean equal to the floor, the seller's minimum. The seller's first counteroffer may be higher than that.
     opening_amount = 0 if offers.seller else min(price, 2 * max(bid, floor))
     amount = max(2 * floor - bid, opening_amount)
     if len(offers.seller) < _SELLER_OFFERS_MAX and amount <= offers.amount_max:

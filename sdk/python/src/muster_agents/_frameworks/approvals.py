@@ -15,7 +15,8 @@ from .._shared.documents import Question
 from .._shared.values import without_none
 from .._worker.task import Respondent
 
-# The approver of the current framework run. A run inside a tool inherits it.
+# Who approves the tool calls of the current AI agent run. If a tool starts another run, that run inherits the
+# approver.
 current_approver: ContextVar[Respondent] = ContextVar("muster_approver", default="client")
 
 

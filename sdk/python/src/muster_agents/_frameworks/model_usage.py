@@ -78,7 +78,8 @@ class ModelMeter:
         return amount
 
 
-# The meter of the innermost framework run that the caller is in.
+# The meter that counts model usage for the current AI agent run. If runs are nested, this is the meter of the
+# innermost run.
 current_meter: ContextVar[ModelMeter] = ContextVar("muster_model_meter")
 
 
@@ -102,7 +103,10 @@ def normalized_usage(
     cache_write: int | None,
     reasoning: int | None,
 ) -> ModelUsage | None:
-    """Normalizes the reported token counts. Returns None if there are none, which frameworks report as zeros."""
+    """Normalizes the reported token counts.
+
+    Returns None if all counts are zero, which is how frameworks report missing usage.
+    """
     input = input or 0
     output = output or 0
     reasoning = reasoning or 0
@@ -112,7 +116,8 @@ def normalized_usage(
     if cache_tokens > input:
         input += cache_tokens
 
-    # Some providers bill reasoning without counting it as output. Their total includes it.
+    # Some providers bill reasoning tokens but leave them out of the output count. The total includes them, so
+    # they can be computed from it.
     if total:
         uncounted_reasoning = max(0, total - input - output)
     elif reasoning > output:

@@ -14,15 +14,17 @@ NO_FINISH_REASON = "the model's stream ended without a finish reason, so its res
 # Error codes that are permanent whatever the HTTP status is. These errors can arrive with the status 429, or
 # inside a stream, which has no status.
 PERMANENT_CODES = ("context_length_exceeded", "insufficient_quota", "invalid_prompt")
-# OpenAI's client raises these for structured output.
+# OpenAI's client raises these errors when a structured output is cut off. Another try would fail in the same
+# way.
 _PERMANENT_CLASSES = ("LengthFinishReasonError", "ContentFilterFinishReasonError")
 _TEMPORARY_STATUSES = (408, 409, 424, 425, 429, 498, 499)
 _RETRY_AFTER_MS_MAX = 600_000
 
 
 def decide_retry(error: Exception, is_model_error: Callable[[BaseException], bool]) -> None:
-    """Makes the error that ended a run `Fatal` if it is permanent, or a `Retry` if the provider has given a delay.
+    """Decides how the task reacts to the model error that ended a run, by changing the error's class.
 
+    A permanent error becomes `Fatal`. If the provider has asked for a delay, the error becomes a `Retry`.
     Call this only after the run has ended, so that the framework's own fallbacks and error handlers come
     first.
     """
@@ -63,7 +65,8 @@ def is_permanent(error: BaseException) -> bool:
         if status := next((code for code in codes if isinstance(code, int) and 400 <= code < 600), None):
             return status < 500 and status not in _TEMPORARY_STATUSES
 
-    # LangChain classifies the errors of providers that have no HTTP status.
+    # Some providers' errors have no HTTP status. For those, rely on LangChain's `is_retryable` or on the
+    # error's type.
     return (
         getattr(error, "is_retryable", None) is False
         or getattr(error, "type", None) == "invalid_request_error"

@@ -19,14 +19,18 @@ from .._shared.values import Object
 _LEVELS_MAX = 50
 
 TRUNCATED_ARGUMENTS = "{"
-"""Invalid JSON that stands for the arguments of a tool call that was cut off before its arguments began.
+"""A lone brace, which is invalid JSON on purpose.
 
-Empty arguments would be valid, and would run the tool with its defaults.
+If a response is cut off before a tool call's arguments begin, this value replaces the arguments. Empty
+arguments would be valid, and the tool would run with its defaults.
 """
 
 
 class Phases:
-    """Separates the messages of one response if the model gives them a `phase`, such as `commentary`."""
+    """Keeps the messages of one model response in separate text parts.
+
+    This applies only to messages that the model labels with a `phase`, such as `commentary`.
+    """
 
     def __init__(self) -> None:
         self._parts: dict[Hashable, TextPart] = {}
@@ -34,7 +38,8 @@ class Phases:
     def begin(self, message: Hashable, phase: str | None) -> None:
         """`message` identifies a message within the response."""
         if phase and message not in self._parts:
-            # The provider's own ids may repeat, which would merge this text into that of an earlier response.
+            # Generate a new id, because text parts with the same id are merged. The provider's own ids may
+            # repeat between responses.
             extra = {"responses": {"phase": phase}}
             self._parts[message] = {"type": "text", "text": "", "id": uuid.uuid4().hex[:12], "extra": extra}
 
@@ -63,7 +68,10 @@ def annotation_part(annotation: Object) -> WorkerPart:
 def citation_part(
     url: str | None, title: str | None, file_id: str | None, span: tuple[Any, Any]
 ) -> WorkerPart:
-    """Builds a citation of a URL, or else of a document. `span` has the start and end of the citing text, if known."""
+    """Builds a citation. It cites the URL if there is one, and otherwise a document.
+
+    `span` is the start and end of the text that the citation supports, if known.
+    """
     start = span[0] or 0
     end = span[1] or 0
     if url:
@@ -76,13 +84,18 @@ def citation_part(
 
 
 def finish_parts(reason: str | None) -> list[WorkerPart]:
-    """Returns a part that tells clients that the provider has truncated the answer, if it has."""
+    """If the provider has truncated the answer, returns a part that tells clients so. Otherwise returns no
+    parts.
+    """
     is_truncated = reason in ("length", "content_filter")
     return [{"type": "raw", "protocol": "openai", "event": {"finish_reason": reason}}] if is_truncated else []
 
 
 def displayable(value: Any, levels: int = _LEVELS_MAX) -> Any:
-    """Replaces values that a part cannot contain with text, so that displaying a result never fails a finished tool."""
+    """Converts a value so that it can be written to the stream. Anything unsupported is replaced with text.
+
+    Without this, a tool that has succeeded could fail just because its result cannot be displayed.
+    """
     if isinstance(value, dict) and levels:
         return {str(name): displayable(item, levels - 1) for name, item in value.items()}
     if isinstance(value, list | tuple) and levels:

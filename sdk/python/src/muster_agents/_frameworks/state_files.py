@@ -32,7 +32,8 @@ class SavedState(TypedDict, total=False):
 
 
 class _LoadedFile(NamedTuple):
-    # The framework's content item with the file, and the item with the file's placeholder.
+    # Two content items in the framework's own format. `item` contains the file, and `placeholder` contains
+    # the text that replaces the file in saved messages.
     item: Any
     placeholder: Any
     # How many occurrences of the placeholder may be replaced with the file.
@@ -45,7 +46,8 @@ class StateFiles:
     def __init__(
         self, attempt: Attempt, as_file: Callable[[File], Any], as_text: Callable[[str], Any]
     ) -> None:
-        # Loads the files of the new turns. Those are read first, because the newest files have priority.
+        # Loads file contents, up to a total size limit. The new turns' files are loaded before the saved
+        # ones, so the newest files are the most likely to fit.
         self.attachments = Attachments(transfers_of(attempt))
         # The file references for the next saved state, oldest first.
         self.references: list[FilePart] = []
@@ -56,7 +58,8 @@ class StateFiles:
     async def load(self, state: SavedState, *, restores_new: bool = False) -> None:
         """Loads the files that a saved state lists.
 
-        Set `restores_new` if the messages that are passed to `restored` also include those of the new turns.
+        Afterwards, `restored` can replace their placeholders with the files. Set `restores_new` if `restored`
+        will also be given the messages of the turns since that state was saved.
         """
         new = [part for part in self.attachments.loaded if File.of(part, True).suits_frameworks()]
         earlier = copy.deepcopy(state.get("files", []))
@@ -70,7 +73,8 @@ class StateFiles:
 
         for part in distinct.values():
             reference = _reference_of(part)
-            # If a file was sent many times, only its last occurrences may be within the size limit.
+            # A file may appear many times in the conversation, and each occurrence counts towards the size
+            # limit. Restore only as many occurrences as were loaded.
             restores_max = restored.count(reference) if reference in earlier else math.inf
             placeholder = File.of(reference).note.removesuffix("not shown]") + "no longer shown]"
             self._loaded_files.append(

@@ -13,7 +13,7 @@ STEERING_STEP = "steering"
 
 
 async def reserve_messages(attempt: Attempt) -> list[MessagePart]:
-    """Returns the unread messages as parts, and hides them from this attempt's other readers."""
+    """Returns the unread steering messages as parts. Later calls in this attempt do not return them again."""
     messages = await unread_messages(attempt)
     attempt.message_ids.update(message["id"] for message in messages)
     return [{"type": "message", "id": message["id"], "text": message["content"]} for message in messages]
@@ -26,8 +26,9 @@ def joined_text(parts: list[MessagePart]) -> str:
 
 async def take_steering(attempt: Attempt) -> str:
     """Runs as the steering step. Returns the text of the new messages, which is empty if there are none."""
-    # Take no messages while replaying. If steering was only just enabled, this step is new, but the next
-    # model request may already be recorded. The model would then never see the messages.
+    # Take no messages during a replay. This step runs in a replay if steering was enabled after the task
+    # began. The next model request may then already have a recorded response, so the model would never see
+    # the messages.
     if any(scope.is_replaying for scope in attempt.scope().path):
         return ""
     parts = await reserve_messages(attempt)

@@ -26,10 +26,12 @@ NO_MESSAGE = "[No message]"
 _NO_ANSWER = "[No answer]"
 _NO_RESULT = "[No result]"
 _SYSTEM_ROLES = ("system", "developer")
-# The characters that Anthropic allows, and the lengths that OpenAI allows.
+# Limits for tool call ids and tool names that suit both providers. The characters are those that Anthropic
+# allows, and the lengths are those that OpenAI allows.
 _CALL_ID = re.compile(r"[A-Za-z0-9_-]{1,40}")
 _NAME_CHARS_MAX = 64
-# In a suspect message, a longer text is shortened. The limit is in characters, or in bytes for a file.
+# A message is suspect if it may have made a model fail. In such a message, content over this length is
+# shortened. The length is in characters for a text, and in bytes for a file.
 _SUSPECT_LENGTH_MAX = 32 * 1024
 # Matches any character that is not white space in Python, TypeScript or Rust.
 _VISIBLE = re.compile(r"[^\s\ufeff]")
@@ -145,7 +147,8 @@ class _ExchangeBuilder:
         # Whether further text continues the last paragraph of that exchange.
         self._is_in_text = False
         self._is_suspect = False
-        # For each call id in the history, the newest exchange with that id. Some models reuse ids in every reply.
+        # Maps each tool call id to the exchange that contains the call. Some models reuse ids in every reply,
+        # so the newest exchange with that id is kept.
         self._callers: dict[str, Exchange] = {}
         # The ids of the tool calls that the client was asked to run, by question id.
         self._client_calls: dict[str, str] = {}
@@ -266,7 +269,7 @@ class _ExchangeBuilder:
         self._is_in_text = False
 
     def _add_text(self, role: str, text: str) -> None:
-        # Some models write a line break between parallel calls.
+        # Ignore blank text after a tool call. Some models write a line break between parallel calls.
         if (last := self._open_exchange(role)) and last.calls and _is_blank(text):
             return
         paragraphs = self._exchange_for_content(role).paragraphs

@@ -28,7 +28,8 @@ _SIGNATURES = {
     "image/webp": rb"(?s)RIFF....WEBP",
     _PDF: rb"%PDF-",
 }
-# HEIC, AVIF, BMP, TIFF, SVG and HTML, which people often save with the extension of a format above.
+# Matches the first bytes of HEIC, AVIF, BMP, TIFF, SVG and HTML files. People often save these with a wrong
+# extension, such as .png or .jpg.
 _OTHER_SIGNATURE = re.compile(rb"(?s)....ftyp|BM|II\*\x00|MM\x00\*|<")
 _OTHER_IMAGE_URL = re.compile(r"[^?#]*\.(avif|bmp|heic|heif|ico|svg|tif|tiff)([?#]|\Z)")
 _CONTROL_CHARACTER = re.compile(r"[\x00-\x08\x0e-\x1a]")
@@ -41,7 +42,8 @@ _BASE64 = re.compile(r"[A-Za-z0-9+/_=\r\n-]{64,}")
 # Anthropic allows 5 MiB of base64.
 _IMAGE_BYTES_MAX = 5 * 1024 * 1024 // 4 * 3
 _IMAGE_SIDE_PIXELS_MAX = 8000
-# One long log must not fill the model's context in every later turn.
+# A text file from an earlier message is cut to this size, so that one long log cannot fill the model's
+# context in every later turn.
 _EARLIER_TEXT_BYTES_MAX = 256 * 1024
 _URL_CHARS_MAX = 2048
 
@@ -49,7 +51,7 @@ _URL_CHARS_MAX = 2048
 @dataclass
 class File:
     name: str
-    # In lower case, and without parameters.
+    # The media type is in lower case, and has no parameters such as `charset`.
     media_type: str
     # The file's URL, or None if the content is inline.
     link: str | None
@@ -57,7 +59,8 @@ class File:
     # The media types of the part and of its URL, whose parameters may name a charset.
     declared_types: str = ""
     is_in_last_message: bool = False
-    # The `muster:file:` reference, if this is a stored file whose part has its content or a signed URL.
+    # The permanent `muster:file:<id>` URL of a stored file. It is set only if the part's own URL was replaced
+    # with the file's content or with a signed URL.
     reference: str | None = None
 
     @classmethod
@@ -118,8 +121,8 @@ class File:
     def suits_frameworks(self) -> bool:
         """Returns whether the file can be passed to a framework, whose model provider is unknown.
 
-        A file that only some providers accept is passed only in the last message. If the provider rejects the
-        file, later turns then do not fail too.
+        Some file types are accepted by only some providers. Such a file is passed only while it is in the
+        conversation's last message. A provider that rejects it then fails one turn, and not all later turns.
         """
         if not self.is_in_last_message:
             return self.suits_anthropic()
@@ -156,7 +159,9 @@ class File:
 
     @property
     def _location(self) -> str:
-        """The file's location for a placeholder. It lets the model pass the file to a tool."""
+        """The text " at <URL>" for the file's placeholder, or an empty string. The model can pass that URL to
+        a tool.
+        """
         address = self.reference or self.link
         return f" at {address}" if address and len(address) <= _URL_CHARS_MAX else ""
 

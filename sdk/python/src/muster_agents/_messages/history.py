@@ -21,9 +21,10 @@ from .reasoning import is_reasoning, object_at, openai_signature, provider_optio
 class History(list[Object]):
     """The messages of a conversation, oldest first. Each message has the form `{role, text, parts}`."""
 
-    # Whether to build the message lists as older releases did. A replay recognises steps and calls by their
-    # arguments, so a task that began on an older release must keep getting the same lists. The older lists
-    # decode fewer charsets, and lack denial reasons and the AI SDK's file names.
+    # Whether to build the message lists exactly as older releases did. A handler may pass a list to a step,
+    # and a replay finds the step by its arguments. A task that began on an older release must therefore keep
+    # getting the same lists. Older releases decoded fewer charsets, and omitted denial reasons and the AI
+    # SDK's file names.
     _has_older_lists = False
 
     @classmethod
@@ -37,8 +38,9 @@ class History(list[Object]):
         for turn, is_suspect in zip(turns, _are_suspect(turns), strict=True):
             mark = {"suspect": True} if is_suspect else {}
             messages = [(message["role"], _parts_in_context(message)) for message in turn["context"] or []]
-            # If a request to the OpenAI endpoint does not end with a user message, the turn's message only
-            # repeats the end of the context. `in_context` marks that case, and the message is skipped.
+            # The context is the list of earlier messages that the client sent. If an OpenAI request did not
+            # end with a user message, the turn's message is only a copy of the end of the context. The server
+            # then sets `in_context`. Skip the message in that case, so that it does not appear twice.
             if not (messages and object_at(turn, "message", "extra", "openai").get("in_context") is True):
                 messages.append(("user", object_at(turn, "message").get("parts", [])))
             for role, parts in [*messages, ("assistant", turn["parts"])]:
@@ -65,7 +67,8 @@ class History(list[Object]):
             if exchange.role in ("user", "assistant")
         ]
         if exchanges and exchanges[-1].role == "assistant" and not exchanges[-1].calls:
-            # The model would continue this text, and the API rejects white space at its end.
+            # Anthropic treats a final assistant message as text to continue, and rejects it if it ends in
+            # white space.
             exchanges[-1].trim_end()
         return [message for exchange in exchanges for message in _anthropic(exchange)]
 
@@ -88,9 +91,10 @@ def without_message(turn: Turn) -> Turn:
 
 
 def _are_suspect(turns: list[Turn]) -> list[bool]:
-    """Returns, for each turn, whether it may contain something that a model rejects.
+    """Returns, for each turn, whether it is suspect: whether it may contain something that a model rejects.
 
-    A failed turn is suspect, and so are the turns between it and the last completed turn before it.
+    A failed turn is suspect. So are the turns before it, back to the nearest completed turn, which is not
+    suspect.
     """
     marks = []
     has_failed = False
@@ -102,7 +106,11 @@ def _are_suspect(turns: list[Turn]) -> list[bool]:
 
 
 def _parts_in_context(message: Message) -> list[Part]:
-    """Returns a context message's parts. The OpenAI endpoint stores reasoning separately, so it is added as a part."""
+    """Returns the parts of an earlier message that the client sent along with a turn.
+
+    The server's OpenAI endpoint stores a message's reasoning in `extra`. This function turns that reasoning
+    into a part.
+    """
     parts = message["parts"]
     delta = object_at(message, "extra", "openai")
     if message["role"] == "assistant" and is_reasoning(delta):

@@ -106,7 +106,10 @@ def openai_signature(call: ToolCallPart) -> Object:
 
 
 def object_at(value: Any, *path: str) -> Object:
-    """Returns the JSON object at a path, or an empty dict, because `extra` and `event` may contain any JSON."""
+    """Returns the JSON object at a path, or an empty dict if there is no object there.
+
+    A part's `extra` and `event` fields may contain any JSON, so their structure cannot be assumed.
+    """
     for name in path:
         value = value.get(name) if isinstance(value, dict) else None
     return value if isinstance(value, dict) else {}

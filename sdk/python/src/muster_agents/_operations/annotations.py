@@ -40,7 +40,11 @@ def declared_result_type(step: str, function: Callable[..., Any]) -> DeclaredTyp
 
 
 def _enclosed_classes(function: object) -> Iterator[type]:
-    """Yields the classes in a function's closure. A class defined inside the handler cannot be found in a module."""
+    """Yields the classes in a function's closure.
+
+    This is how to find a class that is defined inside the handler, since such a class is not an attribute of
+    any module.
+    """
     for cell in getattr(function, "__closure__", None) or ():
         with suppress(ValueError):
             if isinstance(cell.cell_contents, type):
@@ -60,7 +64,10 @@ def _return_type(function: object, classes: dict[str, type]) -> Any:
 
 
 def _unstorable_class(annotation: Any) -> type | None:
-    """Returns a class in the annotation that makes every such result impossible to store, or None."""
+    """Returns a class in the annotation whose instances cannot be stored, or None.
+
+    A class is returned only if no value of the annotated type could be stored.
+    """
     origin = typing.get_origin(annotation)
     arguments = typing.get_args(annotation)
     if origin in (typing.Union, types.UnionType):
@@ -68,8 +75,8 @@ def _unstorable_class(annotation: Any) -> type | None:
         return unstorable[0] if all(unstorable) else None
     if origin in (list, tuple, set, frozenset, dict):
         return next(filter(None, map(_unstorable_class, arguments)), None)
-    # An abstract class or a protocol (which has a metaclass) does not show whether its instances are
-    # storable.
+    # Check only plain classes. An abstract class or a protocol has a metaclass, and says nothing about
+    # whether the actual value can be stored.
     if origin or type(annotation) is not type or annotation is object:
         return None
     return None if any(map(is_storable, [annotation, *type.__subclasses__(annotation)])) else annotation

@@ -55,7 +55,11 @@ async def run_once(
 
 
 async def request_key(attempt: Attempt, *arguments: Any) -> str:
-    """Returns an idempotency key. All calls in a LangGraph node share one key, so their arguments are added to it."""
+    """Returns an idempotency key for a request.
+
+    A LangGraph node has only one key, but may make several requests. Inside a node, the key is therefore
+    hashed together with the request's arguments.
+    """
     key = await idempotency_key(attempt)
     return digest([key, arguments]) if node_output.get() else key
 
@@ -94,7 +98,8 @@ async def start(
     started = await run_once(
         attempt, Step(f"start {callee.name}", id=step_id), create, variant=None if id else callee.variant
     )
-    # In a retry, the recorded result names the original task's child, so prefer this task's own child.
+    # If this task is a retry, `started` may name the original task's child. Return this task's own child if
+    # it has one.
     return recorded_child(attempt, started["request"]) or str(started["child"])
 
 

@@ -36,7 +36,8 @@ from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, en
 from .race_waits import await_turn_for_outcome
 from .relay import Relay
 
-# A batch of `map` results ends with the result that exceeds this size, so that its commit fits into one request.
+# No more `map` results are added to a batch once it has exceeded this size. The batch's records must fit into
+# one request.
 _PULL_BYTES = 128 * 1024
 # The approximate size of a record without its result.
 _RECORD_BYTES = 600
@@ -63,7 +64,10 @@ def _task_part(child: Child) -> Part:
 
 
 def _has_outcome(record: Record) -> bool:
-    """Returns whether the child has ended. A failure is final too, because another try would find the same child."""
+    """Returns whether the record shows that the child has ended.
+
+    A failed child counts too. Another try of the parent would get the same failed child, not a new one.
+    """
     return record.get("status") in ("completed", "caught", "failed")
 
 
@@ -109,9 +113,10 @@ def _child_request(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     A call that was withdrawn needs a new key, because it must create a new child.
     """
     suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
-    # Passing the record's number lets the new child skip the steps that the earlier child finished. This
-    # applies if a retry has reopened the call (`pending`), or if this task cancelled the call itself. A
-    # record that was copied from another task has the attempt number 0.
+    # If the request has the record's number, the new child skips the steps that the call's earlier child
+    # finished. Send the number in two cases. In the first, a retry of this task has reset the call to
+    # `pending`. In the second, this task cancelled the call itself, so the record is withdrawn and its
+    # attempt number is not 0.
     continues = record.get("status") == "pending" or (suffix and record.get("attempt"))
     number = record["number"] if continues else None
     return {"task": {**task, "key": digest(key) + suffix}, "record": number}
@@ -153,7 +158,8 @@ async def _run_child(
     if record.get("status") == "waiting":
         child_id = record["child"]
         if is_streamed:
-            # The relayed parts in the record's output refer to this `task` part.
+            # Restore the `task` part that describes the child. The child's copied output refers to this part,
+            # so the call's record must include it.
             child_task = await attempt.api.request("GET", path_of("tasks", child_id))
             scope.permanent_parts.append(_task_part(child_task | {"status": "pending"}))
     else:
@@ -163,9 +169,9 @@ async def _run_child(
         child_id = child["id"]
         await attempt.begin(scope, {"child": child_id}, _task_part(child))
 
-    # A record without a digest (the hash of the input) comes from an older release. The server does not send
-    # the outcome of its child with the task, so fetch the child. If the record has a `text`, the call had
-    # already ended, and must keep its position among the ended operations.
+    # Older releases wrote records without a digest (the hash of the input). For such a record, the server
+    # does not send the child's outcome along with the task, so fetch the child. Older releases also stored
+    # `text` once the call had ended. Such a call must keep its place in the order in which operations ended.
     text = state_of(record).get("text")
     if record.get("status") == "waiting" and "digest" not in record:
         child = await attempt.api.request("GET", path_of("tasks", child_id))
@@ -250,8 +256,9 @@ class _MapRun:
         self._limit = limit
         self._build_task = build_task
         self._label = id or callee.name
-        # If the target is an agent id, the map's key omits the capability and the agreement, so the records
-        # store a hash of them.
+        # If the target is an agent id, the map's key does not include the capability or the price agreement.
+        # Two different maps could then have the same key, so the records store a hash of those options
+        # (`variant`).
         self._state: RecordState = {"variant": callee.variant} if callee.variant and not id else {}
         self._parent = attempt.scope()
         self._digests = [digest([callee.key, identity_of(input, files)]) for input in inputs]
@@ -263,7 +270,8 @@ class _MapRun:
         # The input index of each open child, by the child's id.
         self._index_by_child_id: dict[str, int] = {}
         self._running_count = 0
-        # The indexes of the results that an earlier attempt yielded, by the number of the pull that returned them.
+        # A pull is one request by the handler for more results. This maps each pull's number to the input
+        # indexes that the pull returned in an earlier attempt.
         self._indexes_by_pull: defaultdict[int, list[int]] = defaultdict(list)
         self._created: list[tuple[int, Child | Exception]] = []
         self._ended_ids: deque[str] = deque()

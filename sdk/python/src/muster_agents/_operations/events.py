@@ -67,7 +67,8 @@ class EventWithQuery(Event):
 
 
 def _parse_body(*sources: str | bytes) -> Any:
-    # The raw bytes are a fallback, because `json` detects UTF-16 and UTF-32 in bytes even if no header declares them.
+    # The caller passes the decoded text first, and the raw bytes as a fallback. Given bytes, `json` can
+    # detect UTF-16 and UTF-32 even if no header declares them.
     for source in sources:
         with suppress(ValueError, RecursionError):
             return json.loads(source)
@@ -109,7 +110,8 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
                     )
                 except asyncio.CancelledError as cancellation:
                     attempt.raise_if_ended(scope)
-                    # If the cancellation ends the try, the next try starts a new wait.
+                    # Remember the cancellation as a failure of this wait. If it makes the current try fail,
+                    # the next try then starts a new wait.
                     attempt.replay.failures.add(scope, cancellation)
                     raise
             elif "event" in record:
@@ -123,7 +125,8 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
         event_queues.undelivered.pop(scope, None)
     except asyncio.CancelledError:
         if scope and not attempt.has_ended and not scope.is_aborted:
-            # Without this record, a replay would consume a later event and take a different path.
+            # Record that the wait was cancelled. Otherwise a replay would receive a later event here, and
+            # take a different path.
             state: RecordState = {"cancelled_after": time.monotonic() - started_at}
             attempt.replay.record(scope, {"status": "withdrawn", "event": None, "state": state})
         raise
@@ -194,7 +197,10 @@ def _event_before_timeout(queue: EventQueue, scope: Scope) -> TaskEvent | None:
 
 
 async def _await_event(attempt: Attempt, scope: Scope, queue: EventQueue, until: int | None) -> None:
-    """Waits until there is an event for the operation, even a late one, or until its timeout ends."""
+    """Waits until an event is available for the operation, or until its timeout ends.
+
+    An event that arrived after the timeout also ends this wait.
+    """
     now = attempt.replay.now
     timer_fired = asyncio.Event()
 
@@ -210,7 +216,8 @@ async def _await_event(attempt: Attempt, scope: Scope, queue: EventQueue, until:
     try:
         while True:
             if is_last_read := is_over():
-                # An event that was stored in time wins, even if its notification has not arrived yet.
+                # The timeout has ended, so fetch the events one last time. The server may have stored an
+                # event in time, although its notification has not arrived yet.
                 queue.is_current = False
             await _fetch_events(attempt, scope, queue)
             if queue.event_for(scope) or is_last_read:
@@ -250,7 +257,10 @@ async def _fetch_events(attempt: Attempt, scope: Scope, queue: EventQueue) -> No
 
 
 async def url(attempt: Attempt, name: str) -> str:
-    """Creates the callback URL in a step, because another worker may reach the server at a different address."""
+    """Creates the callback URL in a step, so that a replay returns the same URL.
+
+    The URL contains the server's address, which may differ from one worker to another.
+    """
 
     async def create_url() -> Any:
         path = f"{path_of('tasks', attempt.task['id'])}/callbacks"

@@ -33,10 +33,12 @@ async def block_if_draining(attempt: Attempt, scope: Scope) -> None:
     if not attempt.stop.is_draining or any(outer.operation.kind == "step" for outer in scope.path[:-1]):
         return
     if scope.race_operation and has_running_step(attempt, besides=scope):
-        # The running step delays the release. If this branch were blocked meanwhile, it could lose its race.
+        # The task cannot be handed over until the other running step finishes. Let this step run in the
+        # meantime, because blocking it could make its branch lose the race.
         return
 
-    # `attempt.wait` is not used, so that a race keeps treating this branch as running code.
+    # Set the wait directly. `attempt.wait` would mark this branch as waiting, and another branch of a race
+    # could then overtake it.
     attempt.replay.set_wait(scope, Wait(needs_new_worker=True))
     attempt.changed.notify()
 

@@ -26,14 +26,16 @@ from .._shared.options import Amount
 from .._shared.values import digest, now_ms
 from .waits import wait_until
 
-# A task keeps its slot during a wait of up to this length. A task that cannot be parked polls at this interval.
+# If a wait for capacity is no longer than this, the task stays on the worker. A task that cannot be parked
+# asks for capacity again at this interval.
 _SHORT_WAIT_MS = 2_000
 # How often a step polls while other branches prevent its task from being parked.
 _POLL_MS = 5_000
 # The server never returns a longer wait for a rate limit. A longer wait means that a budget has asked a
 # person whether to continue.
 _RULE_WAIT_MS_MAX = 60_000
-# How long a rate limit may keep a slot occupied in the middle of a step.
+# The longest time for which a request in the middle of a step waits for a rate limit. The task occupies the
+# worker during that wait.
 _MID_STEP_WAIT_MS_MAX = 300_000
 
 # True for the library's steps that only record or deliver other work. A budget does not stop these steps,
@@ -48,7 +50,8 @@ def exempt_from_budget() -> Iterator[None]:
     try:
         yield
     finally:
-        # The garbage collector closes an abandoned coroutine in another context.
+        # `reset` fails if the garbage collector closes the caller's coroutine, because that happens in
+        # another context.
         with suppress(ValueError):
             is_budget_exempt.reset(token)
 
@@ -59,7 +62,10 @@ _running_reports: set[asyncio.Future[None]] = set()
 
 
 async def uninterrupted(reporting: Awaitable[None]) -> None:
-    """Finishes a report even if the caller is cancelled. Some frameworks cancel again at every `await`."""
+    """Finishes a usage report even if the caller is cancelled.
+
+    A `finally` block would not be enough, because some frameworks repeat the cancellation at every `await`.
+    """
     running = asyncio.ensure_future(reporting)
     _running_reports.add(running)
     running.add_done_callback(_running_reports.discard)
@@ -90,9 +96,10 @@ async def count_usage(attempt: Attempt, amounts: Mapping[str, Amount | None]) ->
 
 
 async def acquire_mid_step(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    """Acquires capacity in the middle of work that parking would repeat.
+    """Waits for capacity under the rate limits, without parking the task.
 
-    If a budget asks a person whether to continue, the work may finish without waiting for the answer.
+    Use this in the middle of a step. Parking there would make a replay repeat the step's earlier work. If a
+    budget asks a person whether to continue, the step may finish without waiting for the answer.
     """
     attempt.raise_if_ended()
     report = _new_report(attempt, amounts)
@@ -128,7 +135,10 @@ async def has_budget_capacity(attempt: Attempt) -> bool:
 
 
 def _current_scope(attempt: Attempt) -> Scope | None:
-    """Returns the caller's scope, or None in a LangGraph node or an abandoned try. Usage there still counts."""
+    """Returns the caller's scope, or None if the caller is in a LangGraph node or in an abandoned try.
+
+    This does not raise an error in those places, because their usage must still be counted.
+    """
     try:
         return attempt.scope()
     except (asyncio.CancelledError, Fatal):
@@ -166,10 +176,13 @@ def _if_parkable(scope: Scope | None) -> Scope | None:
 
 
 def _was_passed_before(attempt: Attempt, scope: Scope) -> bool:
-    """Returns whether an earlier attempt or task is known to have passed this point."""
+    """Returns whether the code at the scope's current position is known to have run before.
+
+    It may have run in an earlier attempt, or in the original task if this task is a retry.
+    """
     if scope.last_order:
-        # Either the last operation was copied from the task that this task retries, or the handler is still
-        # repeating code that an earlier attempt ran.
+        # There are two signs that this code has run before. The last operation may have been copied from the
+        # original task of a retry. Or the handler may still be replaying an earlier attempt.
         return scope.last_order <= attempt.last_inherited_order or (scope.is_replaying and not scope.parent)
     return any(
         record["attempt"] != attempt.number for record in attempt.replay.records.children_of(scope.key)
@@ -187,8 +200,9 @@ def _report_unless_replayed(
 
     reports = _reports_of(scope)
     reports.has_acquired |= is_acquiring
-    # A report that follows an operation may describe the usage of that operation. A replay does not run the
-    # operation again, so the report is not new usage.
+    # Decide whether this usage is certainly new. Code often reports an operation's usage just after the
+    # operation. A replay skips the operation but reaches the report again, so that report is not new. Inside
+    # a step, usage is new if the step has acquired capacity, or if no operation has ended in the step.
     is_new_usage = scope.parent is not None and (reports.has_acquired or not scope.last_order)
     if not is_new_usage and _was_passed_before(attempt, scope):
         return None

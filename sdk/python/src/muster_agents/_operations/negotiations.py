@@ -33,7 +33,8 @@ class _NegotiationState(TypedDict):
     """The state of a negotiation, as a step records it."""
 
     negotiation_id: str
-    # The task that ran the step. A retry uses it to recognise a step of the original task.
+    # The id of the task that ran the step. If it differs from the current task's id, the current task is a
+    # retry that inherited the step.
     task_id: str
     # The server's status, or `withdrawn`.
     status: str
@@ -60,7 +61,8 @@ def _to_state(attempt: Attempt, negotiation: Negotiation) -> _NegotiationState:
 async def negotiate(
     attempt: Attempt, agent: AgentTarget, offer: Amount, limit: Amount | None, capability: str | None
 ) -> Deal:
-    # This call fails in a LangGraph node, which could open a negotiation but could not wait for it.
+    # Fail early if the caller is a LangGraph node, where `scope()` raises an error. A node could open a
+    # negotiation, but could not wait for it.
     attempt.scope()
 
     seller = agent_name(agent)
@@ -127,7 +129,8 @@ async def _bargain(
 async def _respond(attempt: Attempt, id: str, limit: int, opening_task_id: str) -> _NegotiationState:
     """Reads the negotiation from the server, and responds if it is the buyer's turn.
 
-    The event that woke the task is not used, because it may stand for several moves or for none.
+    The event that woke the task only says that something may have changed. The seller may have made several
+    moves since the last read, or none.
     """
     negotiation = await attempt.negotiator.read(id)
     is_own_turn = negotiation["offers"][-1]["agent_id"] == negotiation["provider_agent_id"]
@@ -135,7 +138,8 @@ async def _respond(attempt: Attempt, id: str, limit: int, opening_task_id: str) 
         negotiation = await attempt.negotiator.move(
             negotiation, buyer_move(Offers.from_negotiation(negotiation), limit)
         )
-    # This fails the step. If the handler does not catch it, a retry runs the step again and opens a new negotiation.
+    # Raise `NoDeal` inside the step, so that the step fails. If the task then fails and is retried, the retry
+    # runs this step again and opens a new negotiation.
     if negotiation["status"] == "expired" and opening_task_id == attempt.task["id"]:
         raise NoDeal(f"the negotiation with {negotiation['provider_agent_id']} has expired")
     return _to_state(attempt, negotiation)

@@ -24,8 +24,8 @@ from .race_waits import await_turn_for_outcome, await_turn_for_timer
 # The server allows 128 characters in a question's id. The rest is reserved for a suffix.
 _QUESTION_ID_CHARS = 120
 
-# True in a framework run whose `approver` option was ignored by older releases, which asked the client
-# instead. A task that began on such a release must still be able to replay those questions.
+# Older releases ignored the `approver` option in some AI agent runs, and asked the client instead. This is
+# true during such a run. A replay then also accepts a recorded question that was addressed to the client.
 formerly_asked_client: ContextVar[bool] = ContextVar("muster_formerly_asked_client", default=False)
 
 
@@ -109,7 +109,8 @@ async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expi
     # The question expired without an answer. In a race, another branch may still have won before that time.
     if expiry := attempt.task.get("expired_questions", {}).get(id):
         await await_turn_for_timer(attempt, scope, timestamp_ms(expiry))
-        # No other branch won before the question expired. The server fails a task that parks with an expired question.
+        # No other branch won before the question expired, so the task must fail. Park it, because the server
+        # fails a task that is parked with an expired question.
         attempt.park_for(1)
         attempt.raise_if_ended(scope)
 

@@ -35,7 +35,8 @@ async def await_turn_for_outcome(
         )
         await await_turn(attempt, scope, race_operation, end)
     elif scope.is_restored:
-        # This wait is outside any race, but a branch may be awaiting it. That branch then needs the time.
+        # This wait began outside any race, but a branch of a race may be awaiting it. Keep the time at which
+        # the wait ended, so that the branch's clock can be set to that time.
         scope.stored_end = stored_ms
 
 
@@ -88,8 +89,8 @@ async def await_turn(
         # would be too slow, and only the end of a wait or a branch decides the race.
         if is_start:
             break
-        # These competitors are waiting, and the server has not been asked about them recently enough to rule
-        # out an earlier end.
+        # Find the waiting competitors whose status is out of date. Their waits may already have ended before
+        # this operation's, so ask the server about them.
         stale = [
             competitor
             for competitor in race_operation.competitors()
@@ -105,22 +106,27 @@ def _delay_ms(attempt: Attempt, race_operation: RaceOperation, is_start: bool) -
     replay = attempt.replay
     for competitor in race_operation.competitors():
         scope = replay.scopes_in_races.get(competitor)
-        # The competitor cannot begin its wait until a step outside the race stops writing. That may take a
-        # long time, so a starting step does not wait for this competitor.
+        # A step outside the race is writing output, and the competitor cannot begin its wait until that step
+        # finishes. That may take a long time. If this operation is only starting a step, it therefore ignores
+        # the competitor.
         if is_start and scope and not competitor.end and not replay.may_commit(scope):
             continue
         if ms := competitor.delay_ms(
             race_operation, replay.now(), is_replaying=_is_replaying(attempt, competitor)
         ):
             if scope and competitor.may_be_over:
-                # The competitor is woken, because its timer fires late if the machine was suspended.
+                # Wake the competitor, so that it checks whether its wait is over. Its own timer fires late if
+                # the machine was suspended.
                 attempt.wake(scope)
             return ms
     return 0
 
 
 def _is_replaying(attempt: Attempt, competitor: RaceOperation) -> bool:
-    """Returns whether the competitor has yet to reach recorded operations, which may have ended long ago."""
+    """Returns whether the competitor is still replaying.
+
+    If so, it may yet reach a recorded operation that ended long ago, and so turn out to be ahead in the race.
+    """
     replay = attempt.replay
     return competitor.clock.jumps_to_real_time or any(
         record["kind"] != "message"

@@ -33,7 +33,8 @@ _PAUSE_MS = 5_000
 class Relay:
     def __init__(self, attempt: Attempt, scope: Scope, child_id: str) -> None:
         record = attempt.replay.records.get(scope.key)
-        # A retried task inherits the records, but not the stream that they describe.
+        # The record's state says how much of the child's output was already copied. Ignore that state if a
+        # retry inherited the record (attempt 0), because a retry has a new, empty stream.
         self._stream = ChildStream(child_id, state_of(record) if record["attempt"] else {})
         self._attempt = attempt
         self._scope = scope
@@ -76,10 +77,10 @@ class Relay:
         return bool(stream.restart_seq) or (stream.has_parts and self._attempt.replay.may_send(self._scope))
 
     def _keeps_slot(self) -> bool:
-        """Returns whether the task must stay on the worker to relay parts.
+        """Returns whether the task must stay on the worker to copy the child's output.
 
-        While other branches are open, the parts would only be buffered. The task may then be parked as for
-        any other call.
+        It need not stay while the handler has other open operations. The child's output would then only be
+        buffered, so the task may be parked.
         """
         expects_parts = self._is_child_running or not self._stream.is_caught_up
         return expects_parts and self._attempt.replay.may_send(self._scope)
@@ -176,11 +177,13 @@ class Relay:
                 # A child that is assigned to a specific agent stays `in_progress` when its worker is lost.
                 is_waiting = child["status"] == "pending" or child.get("waiting_for")
                 self._is_child_running = not is_waiting or self._stream.read_seq > seq
-                # The server only notifies the agent that created the child, which may not be this worker's agent.
+                # Do not rely on a notification of the child's end. The server sends that only to the agent
+                # that created the child, which may not be this worker's agent.
                 if has_ended(child):
                     self._attempt.outcomes.child_ended(child)
             if self._scope.unfinished_parts and self._attempt.children.are_blocked:
-                # Avoid a deadlock. The child needs this task's slot, but another branch may hold the slot
-                # while it waits for these unfinished parts to be committed.
+                # Park the task to avoid a deadlock. The child cannot run until this task leaves the worker.
+                # But another branch may keep this task on the worker, by waiting for the child's unfinished
+                # output to be committed.
                 self._attempt.park_for(_PAUSE_MS)
             self._attempt.wake(self._scope)

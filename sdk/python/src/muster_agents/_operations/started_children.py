@@ -39,7 +39,11 @@ def recorded_child(attempt: Attempt, request: TaskRequest) -> str | None:
 
 
 async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
-    """Creates or continues the child unless this task already has it. The request's key makes this safe to repeat."""
+    """Returns the id of the child for this request, and creates the child if this task does not have it yet.
+
+    In a retry, the new child continues the work of the original task's child. The request's idempotency key
+    makes this function safe to repeat.
+    """
     if child := recorded_child(attempt, request):
         return child
 
@@ -58,8 +62,8 @@ async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
 
     child = response["child"]["id"]
     name = f"started {request.get('capability') or request['provider_agent_id']}"
-    # A retry with the `from` option drops the records that began after the given step. This record must
-    # survive, so it claims to have begun before every other operation.
+    # A retry with the `from` option drops the records that began after the given step. This record must be
+    # kept, so it is stored as if it began before every other operation.
     call: RecordChanges = {
         "kind": "call",
         "name": name,
@@ -73,17 +77,18 @@ async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
 
 
 async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
-    """Continues the children that were started inside a step that the replay skips.
+    """Makes sure that this task has the background children that a skipped step started.
 
-    An error fails the task, so that the handler cannot mistake it for an error of the step.
+    A replay skips finished steps, so a retry would otherwise lose those children. An error here fails the
+    whole task, so that the handler cannot mistake it for an error of the step.
     """
     # A replay check is a dry run, which must not create tasks.
     if attempt.is_check:
         return
 
     records = attempt.replay.records
-    # A replay runs only the winning branch of a race, so the winner also continues the other branches'
-    # children.
+    # A replay runs only the winning branch of a race, but the losing branches may have started children too.
+    # For a branch, therefore, search the whole race.
     outer = scope.parent if scope.parent and scope.operation.kind == "branch" else scope
 
     for request in list(_requests_in(records, records.get(outer.key))):
@@ -103,7 +108,8 @@ def _requests_in(records: Records, outer: Record) -> Iterator[TaskRequest]:
     # A step of a LangGraph graph lists the children that its nodes started.
     yield from json.loads(state_of(outer).get("started", "[]"))
     for inner in records.children_of(outer["key"]):
-        # A step that the last try of `outer` did not reach is not part of the result of `outer`.
+        # Skip an inner step that only an earlier try of `outer` ran. The final try did not run that step, so
+        # its children are not needed.
         is_of_earlier_try = inner["kind"] == "step" and inner["status"] in ("pending", "failed")
         # `left_behind` marks a record that a replay did not reach.
         if not inner.get("left_behind") and not (is_of_earlier_try and is_finished(outer)):

@@ -105,9 +105,9 @@ class StepRun:
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
         attempt = self.attempt
         async with attempt.operation(operation, within) as (scope, record):
-            # A retry of the task must take over the background child tasks that a skipped step started. This
-            # also applies to a withdrawn (cancelled) step, which waits to be cancelled again and so may never
-            # run.
+            # If this step is skipped, a retry of the task must still get the background children that the
+            # step started. A finished step is always skipped. A withdrawn (cancelled) step may be skipped
+            # too, because the replay waits for it to be cancelled again.
             if is_finished(record) or record.get("status") == "withdrawn":
                 await continue_children_in(attempt, scope)
             if is_finished(record):
@@ -208,7 +208,8 @@ class StepRun:
             raise error
 
         attempt.end_aborted(replay.abandon_try(scope))
-        # If the failed try has streamed output, only a new attempt of the task can make readers discard it.
+        # The failed try may have streamed output. Readers discard output only when a new attempt of the task
+        # begins, so the next try then needs a new attempt.
         needs_new_attempt = replay.restart(scope, error)
         until = replay.now() + delay_ms
         if not isinstance(error, RetryLater):
@@ -238,10 +239,10 @@ class StepRun:
 
 
 async def await_same_cancellation(record: Record) -> None:
-    """If an earlier attempt cancelled the operation, for example by a timeout, waits to be cancelled again.
+    """Waits for the handler to cancel the operation, if the handler did so in an earlier attempt.
 
-    The replay then takes the same path. If no cancellation comes in time, this returns and the operation
-    runs.
+    For example, the handler's own timeout may have cancelled a step. Waiting for the same timeout makes the
+    replay take the same path. If no cancellation comes in time, this returns and the operation runs.
     """
     if record.get("status") == "withdrawn" and "cancelled_after" in (state := state_of(record)):
         await asyncio.sleep(state["cancelled_after"] + _TIMEOUT_MARGIN_SECONDS)

@@ -35,9 +35,10 @@ async def read_turns(
 async def upload(
     attempt: Attempt, data: FileData, name: str | None, media_type: str | None, *, writes_part: bool
 ) -> StoredFile:
-    """Uploads in a step.
+    """Uploads a file in a step, so that a replay does not upload it again.
 
-    The content is not hashed, because a replay may produce different bytes, such as a new date.
+    The step is not identified by the file's content. A replay may produce different bytes, for example if the
+    file contains the current date.
     """
     name = upload_name(data, name)
 

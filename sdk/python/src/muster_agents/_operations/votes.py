@@ -44,7 +44,8 @@ async def _team_id(api: Api, team: str) -> str:
 async def vote(
     attempt: Attempt, team: str, question: str, options: Sequence[str], timeout: Duration | None
 ) -> str | None:
-    # This call fails in a LangGraph node, which could open a vote but could not wait for it.
+    # Fail early if the caller is a LangGraph node, where `scope()` raises an error. A node could open a vote,
+    # but could not wait for it.
     attempt.scope()
     if isinstance(options, str):
         raise Fatal("a vote's options must be a list of strings")

@@ -24,13 +24,18 @@ from .._shared.values import Duration, Object, milliseconds, timestamp_ms
 from .race_waits import await_turn, await_turn_for_timer, timer_start
 
 _DAY_MS = 86_400_000
-# A wait up to this long does not park the task. It extends the deadline only if it would end after the
-# deadline. A longer wait also extends a deadline that is less than a day after its end.
+# A wait of up to this length is short, and does not park the task. After a long wait, the task should have a
+# day left before its deadline, so the deadline is extended if necessary. A short wait extends the deadline
+# only if the wait would end after it.
 _SHORT_SLEEP_MS = 2_000
 
 
 async def extend_deadline(attempt: Attempt, ms: int) -> bool:
-    """Extends a default deadline if a wait would end close to it. Returns False if the client's deadline forbids it."""
+    """Asks the server to extend the task's deadline, if a wait of `ms` would end near or after the deadline.
+
+    Only a default deadline can be extended. Returns False if the client has set a deadline that does not
+    allow the wait.
+    """
     deadline = attempt.task.get("deadline_at")
     margin_ms = _DAY_MS if ms > _SHORT_SLEEP_MS else 0
     if deadline and ms + margin_ms > timestamp_ms(deadline) - attempt.replay.now():
@@ -44,14 +49,21 @@ async def extend_deadline(attempt: Attempt, ms: int) -> bool:
 
 
 async def extend_deadline_for_retry(attempt: Attempt, record: Record) -> None:
-    """Extends the deadline for a wait that was copied from the original task, because a retry has a new deadline."""
+    """Extends the deadline for a wait that a retry has inherited from the original task.
+
+    The original task extended its own deadline for this wait, but a retry starts with a new deadline.
+    """
     # A copied record has the attempt number 0.
     if not record.get("attempt") and (left_ms := state_of(record).get("until", 0) - attempt.replay.now()) > 0:
         await extend_deadline(attempt, left_ms)
 
 
 async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float = math.inf) -> None:
-    """Waits until `wait.until`, but for at most `ms_max` unless the task is parked."""
+    """Waits until the time `wait.until`.
+
+    While the task stays on this worker, the wait lasts at most `ms_max`. That limit does not apply if the
+    task is parked.
+    """
     if wait.needs_new_attempt:
         # The condition is never true, so this waits until the supervisor parks the task.
         await attempt.wait(scope, wait, lambda: False)
@@ -82,7 +94,8 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
             await extend_deadline_for_retry(attempt, record)
         else:
             until = timer_start(attempt, scope) + ms
-            # In a race, a sleep acts as a timeout and may never end, so it may pass the deadline.
+            # A sleep in a race usually serves as a timeout, and another branch may win first. Such a sleep is
+            # therefore allowed to end after the task's deadline.
             is_in_race = any(outer.operation.kind == "race" for outer in scope.path)
             if not await extend_deadline(attempt, ms) and not is_in_race:
                 # Do not reword this message. A handler may pass it to a step or a call, and a replay with

@@ -21,8 +21,8 @@ async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
     # A step's `generation` increases when a try is abandoned, so this skips tries that have timed out.
     running = [context for context in attempt.running_steps if context.generation == context.scope.generation]
     innermost = max(running, key=lambda context: len(context.scope.path), default=None)
-    # The writer is ambiguous unless the running steps form one chain of nested steps, with nothing open
-    # inside the innermost step.
+    # The write belongs to the innermost step only if no other step could have made it. Every other running
+    # step must enclose the innermost step, and no operation may be open inside it.
     if (
         not innermost
         or innermost.scope.open_children

@@ -38,15 +38,16 @@ def _text_of(part: Part) -> str:
 
 class ChildStream:
     def __init__(self, child: str, state: RecordState) -> None:
-        # The sequence number of the child's last chunk that is permanently in the parent's stream.
+        # The child's chunks with this sequence number or lower have been copied, and are permanent in the
+        # parent's stream.
         self.relayed_seq = state.get("relayed", 0)
         self._relayed_text = state.get("relayed_text", (0, digest("")))
         self._taken_text = TextDigest()
         # The sequence numbers of the last chunk that was read, and of the last chunk that `take` returned.
         self.read_seq = 0
         self.taken_seq = 0
-        # If the child restarted its stream and discarded parts that `take` had already returned, this is the
-        # sequence number of the restart. Otherwise it is 0.
+        # When the child restarts, it may discard parts that `take` has already returned. This field is then
+        # the sequence number of the restart. Otherwise it is 0.
         self.restart_seq = 0
         self.has_ended = False
         self._child_id = child
@@ -94,7 +95,8 @@ class ChildStream:
         parts = history["parts"]
         (permanent_length, expected_digest) = self._relayed_text
         text = "".join(map(_text_of, parts))
-        # If the server did not retain the parts, the history has only the output, with the sequence number 0.
+        # Check that the history contains the child's streamed response. If the server did not keep the parts,
+        # the history has only the child's result, in a part with the sequence number 0.
         has_response = history["status"] == "completed" and (text or any(part.get("seq") for part in parts))
         if not has_response or self.taken_seq or digest(text[:permanent_length]) != expected_digest:
             raise self._error("has expired", "stream_expired")

@@ -39,7 +39,8 @@ class _ArgumentDescriber:
             return self._describe_text(str(value))
         if isinstance(value, list | tuple):
             return self._describe_list(value, value)
-        # The iteration order of a set differs between processes, so a set can only be compared if all of it is read.
+        # A set is described only if all of its items fit within the limit. Its iteration order differs
+        # between processes, so its first few items would not be the same in a replay.
         if isinstance(value, set | frozenset) and len(value) < _VALUES_MAX - self._value_count:
             return f"{{{sorted(map(self.describe, value))}}}"
         if isinstance(value, dict):

@@ -41,7 +41,10 @@ class EventQueue:
     read_lock: asyncio.Lock = field(default_factory=asyncio.Lock)
 
     def event_for(self, scope: Scope) -> TaskEvent | None:
-        """Returns the event at a receiver's position in the queue, even if the event came after its timeout."""
+        """Returns the event that a waiting operation is in line to receive, or None.
+
+        The event is returned even if it arrived after that operation's timeout.
+        """
         index = 0
         for receiver in self.receivers:
             if index == len(self.events):
@@ -77,22 +80,31 @@ class EventQueues:
                 queue.last_consumed_number = max(queue.last_consumed_number, record["event"])
 
     def known_number(self, name: str) -> int:
-        """Returns the event number to send when the task is parked.
+        """Returns the highest event number that this attempt has dealt with, or 0 if it has unconsumed
+        events.
 
-        The server wakes the task at once if it has an event with a higher number.
+        The number is sent when the task is parked. If the server has an event with a higher number, it wakes
+        the task at once.
         """
         queue = self.by_name[name]
         return 0 if queue.events else max(queue.last_read_number, queue.last_consumed_number)
 
     def mark_stale(self, name: str | None = None) -> list[Scope]:
-        """Handles a possible new event with this name, or with any name if None. Returns the operations to wake."""
+        """Notes that the server may have a new event with this name, and returns the operations to wake.
+
+        If `name` is None, this applies to all event names.
+        """
         queues = [queue for queue_name, queue in self.by_name.items() if name in (None, queue_name)]
         for queue in queues:
             queue.is_current = False
         return [scope for queue in queues for scope in queue.receivers]
 
     def withdraw(self, scope: Scope, records: Records) -> list[Scope]:
-        """Ends an operation's wait, and puts back an event that it will not return. Returns the operations to wake."""
+        """Ends an operation's wait, and returns the operations to wake.
+
+        If the operation has taken an event but not yet passed it to its caller, the event goes back into the
+        queue.
+        """
         queue = self.by_name[scope.operation.label]
         queue.leave(scope)
         if event := self.undelivered.pop(scope, None):

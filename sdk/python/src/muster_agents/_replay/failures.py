@@ -24,8 +24,8 @@ class _Failure:
 def _group_name(record: Record) -> str:
     """Returns a string that is the same for all operations with this record's name.
 
-    An operation with the same name as a failed operation is probably the next iteration of a loop.
-    `_flag_cleanup` therefore does not flag it.
+    `_flag_cleanup` uses it to tell a cleanup from a loop. If an operation has the same name as a failed one,
+    it is probably the loop's next iteration.
     """
     return f"call {record['name']}" if record["kind"] == "call" else stem_of(record["key"])
 
@@ -66,9 +66,11 @@ class Failures:
     def prepare_retry(self, cause: BaseException, outer: Scope) -> list[Record]:
         """Marks steps inside `outer` as failed, so that the next try of `outer` runs them again.
 
-        `cause` is the error that ended the current try. A step is marked if its error led to `cause`, or if
-        no other operation began after the step failed. Any other error counts as handled. Returns the records
-        of the marked steps, starting with the steps that led to `cause`.
+        `cause` is the error that ended the current try. A step is marked if its error led to `cause`. It is
+        also marked if no other operation began after it failed. Any other step's error counts as handled, and
+        that step does not run again.
+
+        Returns the records of the marked steps, starting with the steps that led to `cause`.
         """
         errors = (cause, cause.__cause__, cause.__context__, *getattr(cause, "exceptions", ()))
         causes = {id(error) for error in errors}
@@ -80,7 +82,8 @@ class Failures:
         moved_scope_keys = {outer.key}
         failed_records = []
         for scope in (failure.scope for failure in blamed):
-            # The output of a failed child stays in the stream, because the next try finds the same child.
+            # The next try will write a failed step's output again, so move the parent's output mark back to
+            # that step. A failed child task does not run again, so its output stays in the stream.
             if scope.parent and scope.operation.kind != "call":
                 self._move_mark_back(scope.parent.key, self._index_by_key[scope.key])
                 moved_scope_keys.add(scope.parent.key)
@@ -91,8 +94,9 @@ class Failures:
         for failure in inside:
             del self._failures[failure.scope]
 
-        # The operations after the last write may be in an `except` or `finally` block, which the next try may
-        # never reach. Move the mark back, so that the next try does not wait for them.
+        # A replay drops the scope's output until it reaches the operation that the scope's mark names. An
+        # operation after the last write may be in an `except` or `finally` block, which the next try may
+        # never reach. Move the mark back to the last write, so that the next try does not drop new output.
         if outer.key in self._last_writes:
             self._move_mark_back(outer.key, self._last_writes.pop(outer.key))
         elif not outer.is_replaying:
@@ -103,8 +107,9 @@ class Failures:
     def _flag_cleanup(self, blamed: Iterable[_Failure]) -> None:
         """Flags the steps and calls that completed after a failure, because they may have undone earlier work."""
         failed_names = set()
-        # For each parent record, the index of the first operation that began after the error reached that
-        # parent. Operations that began under other parents in the meantime belong to other branches.
+        # Maps a parent record's number to the index of the first operation that began after the parent
+        # received the error. Each parent has its own index, because a parallel branch may begin operations
+        # that have nothing to do with the error.
         first_index_after_error: defaultdict[int | None, int] = defaultdict(lambda: len(self._begun_keys))
         for failure in blamed:
             record = self._records.get(failure.scope.key)
@@ -132,7 +137,11 @@ class Failures:
             marks[key] = next(later_key for later_key in later_keys if later_key.startswith(f"{key}/"))
 
     def _record_marks(self, moved: set[str]) -> None:
-        """Stores the moved marks in the handler's own record, because no operation's record has them."""
+        """Stores the output marks that were moved back. `moved` has the keys of their scopes.
+
+        A mark is normally stored with the operation that set it. No operation set these marks, so they go
+        into the handler's own record.
+        """
         if len(self._records) > 0:
             earlier = self._records.get(ROOT_KEY).get("marks", {}).get("scopes", {})
             # A completed step never runs again, and its marks would make this record grow with every retry.

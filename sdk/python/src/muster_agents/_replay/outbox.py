@@ -67,8 +67,8 @@ class _Commit:
     charged: str | None = None
     size: int = 0
     number: int = 0
-    # The number of queue entries that point to this commit. Merging new records into the commit adds an
-    # entry. The commit is sent only when its last entry reaches the front of the queue.
+    # How many times this commit appears in the queue. The commit is appended again whenever new records are
+    # merged into it. It is sent only once, when its last entry reaches the front of the queue.
     queue_entries: int = 0
 
 

@@ -26,10 +26,11 @@ from .records import Record, Records, is_finished, state_of
 # A branch's clock pauses for this long after a wait, so that the few milliseconds of code before the next
 # operation cannot decide a close race.
 _PAUSE_MS = 100
-# The longer pause that a branch gets when it wins a tie. Two waits tie if both of their results had already
-# arrived when the waits began.
+# Two waits tie if both of their results had already arrived when the waits began. The clock of the branch
+# that wins the tie pauses for this long, which gives that branch time to finish first.
 _HEAD_START_MS = 2_000
-# A branch that reaches a wait within this time counts as having waited since its clock was last set.
+# If a branch's code runs for no longer than this before a wait, that time is ignored. The wait counts as
+# having begun at the time to which the branch's clock was last set.
 _START_GRACE_MS = 1_000
 # These kinds of operation run the application's code. All other kinds only wait.
 _KINDS_WITH_FUNCTION = ("step", "branch", "race")
@@ -39,8 +40,8 @@ class Position(NamedTuple):
     """The position of an event in the time order of a race."""
 
     time: int
-    # The next two fields break ties. They are the server's time for the end of the branch's last wait, and
-    # the number of the event that the wait received.
+    # The next two fields break ties between equal times. `stored_ms` is the server's time for the end of the
+    # branch's last wait. `event_number` is the number of the event that the wait received.
     stored_ms: int
     event_number: int = 0
 
@@ -62,20 +63,20 @@ class Clock:
     position: Position
     # The real time at which the clock starts to run.
     runs_from: int
-    # The time to which a wait or a record last set the clock.
+    # The clock's time when it was last set, either by the end of a wait or from a record.
     origin: int
     # The real time since which the branch's code has been running.
     running_since: int
     # If the branch's last wait was a timer, the real time at which that timer was set. Otherwise 0.
     timer_set_at: int
-    # Whether the clock jumps to real time at `runs_from`. This is the case if no record shows how far the
-    # branch got in earlier attempts.
+    # Whether the clock jumps to real time at `runs_from`. A replay uses this if no record shows how far the
+    # branch got, so that its virtual time is unknown.
     jumps_to_real_time: bool = False
     has_waited: bool = False
     # Whether no step or race has begun since the last wait.
     follows_wait: bool = False
-    # The time at which a wait outside the race ended. The branch may have been awaiting that wait. This field
-    # is used only with `jumps_to_real_time`.
+    # A branch may await a wait that began outside the race. This is the time at which such a wait ended. It
+    # is used only if `jumps_to_real_time` is true.
     outside_end: int | None = None
 
     @staticmethod
@@ -100,19 +101,21 @@ class RaceOperation:
         self.children: set[RaceOperation] = set()
         self.is_wait = kind not in _KINDS_WITH_FUNCTION
         if not self.is_wait or (parent and parent.kind == "step"):
-            # A step or a nested race does its work in real time, even if the branch's clock is behind. A
-            # timer inside it must therefore count from real time too.
+            # The branch's clock may be behind real time, but a step or a nested race works in real time.
+            # Clear `follows_wait`, so that a sleep or timeout inside it counts from real time too.
             self.clock = replace(clock, follows_wait=False)
 
         reached = clock.read(now).time
         # A wait cannot end before this time, even if its event was stored earlier.
         self.began = reached if reached - clock.position.time > _START_GRACE_MS else clock.position.time
 
-        # The position at which the wait ends or the function starts, once that is known.
+        # The operation's place in the race's time order, once that is known. For a wait, this is when the
+        # wait ends. For a step that is about to run, it is when the step starts.
         self.end: Position | None = None
         # Whether the operation is ready to continue, but must first let earlier competitors continue.
         self.is_blocked = False
-        # Set while the operation waits. The function returns whether the wait may be over.
+        # A function that returns whether the operation's wait may be over. It is None while the operation is
+        # not waiting.
         self.may_be_over: Callable[[], object] | None = None
         # The real time of the last request to the server about this wait, and whether that request is in flight.
         self.checked_at = 0
@@ -127,7 +130,11 @@ class RaceOperation:
             parent.children.add(self)
 
     def wait_end_position(self, stored: int, number: int = 0) -> Position:
-        """Returns the position at which this wait ends, given the time that the server stored for it."""
+        """Returns the place in the race's time order at which this wait ends.
+
+        `stored` is the server's time for the wait's result. A wait never ends before it began, even if the
+        result was stored earlier.
+        """
         return Position(max(stored, self.began), stored, number)
 
     def position(self, now: int) -> Position:
@@ -151,14 +158,16 @@ class RaceOperation:
         self.is_blocked = True
         self._is_timer = timer_set_at is not None
         self.backoff = None
-        # A timer that counts from the branch's clock only extends the previous wait, so it is not a new wait.
+        # Remember when the timer was set. Skip this for a timer that directly follows another wait. Such a
+        # timer counts from the end of that wait, so the two are treated as one wait.
         if self.is_wait and not (self._is_timer and self.clock.follows_wait):
             self.clock = replace(self.clock, timer_set_at=timer_set_at or 0)
 
     def timer_start(self, now: int) -> int:
-        """Returns the time from which a new timer counts.
+        """Returns the time from which a new sleep or timeout counts. This is normally `now`.
 
-        A timer that directly follows a wait counts from the end of that wait, however late the worker is.
+        If it directly follows a wait, it counts from the end of that wait instead, even if the worker resumed
+        the task much later.
         """
         reached = self.clock.read(now).time
         return reached if self.clock.follows_wait and now - reached > _PAUSE_MS else now
@@ -200,9 +209,13 @@ class RaceOperation:
 
     @property
     def awaits_backoff(self) -> bool:
-        """Whether a competitor's backoff blocks this operation, so that the task may be parked."""
-        # Other kinds must not park. A replay would repeat a branch's own code, and the server fails a parked
-        # task whose question has expired.
+        """Whether this operation is only waiting for another branch's failed step to be tried again.
+
+        If so, the task may be parked until then.
+        """
+        # Only sleeps, event waits and calls allow parking here. For a step or a branch, the replay would
+        # repeat the branch's own code. For a question, the server would fail the parked task if the question
+        # has expired.
         may_park = self.is_blocked and self.kind in ("sleep", "event", "call")
         return may_park and any(competitor._backoff_blocks_until(self) for competitor in self.competitors())
 
@@ -245,8 +258,8 @@ class RaceOperation:
         elif not has_waited:
             self.clock = replace(clock, position=end, runs_from=max(runs_from, clock.runs_from))
         elif not self.is_wait:
-            # A step's backoff has ended. The clock restarts without a pause, because a pause after each
-            # backoff would slow the clock of a step that retries often.
+            # The delay between two tries of a step has ended. Restart the clock without the usual pause.
+            # Otherwise, a step that retries often would collect many pauses, and its clock would fall behind.
             self.clock = Clock.starting(end, now, clock.timer_set_at)
         elif clock.has_waited and end.stored_ms <= clock.position.time:
             # The result had already arrived, so the clock does not pause. Otherwise the clock would stand
@@ -261,7 +274,10 @@ class RaceOperation:
             self.clock = replace(restarted, has_waited=True, follows_wait=True)
 
     def leave(self, now: int) -> None:
-        """Passes the clock to the enclosing operation, unless this operation was interrupted."""
+        """Removes the operation from its race.
+
+        If the operation ended normally, the enclosing operation continues with this operation's clock.
+        """
         if not (parent := self.parent):
             return
 
@@ -293,14 +309,16 @@ class RaceOperation:
         `since` is the real time since which this operation's code has been running.
         """
         # Suppose that this branch is late in handling an event from second 3, and the competitor starts a
-        # sleep at second 5. The delay from before the sleep has not shortened the sleep, so the competitor
-        # need not wait for this branch when the sleep ends.
+        # sleep at second 5. This branch was already behind when the sleep began, and the sleep still runs for
+        # its full length. The competitor therefore need not wait for this branch when the sleep ends.
         if self.clock.origin + _START_GRACE_MS < blocked.clock.timer_set_at:
             return False
         return blocked._is_timer or (blocked.end is not None and blocked.end.time < since)
 
     def _backoff_blocks_until(self, blocked: "RaceOperation") -> int:
-        """Returns the real time until which this operation's backoff delays a blocked competitor, or 0."""
+        """Returns the real time until which `blocked` must wait for this step's next try, or 0 if it need not
+        wait.
+        """
         backoff = self.backoff
         if not backoff or not blocked.end:
             return 0
@@ -353,6 +371,7 @@ def join_race(
     if is_finished(record) or (kind == "call" and record.get("status") == "failed"):
         operation.restore(record)
     elif "cancelled_after" in state_of(record):
-        # The replay only sleeps here, until the operation is cancelled again as it was in the earlier attempt.
+        # An earlier attempt cancelled this operation. The replay only sleeps here until the handler cancels
+        # it again, so it does not count as a wait in the race.
         operation.is_wait = False
     return operation

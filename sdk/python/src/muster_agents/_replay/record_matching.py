@@ -25,16 +25,18 @@ class RecordMatcher:
 
     def __init__(self, stem: str, recorded: list[Record]) -> None:
         self._stem = stem
-        # Whether a replay may start these operations in a different order. This is the case if one of them
-        # began at an unpredictable moment while another was still running.
+        # Whether a replay may start these operations in a different order. This becomes true if one of them
+        # begins at an unpredictable moment, such as after a download, while another is still running.
         self._is_unordered = any(state_of(record).get("unordered") for record in recorded)
-        # Whether an operation has matched a record at another position by its digest.
+        # Whether an operation has used a record at a different position, because that record had the same
+        # digest (hash of the arguments).
         self._is_reordered = False
-        # Whether an operation has matched the record at its position although the digests differ.
+        # Whether an operation has used the record at its own position, although that record had a different
+        # digest.
         self._has_ignored_digest = False
-        # The digests of the records that were matched by a guess (a match at another position, or a match
-        # with a different digest). If a later operation has one of these digests, the guess may have been
-        # wrong, so the task fails.
+        # The digests of the records that were matched by a guess. A guess is a match in which either the
+        # position or the digest differs. If a later operation has one of these digests, the record may really
+        # belong to that operation, so the task fails.
         self._blocked_digests: set[str] = set()
         # Whether every operation so far began at a predictable moment, after the previous one had ended.
         self._is_sequential = True
@@ -61,7 +63,10 @@ class RecordMatcher:
 
     @property
     def is_decided(self) -> bool:
-        """Whether a digest mismatch can be resolved at once, without waiting for other steps to begin."""
+        """Whether the matcher already knows how to treat a step whose arguments differ from its record's.
+
+        Until then, such a step must wait to see which other steps begin.
+        """
         return self._is_unordered or self._is_reordered or self._has_ignored_digest
 
     def begin(self, has_fixed_start: bool, digest: str | None = None) -> int:
@@ -94,10 +99,11 @@ class RecordMatcher:
         return self._new_key(position) if key in self._used_keys else self._use(key)
 
     def key_by_digest_or_position(self, position: int, digest: str) -> str:
-        """Returns the key for a sleep, whose digest is its duration.
+        """Returns the record key for a sleep. A sleep's digest is its duration.
 
-        Durations are often computed from the current time, so they are only compared if the recorded sleeps
-        overlapped.
+        Sleeps are normally matched by position, because a duration that is computed from the current time
+        differs in a replay. They are matched by duration only if the recorded sleeps overlapped, since their
+        order may then vary.
         """
         matches_by_position = (
             not self._has_overlapped or self._unused_record_at(position).get("digest") == digest
@@ -161,8 +167,9 @@ class RecordMatcher:
             self._is_reordered |= match is not expected
             return self._use(match["key"])
 
-        # Sequential code cannot change its order. If an earlier operation took the record at this position,
-        # the digests were equal by coincidence. Use the record that the earlier operation left unused.
+        # Sequential code cannot change its order. Still, an earlier operation may have taken the record at
+        # this position, because its new arguments happened to match that record. In that case, use the record
+        # that the earlier operation left unused.
         if self._is_sequential and f"{self._stem}#{position}" in self._used_keys:
             expected = next(self._unused_records(), expected)
 

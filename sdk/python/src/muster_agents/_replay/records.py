@@ -23,7 +23,10 @@ STARTED_PREFIX = "/started:"
 """The key prefix of the record that stores the id of a child from `task.start`. No operation has such a key."""
 
 LANGUAGE = "Python"
-"""Every record that is sent names this language, because a retry may keep any subset of the records."""
+"""The language of this library, which is stored in each record that is sent.
+
+Storing it in just one record would not be enough, because a retry of the task may drop that record.
+"""
 
 Kind = Literal[
     "step", "question", "approval", "call", "sleep", "message", "event", "race", "branch", "handler", ""
@@ -40,7 +43,8 @@ class RecordState(TypedDict, total=False):
     unordered: bool  # Steps of this name began in an order that can vary.
     repeated: bool  # Several steps of this name had these arguments.
     until: int  # The end of a sleep, a backoff or the wait for an event.
-    # In a race, the time at which the operation or its backoff ends, on the virtual clock of its branch.
+    # Set only in a race, where each branch has a virtual clock. This is that clock's time when the operation
+    # ends, or when its delay before the next try ends.
     at: int
     failures: int  # The tries that count against a step's own retries.
     exhausted: bool  # The step has no retries left.
@@ -141,7 +145,8 @@ def stem_of(key: str) -> str:
 class Records:
     def __init__(self, stored: Sequence[Record], marks: dict[str, str]) -> None:
         """`stored` must be sorted by record number."""
-        # The output marks. Each maps a scope's key to the key of the operation at which its permanent output ends.
+        # Maps a scope's key to its output mark. The mark is the key of an operation inside the scope. Readers
+        # already have everything that the scope wrote before that operation.
         self.marks = dict(marks)
         self.last_order = 0
         self._by_key: dict[str, Record] = {}
@@ -150,8 +155,8 @@ class Records:
         self._pending: dict[str, Record] = {}
         self._revision: int = max((record["revision"] for record in stored), default=0)
         self._last_number = 0
-        # The keys of the records that an older release wrote. The library never adds a language to these
-        # records, so that every replay can recognise them.
+        # The keys of the records that an older release wrote, which have no `language` field. The library
+        # never adds that field to them, so that every later replay can still recognise them.
         self.legacy_keys = {record["key"] for record in stored if "language" not in state_of(record)}
 
         key_by_number: dict[int | None, str] = {record["number"]: record["key"] for record in stored}

@@ -76,7 +76,8 @@ class Replay:
         self.root = Scope(None, Operation(ROOT_KEY))
         self.root.is_replaying = ROOT_KEY in self.records.marks
 
-        # The open operations that are neither waiting nor have open operations inside them.
+        # The open operations that are running code. An operation is not in this set while it waits, or while
+        # another operation is open inside it.
         self.working: set[Scope] = set()
         self._waiting: dict[Scope, Wait] = {}
         # A scope for each listener that waits for a steering message.
@@ -145,7 +146,8 @@ class Replay:
         if not scope.key:
             return False
 
-        # If this operation is the parent's mark, the parent's output is new from here on.
+        # The parent's mark is the operation at which its already stored output ends. Once the replay reaches
+        # that operation, the parent stops replaying, and its later output is sent.
         parent.is_replaying &= self.records.marks.get(parent.key) != scope.key
         scope.is_replaying = scope.key in self.records.marks
         self.failures.record_start(scope)
@@ -175,7 +177,10 @@ class Replay:
         return key in self._reached_keys
 
     def nearest_open(self, scope: Scope | None) -> Scope:
-        """Returns the scope or its nearest open ancestor, because work that a step started may outlive the step."""
+        """Returns the scope if it is still open, and otherwise its nearest open ancestor.
+
+        This is needed because background work that a step started may still run after the step has ended.
+        """
         while scope and not scope.is_open:
             scope = scope.parent
         return scope or self.root
@@ -310,8 +315,9 @@ class Replay:
     def restore_output(self, scope: Scope, record: Record) -> bool:
         """Restores a scope's output from its finished record. Returns whether that output still has to be committed."""
         output = record.get("output", [])
-        # `final` counts the permanent parts of a failed step. A retry has a new stream, so none of the parts
-        # in a copied record are permanent. A record with `marks` was committed with all of its output.
+        # Work out how much of the recorded output the stream already has. A record with `marks` was committed
+        # with all of its output. For a failed step, `final` is the number of parts that were committed. That
+        # number is ignored if a retry copied the record (attempt 0), because a retry has a new stream.
         permanent_count = state_of(record).get("final", 0) if record["attempt"] else 0
         scope.permanent_parts = list(output) if "marks" in record else output[:permanent_count]
         if len(scope.permanent_parts) == len(output):
@@ -380,7 +386,11 @@ class Replay:
         return self.put(scope.parent or self.root, scope.key, fields)
 
     def put(self, parent: Scope, key: str, changes: RecordChanges) -> Record:
-        """Changes a record directly inside `parent`. The enclosing steps are recorded too, so a replay can find it."""
+        """Changes a record directly inside `parent`.
+
+        If the enclosing steps have no records yet, they are recorded too. A replay could not find the inner
+        record without them.
+        """
         if parent.parent and not parent.is_recorded:
             self.record(parent, {"status": "running"})
 
@@ -426,12 +436,14 @@ class Replay:
             scope.has_discarded_output = bool(scope.buffered_parts)
             scope.buffered_parts = []
             record = self.finish(scope, {"status": "caught", **changes})
-            # The two lists are not merged, so that a replay can send only the parts that are not permanent.
+            # Concatenate the two lists without merging adjacent text. A replay must be able to split them
+            # again, so that it sends only the unfinished parts.
             output = [*scope.permanent_parts, *scope.unfinished_parts] if "output" in record else None
             marks = None if scope.unfinished_parts else self.records.marks_of()
             if scope.operation.kind == "event":
-                # Starting the wait made the earlier output permanent. Keep the marks that were stored then,
-                # because a replay has no other way to know this.
+                # When this wait began, it made the earlier output permanent and stored the output marks in
+                # its record. Keep those marks, because they are how a replay learns that the output is
+                # permanent.
                 marks = record.get("marks", marks)
             state: RecordState = {**state_of(record), "final": len(scope.permanent_parts)}
             self.records.put(scope.key, {"output": output, "marks": marks, "state": state})
@@ -443,7 +455,11 @@ class Replay:
         self._stop_writing(scope)
 
     def may_commit(self, scope: Scope) -> bool:
-        """Returns False while another branch has unfinished output, which a `step` part would make permanent."""
+        """Returns whether the scope may commit now.
+
+        It may not while another branch has unfinished output, because a commit would make that output
+        permanent too.
+        """
         return self._writing_scope in scope.path
 
     def commit(self, scope: Scope, keys: Iterable[str]) -> int:
@@ -500,16 +516,18 @@ class Replay:
         return skipped
 
     def check_output(self, scope: Scope) -> None:
-        """Fails if a scope ends before reaching its mark.
+        """Fails if the replay of a scope ends without reaching the scope's output mark.
 
-        The replay has then dropped output that it wrongly assumed to be in the stream already.
+        The mark is the operation at which the stored output ends, and a replay drops all output before it. If
+        the mark is never reached, the dropped output may have been new, and readers would miss it.
         """
         scope.check_effects()
         if scope.has_dropped_output:
             self._check_mark(scope)
 
     def check_waits(self) -> None:
-        """Fails if the handler begins a new wait before reaching its mark.
+        """Fails if the replay begins a new wait before it reaches the output mark (the end of the stored
+        output).
 
         Every later replay would stop at the same wait, and would never reach the mark either.
         """

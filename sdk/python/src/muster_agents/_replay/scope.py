@@ -47,10 +47,11 @@ class Operation:
     matching: Literal["step", "sleep"] | None = None
     # What `name` was in an earlier version of the handler.
     former_name: str | None = None
-    # A hash of the capability and the price agreement of a call. It is set if the call addresses an agent by
-    # id, because `name` then omits both.
+    # For a call to an agent id, a hash of the capability and the price agreement. `name` includes neither, so
+    # this hash tells different calls to the same agent apart.
     variant: str | None = None
-    # Whether this is a step that charges or sends something, and whose digest covers all of its arguments.
+    # Whether this step makes a charge or sends a message. The digest of such a step covers all of its
+    # arguments.
     is_effect: bool = False
 
 
@@ -60,8 +61,8 @@ class UsageReports:
 
     generation: int
     has_acquired: bool = False
-    # The scope's `last_order` at the latest report, and the number of times that each report was made since
-    # `last_order` changed.
+    # `last_order` is the scope's `last_order` at the latest report, which identifies the operation that came
+    # before the report. `counts` says how often each distinct report has been made since that operation.
     last_order: int | None = None
     counts: Counter[str] = field(default_factory=Counter)
 
@@ -82,11 +83,13 @@ class Scope:
         self.matcher: RecordMatcher | None = None
         self.position = 0
 
-        # Whether the scope is repeating output that is already permanent, and whether it has dropped any of it.
+        # `is_replaying` is true while the scope repeats code whose output readers already have. Such output
+        # is dropped, which sets `has_dropped_output`.
         self.is_replaying = False
         self.has_dropped_output = False
-        # Whether the scope failed with buffered output. Its output mark then stays where it is, even if an
-        # operation inside it continues and commits.
+        # Whether the scope failed before its buffered output was sent, so that the output was discarded. A
+        # later commit inside the scope must then not advance the scope's output mark, because readers never
+        # got that output.
         self.has_discarded_output = False
         # The scope's output: the permanent parts, the parts sent since then, and the parts buffered until it ends.
         self.permanent_parts: list[Part] = []
@@ -96,19 +99,21 @@ class Scope:
         self.wait: Wait | None = None
         # Set if the operation is a race or is inside one.
         self.race_operation: RaceOperation | None = None
-        # The server's time for the end of this wait. It is set only if a replay resumed the wait outside any
-        # race.
+        # The server's time for the end of this wait. It is set only for a wait outside any race that a replay
+        # has resumed. A race branch that awaits this wait sets its clock to this time.
         self.stored_end: int | None = None
         # The operation's position in the order in which operations ended, once that is known.
         self.order: int | None = None
         # The `order` of the last operation that ended directly inside this scope.
         self.last_order = 0
-        # Whether an earlier attempt recorded the operation, and whether its record is current for this attempt.
+        # `is_restored` means that the operation has a record from an earlier attempt. `is_recorded` means
+        # that it has a record for its current try.
         self.is_restored = False
         self.is_recorded = False
         # Whether the operation lost a race or timed out, so that anything it still does is ignored.
         self.is_aborted = False
-        # Increases when a try of a step is abandoned, because that try's function may still be running.
+        # A counter that increases whenever a try of the step is abandoned. The abandoned function may still
+        # be running, and is recognised by its older value.
         self.generation = 0
 
         self.usage_reports: UsageReports | None = None

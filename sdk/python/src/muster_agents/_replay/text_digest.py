@@ -27,8 +27,9 @@ class TextDigest:
     def current(self) -> tuple[int, str]:
         """Returns the length of the text, and what `digest` returns for it."""
         text = "".join(self._unhashed)
-        # The end of the text may be the start of a signed URL, whose signature must not be hashed. A URL
-        # starts with "h" and contains no space, so keep the last word unhashed from its first "h" on.
+        # The last word may be an incomplete signed URL, and a URL's signature must not be hashed. Every URL
+        # starts with the "h" of "http". If the last word contains an "h", keep the text from there on for the
+        # next call.
         start = text.find("h", text.rfind(" ") + 1)
         end = len(text) if start == -1 else start
         # The slices remove the JSON quotes, so that the pieces add up to one JSON string.

@@ -24,7 +24,8 @@ T = TypeVar("T")
 HistoryFiles = Literal["content", "reference", "url"]
 """Specifies whether a history contains each file's content, its `muster:file:<id>` reference, or a signed URL."""
 
-# In base64, this stays within Anthropic's limit of 32 MB for a request.
+# The most file content to load for one history. Encoded as base64, this much still fits within Anthropic's
+# limit of 32 MB for a request.
 _BYTES_MAX = 20 * 1024 * 1024
 FILES_MAX = 100
 # The media types that model providers can fetch from a URL.
@@ -32,7 +33,7 @@ _FETCHED_TYPE = re.compile(r"image/(png|jpe?g|gif|webp|\*)|application/pdf|audio
 
 
 class Attachments:
-    """Tracks the limits for one reading of a conversation."""
+    """Loads the files of a conversation's history, and tracks how many more files and bytes may be loaded."""
 
     def __init__(self, transfers: Transfers, mode: HistoryFiles = "content") -> None:
         if mode not in ("content", "reference", "url"):
@@ -45,7 +46,10 @@ class Attachments:
         self._files_left = 0 if mode == "reference" else FILES_MAX
 
     async def load_turns(self, turns: list[Turn]) -> list[Turn]:
-        """Loads the files of the turns' messages in place. Files that a handler has written stay references."""
+        """Loads the files that were sent with the turns' messages, and changes the turns in place.
+
+        Files in a handler's responses are not loaded.
+        """
         parts: list[Part] = []
         for turn in turns:
             for message in [*(turn["context"] or []), turn["message"]]:

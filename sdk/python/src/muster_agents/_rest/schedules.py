@@ -94,7 +94,10 @@ def _take_timing(options: Object) -> Object:
 def schedule_request(
     target: "str | Typed", input: Any, conversation: str | EllipsisType | None, options: Mapping[str, Any]
 ) -> Object:
-    """Builds the request for a schedule. `conversation` is `...` for the conversation of the calling handler's task."""
+    """Builds the request for a schedule.
+
+    If `conversation` is `...`, the schedule uses the conversation of the task that creates it.
+    """
     task_options = dict(options)
     request = _take_timing(task_options)
     name, task_type = resolve(target)

@@ -84,7 +84,8 @@ class KeySource:
 
     async def current(self) -> str:
         if self.function is not None:
-            # The function runs in a thread, because it may block, or use a blocking client that needs this same loop.
+            # Call the key function in a thread, because it may block. It may even call a synchronous client
+            # that runs on this event loop, which would deadlock without the thread.
             result = await asyncio.to_thread(self.function)
             key = await result if inspect.isawaitable(result) else result
             self.latest = _checked_key(key, "The `key` function did not return a key or token.")

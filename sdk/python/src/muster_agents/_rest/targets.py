@@ -30,7 +30,8 @@ class Callee(NamedTuple):
     options: Mapping[str, Any]
     # The text by which a replay recognises a call to this target.
     key: str
-    # A hash of the capability and the agreement, if `key` omits them.
+    # A hash of the capability and the price agreement. It is set only if `key` does not include them, so that
+    # a replay can still tell two calls to the same agent apart.
     variant: str | None = None
 
 
@@ -66,8 +67,8 @@ def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_strea
     else:
         name, task_type = resolve(target)
         if not _DID.fullmatch(str(name)):
-            # Keep the key equal to the name. Earlier releases used that key, and a replay must find their
-            # records.
+            # Use the plain name as the key, without the hash of the options. Earlier releases did so, and a
+            # replay must find the records that they wrote.
             return Callee(name, task_type, options, name, digest(selectors) if is_agent(str(name)) else None)
     return Callee(name, task_type, {**options, **selectors}, f"{name}:{digest(selectors)}")
 

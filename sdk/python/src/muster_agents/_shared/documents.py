@@ -123,7 +123,8 @@ class TaskRequest(TypedDict, total=False):
 
 class ChildRequest(TypedDict):
     task: TaskRequest
-    # The number of the step record whose earlier child the new child continues.
+    # The number of a call's step record. If it is set, the new child task continues the work of that call's
+    # previous child.
     record: int | None
 
 

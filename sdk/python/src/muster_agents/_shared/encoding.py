@@ -64,7 +64,8 @@ def to_plain_value(value: Any) -> Any:
         case enum.Enum():
             return value.value
         case set() | frozenset():
-            # The items are sorted, because a replay recognises a call by the hash of its input.
+            # Sort the items, because a set's order differs between processes. A replay recognises a call by
+            # the hash of its input, so the JSON must always be the same.
             return sorted(
                 value, key=lambda item: (item, "") if isinstance(item, int | float) else (0, repr(item))
             )

@@ -126,7 +126,10 @@ def error_for_system_exit(error: SystemExit) -> RuntimeError:
 
 
 def make_fatal(error: Exception) -> None:
-    """Makes an existing error also a `Fatal`, so the task gets no further try. It can still be caught by its class."""
+    """Changes an error's class so that it is also a `Fatal`, which fails the task without another try.
+
+    An `except` clause for the original class still catches the error.
+    """
     original_class = type(error)
     if not isinstance(error, Fatal):
         error.__class__ = type(
@@ -164,7 +167,8 @@ def describe_error(error: BaseException, step: str | None = None) -> TaskError:
     trace = "".join(traceback.format_exception(error))[-_ERROR_CHARS_MAX:]
     field = error.details["field"] if isinstance(error, TypeMismatch) else None
     raw_user_message = error.user_message if isinstance(error, Fatal) else None
-    # Any other object might not be serializable, and its text was not written for an end user.
+    # Accept only a string. Any other object might not be serializable, and its text was not written for an
+    # end user.
     user_message = raw_user_message if isinstance(raw_user_message, str) else None
     return {
         "type": error.code if isinstance(error, MusterError) else name,

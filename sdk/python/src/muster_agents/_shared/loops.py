@@ -43,8 +43,8 @@ def _start(loop: asyncio.AbstractEventLoop) -> None:
 def _keep_running_loop_per_greenlet(_hub: object) -> None:
     """Makes asyncio's running loop local to each greenlet.
 
-    Otherwise, all greenlets of this hub would seem to run inside the loop, and Django would reject their
-    queries.
+    asyncio tracks the running loop for each thread, and many greenlets share one thread. Without this, all of
+    them would seem to run inside the loop. Django would then reject their database queries.
     """
 
     def on_switch(event: str, greenlets: tuple[Any, Any]) -> None:

@@ -230,7 +230,8 @@ class ScheduleOptions(_Common, total=False):
 
 
 _OPTION_NAMES = {"task": TaskOptions.__optional_keys__, "turn": TurnOptions.__optional_keys__}
-# The ordinary parameters of the methods that take these options. A misspelled option may have meant one of them.
+# The names of the methods' other parameters. The warning about an unknown option also suggests these names,
+# because the caller may have misspelled one of them.
 _PARAMETERS = ("answers", "conversation", "id", "input", "limit", "target", "user")
 
 

@@ -216,7 +216,9 @@ Part = WorkerPart | StepPart | WaitPart | AnswerPart | RestartPart
 
 
 class FieldOfAKnownPart:
-    """No value has this class. A type checker names it for a dict that is none of the parts.
+    """A placeholder class that is never instantiated.
+
+    Its name appears in a type checker's error message when a dict is not a valid part.
 
     :meta private:
     """

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from subprocess import DEVNULL, CompletedProcess
 
-# This is shorter than the time that a worker gives a stopped handler to exit.
+# How long a program has to exit after SIGTERM. This must be shorter than the time that a worker gives a
+# stopped handler to exit.
 _TERMINATE_SECONDS = 2
 _LAST_OUTPUT_SECONDS = 1
 _OUTPUT_BYTES_MAX = 16 * 1024 * 1024
@@ -57,7 +58,8 @@ async def run_process(
     If the program prints more than 16 MiB, it is terminated and the call raises `OverflowError`.
     """
     arguments = [os.fspath(part) for part in command]
-    # A new session also hides the terminal's Ctrl-C from the program, so that a draining worker can let it finish.
+    # Start the program in a new session, so that Ctrl-C in the terminal does not reach it. A worker that is
+    # shutting down can then let the program finish.
     process, output = await asyncio.get_running_loop().subprocess_exec(
         _OutputCollector, *arguments, cwd=cwd, env=env, stdin=DEVNULL, start_new_session=True
     )

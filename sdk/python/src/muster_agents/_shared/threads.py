@@ -39,7 +39,8 @@ def result_of(future: futures.Future[T]) -> T:
     try:
         return future.result()
     except futures.CancelledError:
-        # Unlike the future's CancelledError, asyncio's is not caught by `except Exception`.
+        # Raise asyncio's `CancelledError` instead of the future's. The caller's `except Exception` blocks
+        # would catch the future's error, but do not catch asyncio's.
         raise asyncio.CancelledError from None
     finally:
         future.cancel()

@@ -17,7 +17,10 @@ class Codec(Protocol):
         """Converts JSON into a value of the type, or raises `ShapeMismatch`."""
 
     def write(self, value: Any) -> Any:
-        """Converts a value into JSON, or raises `TypeError` or `ValueError`. Only `read` detects a wrong type."""
+        """Converts a value into JSON, or raises `TypeError` or `ValueError`.
+
+        This does not check that the value has the declared type. Only `read` does that.
+        """
 
     def changed_field(self, value: Any, encoded: Any) -> str | None:
         """Returns the name of a field whose value would change on the way through JSON, or None."""
@@ -38,7 +41,10 @@ def codec_of(annotation: Any, what: str) -> Codec:
 
 
 def check_classes(codec: Codec, value: Any, encoded: Any) -> None:
-    """Raises `ShapeMismatch` if a member of a union would be decoded from its JSON as a different member."""
+    """Raises `ShapeMismatch` if a value would be decoded from its JSON as a different class.
+
+    For example, with the type `Cat | Dog`, the JSON of a `Dog` may also be valid for `Cat`.
+    """
     definitions = codec.schema.get("$defs", {})
     declared = {*definitions, *(definition.get("title") for definition in definitions.values())}
 
@@ -102,7 +108,8 @@ class _PydanticCodec:
 
     def read(self, value: Any) -> Any:
         try:
-            # A strict model only accepts the JSON format of a date or a tuple if it validates JSON text.
+            # Validate JSON text, not the parsed value. Otherwise a strict Pydantic model would reject a
+            # string for a date, and a list for a tuple.
             return self._adapter.validate_json(encode(value))
         except self._error as error:
             first = error.errors()[0]
@@ -118,7 +125,11 @@ class _PydanticCodec:
         return encoded
 
     def changed_field(self, value: Any, encoded: Any) -> str | None:
-        """Finds fields such as a `SecretStr`, which is written as asterisks, or one that a validator changes again."""
+        """Returns the name of a field whose value changes when it is encoded and decoded, or None.
+
+        For example, a `SecretStr` is encoded as asterisks, and a validator may modify a field each time it
+        runs.
+        """
         if is_model(type(value)):
             with suppress(ShapeMismatch, TypeError):
                 sent = self._dump(value, "python")
@@ -139,7 +150,10 @@ def _differ(sent: Any, read: Any) -> bool:
 
 
 def _path_in(value: Any, location: FieldPath, is_missing: bool) -> FieldPath:
-    """Returns Pydantic's error location without the names of union members, which it mixes with the field names."""
+    """Returns the path of the invalid field.
+
+    Pydantic's error location also contains the names of union members, which this function removes.
+    """
     path: list[str | int] = []
     for name in location[:-1] if is_missing else location:
         if isinstance(value, dict | list):

@@ -21,8 +21,9 @@ def as_message(input: Any) -> Object:
 def as_task_input(input: Any, has_options: bool) -> Any:
     """Encodes a typed input for a task.
 
-    The input is wrapped in a chat message if the worker would mistake it for another format, or if the task's
-    options would be mixed into its fields.
+    The input is normally sent unchanged, but is wrapped in a chat message in two cases. One is that the
+    worker could mistake it for a chat message or for JSON text. The other is that the task has options, which
+    would otherwise be mixed into the input's fields.
     """
     is_ambiguous = _is_message(input) or (
         _is_text(input) and _parse_json_container(input["text"]) is not None
@@ -31,9 +32,9 @@ def as_task_input(input: Any, has_options: bool) -> Any:
 
 
 def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
-    """Encodes the input so that it reads the same in a plain task and in a scheduled turn.
+    """Encodes a schedule's input, so that the handler gets the same value with or without a conversation.
 
-    In a scheduled turn, only a text input can have options.
+    If a schedule sends its input to a conversation, the input can have options only if it is text.
     """
     if is_typed and isinstance(input, dict | list) and (has_options or _is_message(input) or _is_text(input)):
         return json.dumps(input, ensure_ascii=False)

@@ -152,7 +152,8 @@ def decode_output(task_type: TaskType | None, output: Any) -> Any:
     try:
         return task_type._output.read(output)
     except ShapeMismatch as mismatch:
-        # The result of a child that returns nothing is its text. A caller that expects None ignores that text.
+        # If a child task returns nothing, its result is the text that it wrote. If the declared output type
+        # allows None, ignore that text and return None.
         if isinstance(output, str):
             with suppress(ShapeMismatch):
                 return task_type._output.read(None)

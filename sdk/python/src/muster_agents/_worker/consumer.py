@@ -30,15 +30,16 @@ from .supervisor import supervise
 
 # The server's limit for one connection.
 SLOTS_MAX = 100
-# Larger messages use REST. An oversized message would close the socket for all tasks, while REST rejects only
-# that one request.
+# The largest message that is sent over the WebSocket. Larger messages use REST. An oversized message would
+# close the socket for all tasks, while REST rejects only that one request.
 _FRAME_BYTES_MAX = 256 * 1024
-# The message itself may be what closes the socket, for example if its JSON is nested too deeply. After this
-# many disconnects it is sent by REST, which returns a proper error.
+# If the socket closes this many times while a message is being sent, the message is sent by REST instead. The
+# message itself may be the cause, for example if its JSON is nested too deeply. REST then returns a proper
+# error.
 _DISCONNECTS_MAX = 2
 _UPGRADE_POLL_SECONDS = 2
 # A claim is renewed after this long without a request. The server drops a claim that stays silent for the
-# task's `quiet_ms`, and this is well below the lowest allowed value.
+# task's `quiet_ms`. This interval is well below the lowest `quiet_ms` that a task can have.
 RENEW_SECONDS = 3
 # How long a draining worker waits for the server to confirm that the worker has no tasks left.
 _LEAVE_CONFIRM_SECONDS = 1
@@ -102,7 +103,8 @@ class Consumer:
     async def _leave(self) -> None:
         ready = {"slots": 0, "name": self._worker.name}
         await self.channel.push("work.ready", encode(ready))
-        # An assignment may already have been in transit.
+        # Wait briefly, because the server may have assigned a task just before it learned that the worker is
+        # leaving.
         await asyncio.sleep(0.2)
         await self._until_idle()
         await self.channel.push("work.ready", encode({**ready, "holding": []}))
@@ -215,7 +217,8 @@ class Consumer:
         unwinding = self._worker.unwinding
 
         def may_start() -> bool:
-            # The next assignment can arrive before the reply to a completion, or before the revocation of a claim.
+            # The server may assign the next task before this worker learns that the previous task has ended.
+            # Count only the attempts that are still running, or whose interrupted handlers are still exiting.
             busy_count = sum(not other.has_ended or other.stop.was_interrupted for other in self._admitted)
             has_slot = len(self._admitted) < self._slots or busy_count < self._slots
             return self._slots == 0 or (has_slot and not unwinding.blocks(attempt))

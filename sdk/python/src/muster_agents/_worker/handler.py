@@ -43,7 +43,8 @@ class Registration:
     declared_options: Object | None = None
     # Whether the handler is for messages, votes or offers. Its `capability` then begins with "on:".
     is_trigger: bool = False
-    # How long a task waits for the worker that ran it before, until any other worker may claim it.
+    # How long a task is reserved for the worker that last ran it. After that time, any worker may claim the
+    # task.
     sticky_ms: int | None = None
     # This is the worker's own list and not a copy, so middleware may be added after the handler.
     middleware: Sequence[Middleware] = ()

@@ -44,10 +44,10 @@ class UnwindingHandlers:
             finish()
 
     def blocks(self, attempt: Attempt) -> bool:
-        """Returns whether `attempt` must wait for a handler that is still exiting.
+        """Returns whether the new `attempt` must wait for an interrupted handler that is still exiting.
 
-        It must wait if both belong to the same task or conversation, because they may share files. It must
-        also wait if it is a cleanup task that the exiting handler registered with `task.defer`.
+        It must wait if that handler belongs to the same task or conversation, because the two may share
+        files. It must also wait if it runs a cleanup task that the handler registered with `task.defer`.
         """
         owner_id = _conversation_or_task_id(attempt)
         cleaned_task_id = attempt.task.get("outcome", {}).get("task_id")

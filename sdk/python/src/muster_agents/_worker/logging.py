@@ -31,7 +31,8 @@ def capture_logging() -> None:
     def make_and_capture(*args: Any, **kwargs: Any) -> logging.LogRecord:
         record = make_record(*args, **kwargs)
         if (context := current_context.get()) and str(record.name).partition(".")[0] not in _IGNORED_LOGGERS:
-            # The logging module reports a bad format string itself, and a closed loop has no task to log to.
+            # Ignore errors here. The logging module reports a bad format string itself. If the event loop is
+            # closed, there is no task log to write to.
             with suppress(Exception):
                 _add_to_task_log(context, record)
         return record

@@ -33,9 +33,9 @@ async def through_middleware(call: Call, work: Callable[[], Awaitable[Any]]) -> 
 
     async def innermost() -> Any:
         nonlocal result
-        # The library treats an operation that begins after an unrecorded `await` as one that a replay may
-        # start in a different order. A middleware's `await` must not have that effect, so reopen the short
-        # window in which operations count as predictable. See _attempt/start_order.py.
+        # An operation has a predictable order only if it begins right after another operation began or ended.
+        # Middleware may have awaited something since then, but that must not affect how a replay matches
+        # operations. Reopen the window in which operations count as predictable. See _attempt/start_order.py.
         attempt.fixed_start_window.open()
         try:
             result = await work()

@@ -88,7 +88,8 @@ def run_in_loop(loop: asyncio.AbstractEventLoop, main: Coroutine[Any, Any, None]
     try:
         _run_until_done(loop, serving)
     finally:
-        # The worker releases its tasks if something else has stopped the loop.
+        # If the loop was stopped while `main` was still running, cancel `main` and wait for it. The worker
+        # then returns its tasks to the queue.
         if serving.cancel():
             _run_until_done(loop, loop.create_task(asyncio.wait([serving])))
         _run_until_done(loop, loop.create_task(_cancel_other_tasks()))

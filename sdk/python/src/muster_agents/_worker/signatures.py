@@ -33,7 +33,8 @@ def declared_type(capability: str, handler: Callable[..., Any]) -> TaskType | No
 
     Returns None if the handler has no required second parameter, which would receive the input.
     """
-    # The outermost function decides, because a decorator may supply the second argument itself.
+    # Whether the handler takes an input depends on its outermost decorator's signature. The inner function
+    # may have a second parameter that the decorator fills in itself.
     outer = _input_parameter(handler, follow_wrapped=False)
     inner = _input_parameter(handler, follow_wrapped=True)
     if outer is None:

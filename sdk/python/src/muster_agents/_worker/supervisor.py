@@ -31,17 +31,18 @@ from .logging import capture_logging
 
 # How long a waiting task keeps its slot, because a quick answer then saves a replay.
 _LINGER_MS = 2_000
-# A task with many records is expensive to replay, so it lingers for longer. It gets one extra period of
-# `_LINGER_MS` for every this many records, up to a total of one minute.
+# A task with many step records is expensive to replay, so it stays on the worker for longer while it waits.
+# It gets one extra `_LINGER_MS` for each `_RECORDS_PER_LINGER` records, up to a total of one minute.
 _RECORDS_PER_LINGER = 200
 _LINGERS_MAX = 30
-# Enough for branches that start together to reach their operations.
+# The shortest time that a waiting task stays on the worker. It lets branches that start together reach their
+# operations before the task is parked.
 _SHORT_LINGER_MS = 20
-# How long a task sleeps if it has too many open children to create another. The task does not await those
-# children, so their end does not wake it, and it must poll.
+# How long a task sleeps if it has too many open children to create another. The task is not waiting for any
+# of those children, so the server does not wake it when one ends. It must poll instead.
 _CHILD_LIMIT_POLL_MS = 5_000
-# A task that gives up its slot for a child sleeps this much longer with each attempt. Without the sleep, the
-# task would take the slot back before the child could start.
+# A task that leaves the worker to make room for its child sleeps for this long, multiplied by its attempt
+# number. Without the sleep, the task would be claimed again before the child could start.
 _YIELD_MS_PER_ATTEMPT = 1_000
 _YIELD_MS_MAX = 30_000
 _DELAY_MS_MAX = 30 * 86_400_000
@@ -151,8 +152,9 @@ async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[W
     # Even after the handler has ended, wait for the running steps of other branches. If their results were
     # not stored, the next try would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
-        # The task is idle if all of its operations wait, if its race is only waiting for a failed step's next
-        # try, or if it only listens for messages while it should leave the worker.
+        # The task is idle, and may be parked, in three cases. All of its operations are waiting. Or a race is
+        # only waiting for a failed step's next try. Or the task only listens for messages, while a child or a
+        # shutdown needs it to leave the worker.
         is_idle = replay.is_waiting or (
             not running.done() and (_awaits_backoff(attempt) or _only_listens_while_blocking(attempt))
         )
@@ -225,7 +227,8 @@ async def _linger(attempt: Attempt) -> bool:
         if attempt.transport.needs_slot():
             break
         if round_number > 0:
-            # The server only notifies the agent that created a child, which may not be this worker's agent.
+            # Ask the server whether a child has ended. The server notifies only the agent that created the
+            # child, which may not be this worker's agent.
             attempt.outcomes.refresh_soon()
         if await has_changed(_LINGER_MS):
             return True

@@ -633,7 +633,8 @@ async def run_step(
     call = functools.partial(function, *args, **kwargs)
     digest = digest_of_arguments(call.args, call.keywords)
     # A replay finds the step's record by the digest, a hash of the arguments. A closure, a method or a
-    # function with defaults can use more than its arguments, so its digest is marked as partial.
+    # function with defaults can depend on values that are not arguments. Its digest is therefore marked as
+    # partial, which means that it may not identify the step.
     has_hidden_inputs = not inspect.isfunction(call.func) or call.func.__closure__ or call.func.__defaults__
     operation = step.operation(
         PARTIAL_PREFIX + digest.removeprefix(PARTIAL_PREFIX) if has_hidden_inputs else digest

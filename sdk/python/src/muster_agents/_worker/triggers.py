@@ -59,7 +59,10 @@ class _Offer:
         self._round: int = attempt.task["input"]["round"]
 
     async def price(self) -> str | None:
-        """Returns the price that accepting would agree to, or None if the offer can no longer be answered."""
+        """Returns the price that the buyer would pay if the seller accepted now.
+
+        Returns None if the offer can no longer be answered.
+        """
 
         async def read() -> str | None:
             negotiation = await self._negotiation_if_latest()
@@ -75,7 +78,10 @@ class _Offer:
         await request_once(self._attempt, Step("answer the offer", id="offer"), move)
 
     async def _negotiation_if_latest(self) -> Negotiation | None:
-        """Returns the negotiation if this offer is still open and the latest. A later offer gets its own task."""
+        """Returns the negotiation if it is still open and this offer is its latest. Otherwise returns None.
+
+        If the buyer has made a later offer, a separate task answers that offer.
+        """
         with suppress(NotFound):
             negotiation = await self._attempt.negotiator.read(self._id)
             if negotiation["status"] == "open" and negotiation["round"] == self._round:

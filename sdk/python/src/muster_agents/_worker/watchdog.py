@@ -22,7 +22,8 @@ from .._shared.errors import describe_error
 from .consumer import Consumer
 from .supervisor import timeout_error
 
-# The watchdog counts its own ticks instead of reading a clock, so a suspended process does not seem hung.
+# The watchdog measures a blocked loop by counting its own ticks, not by reading a clock. If the whole process
+# is suspended, the ticks stop too, so the loop is not mistaken for hung.
 _TICK_SECONDS = 1
 _TICKS_PER_RENEWAL = 2
 _TICKS_UNTIL_HUNG = 5

@@ -257,8 +257,8 @@ class Worker:
                 middleware=self._middleware,
             )
 
-            # With a minimum price, add a built-in handler that answers price offers. The server turns each
-            # offer into a task, whose capability is called a trigger.
+            # The handler has a minimum price, so add a built-in handler that answers price offers. The server
+            # turns each offer into a task. `trigger` is the capability name that it gives those tasks.
             if floor_micros is not None:
                 trigger = f"{ON_OFFER}:{name.strip()}"
                 bargain = automatic_offer_handler(name, price_micros, floor_micros)
@@ -366,7 +366,8 @@ class Worker:
         When `drain_timeout` expires or you call `stop` again, the worker returns the remaining tasks immediately.
         """
         self._is_stopping = True
-        # The flag is set right here, because the loop may start a step before it sees the stop request.
+        # Mark the attempts as draining now, in the caller's thread. Otherwise the event loop could start a
+        # new step before it sees the stop request.
         for attempt in self._attempts():
             attempt.stop.is_draining = True
         if self._loop:

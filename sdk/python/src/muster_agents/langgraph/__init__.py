@@ -190,7 +190,8 @@ async def _run_to_end(run: GraphRun, input: Any, questions: Questions) -> tuple[
                 interrupt.id: await questions.ask_legacy(interrupt.value) for interrupt in state.interrupts
             }
         else:
-            # The state may still list an interrupt that has been answered.
+            # Keep only the interrupts at which the graph has just stopped. The state may also list interrupts
+            # that were already answered.
             interrupts = {
                 interrupt.id: interrupt
                 for interrupt in state.interrupts

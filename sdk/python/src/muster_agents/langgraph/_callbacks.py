@@ -60,11 +60,12 @@ def node_id_in(metadata: Mapping[str, Any] | None) -> str:
 
 
 def _hides_children(parent: _TrackedRun) -> bool:
-    """Returns whether a run that begins now is private because of where it begins.
+    """Returns whether a run that begins inside `parent` is private, so that its output is not streamed.
 
     In a node of `create_agent`, the agent's own model request is public, and a middleware's request is
-    private. Only the call stack tells them apart. If LangChain renames the functions on that stack, all
-    requests count as private. The answer is then written when its node ends, so nothing leaks.
+    private. The only way to tell them apart is to look for LangChain's function names in the call stack. If
+    LangChain renames those functions, all requests count as private. That is safe, because the answer is
+    still written when its node ends.
     """
     if parent.is_private or not (parent.is_node and parent.node and parent.node.is_agent_node):
         return parent.is_private
@@ -104,7 +105,8 @@ class Callbacks(BaseCallbackHandler):
     ) -> None:
         parent = self._runs.get(parent_run_id)
         id = node_id_in(metadata)
-        # A chain is a new node if its node id is not that of an enclosing node.
+        # LangChain reports both nodes and the chains inside them as chains. An inner chain has the node id of
+        # an enclosing node, so a different id means that a new node is starting.
         if parent and metadata and id and not (parent.node and id in parent.node.lineage):
             self._start_node(run_id, parent, metadata, inputs)
         else:
@@ -213,7 +215,8 @@ class Callbacks(BaseCallbackHandler):
                 await asyncio.wrap_future(stored)
             await self._usage.admit(node)
         except asyncio.CancelledError:
-            # LangChain reports no end for a node that has not begun.
+            # The node was cancelled before it began. LangChain does not report the end of such a node, so end
+            # it here.
             self._journal.end_node(node, has_failed=True)
             raise
 
@@ -230,7 +233,10 @@ class Callbacks(BaseCallbackHandler):
             self._usage.report(request, result)
 
     def _wait(self, run_id: UUID, wait: _Wait) -> None:
-        """Makes the starting run wait for `wait`, unless that would block the event loop."""
+        """Delays the start of a node or model call until the coroutine `wait` has finished.
+
+        The delay is skipped if it would block the event loop.
+        """
         if threading.get_ident() == self._loop_thread:
             self.gate.waits[run_id] = wait
         elif self._is_loop_running():
@@ -270,7 +276,9 @@ class _AsyncGate(BaseCallbackHandler):
 
     async def on_chain_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
         wait = self.waits.pop(run_id, None)
-        # For code that blocks the event loop, LangChain calls this method in another loop, where it must not wait.
+        # If a node makes a synchronous call on the worker's event loop, LangChain runs this method in a
+        # temporary loop. Do not wait in that case, because the wait needs the worker's loop, which is
+        # blocked.
         if wait and asyncio.get_running_loop() is self.loop:
             await wait()
 

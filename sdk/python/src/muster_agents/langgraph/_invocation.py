@@ -44,7 +44,8 @@ from ._usage import GraphUsage
 from ._view import View
 
 _STEP_NAME = "graph"
-# A node's writes wait this long for the checkpoint that usually follows, so that both need only one step.
+# After a node's writes arrive, wait this long for the checkpoint that usually follows. One step can then
+# record both.
 _BATCH_SECONDS = 0.02
 # The config key that tells a subgraph that its parent is resuming.
 _RESUMING = "__pregel_resuming"
@@ -65,7 +66,8 @@ class GraphRun:
     view: View
     memory: Memory
     inbox: SteeringInbox
-    # The first step generates this id, and the later steps use it as their step id.
+    # The id of this graph run. The run's first step generates it, and the later steps use it as their step
+    # id.
     id: str | None = None
 
 
@@ -100,8 +102,9 @@ class Invocation:
                 record: StepResult | list[Any] = await run.task.step(
                     Step(_STEP_NAME, id=run.id), self._step, *arguments
                 )
-                # An older release recorded a list of table cells, and started without any memory, so none is
-                # loaded.
+                # A list is the step result of an older release, and contains the checkpointer's table
+                # entries. That release did not use the saved state of earlier turns (the memory), so skip
+                # loading it.
                 if isinstance(record, list):
                     run.saver.load_tables(record)
                     run.memory.skip()
@@ -111,8 +114,9 @@ class Invocation:
                 await run.memory.load(run.saver)
                 run.id = run.id or record["run"]
                 run.view.load(record)
-                # If the graph is running, let the nodes that wait for these rows begin. Otherwise the step
-                # was replayed.
+                # If the graph is really running, its next nodes are waiting for this step to be stored, so
+                # let them begin. Otherwise the result came from a record, and must be loaded into the
+                # checkpointer.
                 if self._rows_stored:
                     self._rows_stored.set_result(None)
                 else:
@@ -122,7 +126,8 @@ class Invocation:
                         self._check_next_nodes_exist()
                     return stop
         finally:
-            # The garbage collector closes an abandoned coroutine in another context.
+            # `reset` fails if the garbage collector closes this coroutine, because that happens in another
+            # context.
             with suppress(ValueError):
                 is_budget_exempt.reset(token)
             await self._close()
@@ -162,8 +167,9 @@ class Invocation:
         for row in record.get("rows", ()):
             self._limits.count(row)
 
-        # Do not pass the input again, because the rows already contain it. Answers to interrupts are kept,
-        # because the rows contain an answer only after its node has finished.
+        # The recorded rows already contain the graph's input, so do not pass it again. The exception is an
+        # input that answers an interrupt. An answer is recorded only after its node has finished, so it may
+        # still be needed.
         if not (isinstance(self._input, Command) and self._input.resume):
             self._input = None
 
@@ -190,9 +196,9 @@ class Invocation:
     async def _step(self, *_: Any) -> Any:
         """The function of each step. It streams the graph's output, and returns the new rows.
 
-        The graph may discard a reply that was already streamed, but only a new try of the step can remove
-        streamed output. In that case, this try runs to its end, saves its result and the corrected output,
-        and asks for a new try. The new try writes the saved output, so no model request is repeated.
+        The graph may discard a reply that was already streamed. Only a new try of the step can remove
+        streamed output. In that case, this try runs to its end, and saves its result and the corrected
+        output. It then asks for a new try, which only writes what was saved. No model request is repeated.
         """
         state = self._run.task._attempt.scope().state
         if "corrected" in state:
@@ -215,7 +221,11 @@ class Invocation:
         return result
 
     async def _stream_entries(self) -> tuple[JournalEntry, bool]:
-        """Streams the entries of one step. Returns them, and whether readers received parts that were withdrawn."""
+        """Writes the graph's queued output to the stream, until there is enough progress to end the step.
+
+        Returns the merged journal entries, and whether the graph discarded any output that was already
+        written.
+        """
         journal = self._journal or await self._start()
         recorded = JournalEntry()
         needs_correction = False

@@ -67,13 +67,14 @@ class Node:
     lineage: frozenset[str]
     is_private: bool
     counters: Object = field(default_factory=dict)
-    # Whether running the node again would repeat work: a model call, or a tool call other than the current
-    # one.
+    # Whether running the node again would repeat work. This becomes true when the node calls a model,
+    # finishes a tool call, or begins a second tool call.
     has_effects: bool = False
     has_called_tool: bool = False
-    # Whether the node belongs to `create_agent`, where a reply only counts if the node returns it.
+    # Whether the node belongs to `create_agent`. Such a node may discard a model's reply, so a reply is part
+    # of the answer only if the node returns it.
     is_agent_node: bool = False
-    # The replies by model call, until the node has finished.
+    # The node's model replies, by model call. They are kept until the node has finished.
     replies: defaultdict[Hashable, ModelReply] = field(default_factory=lambda: defaultdict(ModelReply))
 
 
@@ -112,7 +113,8 @@ class Journal:
         self._running: dict[str, Node] = {}
         # The nodes that have ended, but whose writes have not arrived yet.
         self._unwritten: dict[str, Node] = {}
-        # The entries for the next step, and the entries that wait for the streaming reply to end.
+        # `_ready` has the entries that the next step may record. `_deferred` has the entries that must wait
+        # until the model's current reply has finished streaming.
         self._ready: list[JournalEntry] = []
         self._deferred: list[JournalEntry] = []
         self._streaming: Hashable = None
@@ -125,9 +127,10 @@ class Journal:
         self._before_stop = JournalEntry()
         self._interrupts: list[str] = []
         self._stopped_subgraphs: dict[str, None] = {}
-        # The requests of started child tasks that are not in a row yet, by idempotency key.
+        # The child tasks that nodes have started, but that are not recorded yet. The keys are the children's
+        # idempotency keys.
         self._started: dict[str, tuple[Node, TaskRequest]] = {}
-        # Completes once the last ready rows are stored.
+        # A future that completes once a step has stored the newest rows in `_ready`.
         self._stored: Future[None] | None = None
         # Whether more rows are expected soon, which could share a step with the ready ones.
         self.expects_rows = True
@@ -171,26 +174,30 @@ class Journal:
             return self._running.keys() <= {outer for id in ids for outer in self._nodes[id].lineage}
 
     def can_resume_at(self, ids: Set[str]) -> bool:
-        """Returns whether a replay would repeat no work if the graph ended before these nodes begin."""
+        """Returns whether the task can be parked before these nodes begin, without a replay repeating any
+        work.
+        """
         with self._lock:
             is_recorded = not (self._ready or self._deferred or self._unwritten)
             has_effects = any(node.has_effects for node in self._running.values())
             return is_recorded and not has_effects and self.is_idle_except(ids)
 
     def stop_subgraph(self, node: Node) -> None:
-        """Handles a static interrupt that passes through a node.
+        """Handles a node that was stopped by an `interrupt_before` or `interrupt_after` in a subgraph.
 
-        The interrupt comes from the node's own subgraph if that subgraph has a checkpoint from which no node
-        has started.
+        Every enclosing node is stopped too, but only the node that directly runs that subgraph is remembered.
+        That subgraph is recognised by having a checkpoint from which no node has started.
         """
         with self._lock:
             if any(self._owners.get(ns) == node.id for ns in self._before_node):
                 self._stopped_subgraphs[node.name] = None
 
     def add_started_child(self, node_id: str, request: TaskRequest) -> None:
-        """Queues a child task to be recorded together with its node's writes.
+        """Remembers a child task that a node has started. It is recorded later, together with the node's
+        writes.
 
-        A retry then either runs the whole node again, or skips the node and continues the child.
+        If the writes were recorded, a retry skips the node and continues the child. If not, the retry runs
+        the whole node again.
         """
         with self._lock:
             self._started[request["key"]] = (self._nodes[node_id], request)
@@ -268,7 +275,8 @@ class Journal:
     def write(self, node_id: str, part: WorkerPart) -> None:
         """Adds a part that a node has written directly to the task."""
         with self._lock:
-            # Outside its context, LangGraph cannot tell which node is calling, so the newest node is assumed.
+            # The node id is unknown if the write comes from outside LangGraph's context. Assume that the
+            # newest node made the write.
             node = self._nodes.get(node_id) or next(reversed(self._nodes.values()))
             self._add_output(node, object(), Output([part]))
 
@@ -282,9 +290,10 @@ class Journal:
             return self.expects_rows and self._has_rows()
 
     def take(self) -> tuple[JournalEntry, Future[None] | None]:
-        """Removes the ready entries up to the last one with rows, and returns them merged.
+        """Removes the ready entries that the next step should record, and returns them as one merged entry.
 
-        Also returns the future that the caller must complete once a step has stored the rows.
+        Entries after the last one with rows are left for a later step. Also returns a future, which the
+        caller must complete once the step has stored the rows.
         """
         with self._lock:
             ends = [number for number, entry in enumerate(self._ready, 1) if entry.ends_step]
@@ -297,10 +306,11 @@ class Journal:
             return taken, self._stored if ends else None
 
     def _mark_written(self, id: str, is_finished: bool) -> None:
-        """Marks a node's writes as received.
+        """Marks a node's writes as received, by removing the node from `_unwritten`.
 
-        An interrupted node is recorded only when the graph stops. If the node has effects, it therefore stays
-        in `_unwritten`, which keeps the task from being parked. A node without effects can safely run again.
+        The task is not parked while any node is in `_unwritten`. An interrupted node is recorded only when
+        the graph stops. If running it again would repeat work (`has_effects`), it therefore stays in
+        `_unwritten`.
         """
         for node in list(self._unwritten.values()):
             if id in node.lineage and (is_finished or not node.has_effects):
@@ -333,8 +343,8 @@ class Journal:
             self._view.forget(set(output.keys).difference(*remaining_keys))
             self._buffered.pop(call, None)
             if output.parts:
-                # Queue the withdrawal ahead of the deferred entries. Their step would otherwise make the
-                # reply permanent.
+                # Queue the withdrawal of the reply ahead of the deferred entries. If a step recorded those
+                # entries first, it would make the reply permanent in the stream.
                 self._ready.append(JournalEntry(withdrawn=[output]))
                 self._on_change()
             if self._streaming == call:

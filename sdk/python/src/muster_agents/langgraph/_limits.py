@@ -17,7 +17,7 @@ from ._records import Row
 
 # The channels in which LangChain's middleware counts towards a `run_limit`. Checkpoints do not store them.
 _COUNTERS = ("run_model_call_count", "run_tool_call_count")
-# LangGraph applies the writes with this id to a checkpoint as it loads it.
+# A special task id. When LangGraph loads a checkpoint, it immediately applies any writes that have this id.
 _NO_TASK = "00000000-0000-0000-0000-000000000000"
 
 
@@ -26,10 +26,10 @@ def counters_in(update: Any) -> Object:
 
 
 class _RecursionLimit(int):
-    """A recursion limit that subtracts `used` the first time that it is added to a number.
+    """A recursion limit that is reduced by `used`, but only the first time that it is added to a number.
 
-    A resuming graph adds the limit to its step number once, and so gets the reduced limit. Its subgraphs use
-    the same object later, and get the full limit.
+    When a graph resumes, LangGraph computes `step + limit` once. That first addition gets the reduced limit.
+    The graph's subgraphs use the same object later, and get the full limit.
     """
 
     used = 0
@@ -59,9 +59,10 @@ class UsedLimits:
         self._counters.pop(ns, None)
 
     def restore(self, config: RunnableConfig, saved: CheckpointTuple) -> CheckpointTuple:
-        """Applies the used counts to a graph that is loading its checkpoint.
+        """Reduces a resuming graph's limits by what earlier attempts have used.
 
-        The graph passes its own `config`, and reads the recursion limit from it afterwards.
+        This changes `config` in place. That works because the graph reads its recursion limit from `config`
+        only after loading the checkpoint.
         """
         if "recursion_limit" not in config:
             return saved

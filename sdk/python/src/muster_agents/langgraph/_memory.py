@@ -76,7 +76,8 @@ class Memory:
         if self._name is not None:
             self._saved_state = await self._task.state(self._name)
 
-        # A replay reads the turns too, because its records have only placeholders for their files.
+        # Read the conversation's turns even in a replay. The records contain only placeholders for files, so
+        # the files must be loaded from the turns.
         if self._reads_conversation:
             after = self.upto if self._has_earlier_messages else None
             self._turns = await read_turns(self._task._attempt, self._files.attachments, after=after)
@@ -166,14 +167,21 @@ def _is_answer(message: Any) -> bool:
 
 
 def _collects_messages(graph: Graph) -> bool:
-    """Returns whether the state accumulates messages, in a channel with a reducer or in an entrypoint's `previous`."""
+    """Returns whether the graph's state keeps earlier messages.
+
+    A state graph does so if its `messages` channel has a reducer. An entrypoint does so if it has a
+    `previous` parameter.
+    """
     if channel := graph.channels.get("messages"):
         return not isinstance(channel, LastValue | EphemeralValue | AnyValue)
     return any("previous" in getattr(node.bound, "func_accepts", ()) for node in graph.nodes.values())
 
 
 def _open_calls(state: Any) -> list[str | None]:
-    """Returns the ids of the last message's tool calls that have no result, as after a denied `interrupt_before`."""
+    """Returns the ids of the last AI message's tool calls that have no result.
+
+    For example, calls get no result if a person refuses to continue at an `interrupt_before`.
+    """
     answered = set()
     for _, message in reversed(messages_in(state)):
         if not isinstance(message, ToolMessage):

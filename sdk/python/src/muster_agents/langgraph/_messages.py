@@ -35,7 +35,7 @@ def id_of(item: Any) -> str | None:
 
 
 def messages_in(value: Any) -> list[tuple[Any, BaseMessage]]:
-    """Returns each message both unchanged and as a LangChain object.
+    """Returns a pair for each message in the value: the original item, and the item as a LangChain message.
 
     A message without an id is skipped if it precedes the last user message, because it then belongs to an
     earlier turn.
@@ -45,7 +45,8 @@ def messages_in(value: Any) -> list[tuple[Any, BaseMessage]]:
     for item in reversed(list(items_in(value))):
         if is_earlier and not id_of(item):
             continue
-        # A graph's own data may only look like a message.
+        # Skip an item that cannot be converted. It is probably the graph's own data, which only looks like a
+        # message.
         with suppress(ValueError, KeyError, TypeError, NotImplementedError):
             [message] = convert_to_messages([item])
             found.append((item, message))

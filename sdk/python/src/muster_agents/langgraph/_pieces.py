@@ -59,7 +59,11 @@ class Pieces:
         return added
 
     def needed_by(self, ids: Iterable[str]) -> list[str]:
-        """Returns the pieces that these ids need, oldest first, so that a later state starts with the same bytes."""
+        """Returns the pieces that are needed to read the values with these ids.
+
+        The pieces are sorted oldest first, so that each turn's saved state begins with the same bytes as the
+        previous one.
+        """
         needed = set()
         pending = list(ids)
         while pending:
@@ -76,8 +80,8 @@ class Pieces:
         if not items or not data.endswith(b"".join(items)):
             items = _slices_of(data)
             is_msgpack = False
-        # The header contains the length, which changes as a list grows. It is therefore joined last, outside
-        # the chain of items.
+        # Join the items first, and add the header last. The header contains the list's length, so it changes
+        # whenever the list grows. This way, the pieces for the earlier items stay the same.
         header = data[: len(data) - sum(map(len, items))]
         body = functools.reduce(self._join, (self.add(item, is_msgpack) for item in _grouped(items)))
         return self._join(self.add(header, False), body)

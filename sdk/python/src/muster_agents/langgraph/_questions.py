@@ -41,7 +41,11 @@ class Questions:
                 return await self.ask_plainly(value, interrupt.id, schema)
 
     async def ask_legacy(self, value: Any) -> Any:
-        """Replays a question from an older release. It has no id, so its record key depends on who was asked."""
+        """Replays a question that an older release asked.
+
+        That release gave questions no id, and their record keys depend on who was asked. The replay must
+        therefore ask the same respondent.
+        """
         respondent: Respondent = "client" if formerly_asked_client.get() else self.to
         return await replace(self, to=respondent).ask_plainly(value)
 
@@ -60,7 +64,10 @@ class Questions:
         )
 
     def _schema_allows_approval(self, schema: Object | None) -> bool:
-        """Like `_can_be_approval`, for a single call's request, whose allowed decisions are only in its schema."""
+        """Returns whether a request about a single tool call can become a yes-or-no approval.
+
+        Such a request lists its allowed decisions only in its response schema.
+        """
         decisions = (schema or {}).get("discriminator", {}).get("mapping", {})
         return self._can_be_approval([{"allowed_decisions": decisions}])
 

@@ -58,6 +58,7 @@ class StepResult(SavedRows, total=False):
 
 
 class GraphState(SavedRows, SavedState, total=False):
-    # The ids of the tool calls without a result, and of the turns whose messages a middleware has blocked.
+    # `open` has the ids of the tool calls that have no result. `blocked` has the ids of the turns whose
+    # messages a middleware has blocked.
     open: list[str | None]
     blocked: list[str]

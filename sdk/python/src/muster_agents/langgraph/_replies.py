@@ -101,8 +101,9 @@ class ReplyCheck:
         truncated = [call for call in calls if call["args"] and not _is_json(call["args"])]
         if reply.tool_calls and finish_reason_of(reply) in _TRUNCATION_REASONS:
             last = reply.tool_calls[-1]
-            # The cache stores a truncated call with the JSON that LangChain completed. The original cannot be
-            # checked, so treat a cached last call as truncated.
+            # When LangChain caches a truncated call, it stores the JSON with the missing end filled in. There
+            # is then no way to tell whether the call was complete, so treat the last call of a cached reply
+            # as truncated.
             if not last["args"] or is_from_cache(reply):
                 truncated.append(tool_call_chunk(name=last["name"], args="", id=last["id"]))
         return truncated
@@ -121,8 +122,9 @@ class ModelFailures:
         is_truncated_output = is_output_error and self.last_reason in _TRUNCATION_REASONS
         if is_refusal or (is_truncated_output and not isinstance(error, Retry)):
             make_fatal(error)
-        # `with_fallbacks` raises the first model's error. If the last model failed only temporarily, the task
-        # should be tried again even if the first error is permanent.
+        # If all models of `with_fallbacks` fail, LangChain raises the first model's error. That error may be
+        # permanent although the last model's error was temporary. Skip `decide_retry` in that case, so that
+        # the task is tried again.
         elif self.errors and (is_permanent(self.errors[-1]) or not is_permanent(error)):
             decide_retry(error, lambda cause: cause in self.errors)
 

@@ -34,7 +34,8 @@ from ._records import Row, SavedRows
 Writes = Sequence[tuple[str, Any]]
 
 _BY_REFERENCE = "muster"
-# The version of the initial values from which a saved delta channel is rebuilt. No real channel has this version.
+# A delta channel is stored as an initial value plus the later writes. This is the version under which the
+# initial value is saved. No real channel has this version.
 _SEED_VERSION = "0"
 
 
@@ -161,7 +162,11 @@ class Saver(InMemorySaver):
             table[path[-1]] = value
 
     def compact(self) -> SavedRows:
-        """Returns what a later turn needs: the latest checkpoints of the graph and of subgraphs with memory."""
+        """Returns the state to save for the next turn.
+
+        It has the graph's latest checkpoint, and the latest checkpoint of each subgraph that keeps its state
+        between runs.
+        """
         reader = copy.copy(self)
         reader.serde = replace(self.values, is_lazy=True)
         reader.listener = None
@@ -180,8 +185,9 @@ class Saver(InMemorySaver):
         parent = _address(self.thread, ns)
         counted = saved.metadata.get("counters_since_delta_snapshot", {})
         if saved.parent_config and (deltas := sorted(counted.keys() - checkpoint["channel_values"].keys())):
-            # A delta channel consists of an earlier value and the writes since then. All of them go into one
-            # synthetic parent checkpoint.
+            # LangGraph rebuilds a delta channel from an earlier value and the writes since then, which are
+            # spread over earlier checkpoints. Those checkpoints are not saved, so collect the value and the
+            # writes in one artificial parent checkpoint.
             histories = self.get_delta_channel_history(config=saved.config, channels=deltas)
             seeds = {name: history["seed"] for name, history in histories.items() if "seed" in history}
             ancestor = checkpoint.copy()
@@ -259,7 +265,10 @@ def _address(thread: str, ns: str, checkpoint_id: str | None = None) -> Runnable
 
 
 def _is_transcript(value: Any) -> bool:
-    """Returns whether a value comes from a `TranscriptChannel`, whose classes are private and not in every version."""
+    """Returns whether a value comes from LangGraph's `TranscriptChannel`.
+
+    `isinstance` is not used, because the classes of these values are private, and some versions lack them.
+    """
     return isinstance(value, tuple) and hasattr(value, "transcript_id")
 
 

@@ -44,7 +44,11 @@ class SteeringInbox:
         self._by_node: dict[str, list[MessagePart]] = {}
 
     async def take(self, node_id: str) -> HumanMessage | None:
-        """A node that runs again, after an error or an interrupt, also gets the messages of its earlier run."""
+        """Returns the new steering messages as one user message, or None if there are none.
+
+        A node may run again after an error or an interrupt. It then also gets the messages that its earlier
+        run took.
+        """
         if new := await reserve_messages(self._attempt):
             self._by_node.setdefault(node_id, []).extend(new)
         parts = self._by_node.get(node_id, [])

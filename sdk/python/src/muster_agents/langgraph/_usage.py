@@ -103,7 +103,8 @@ class GraphUsage:
         self._blocked_nodes: set[str] = set()
         self._released = Notifier()
         self._next_check_at = 0.0
-        # Whether only blocked nodes were running at the last check.
+        # Whether the previous check found the graph stuck: only blocked nodes were left, but the task could
+        # not be parked without losing work.
         self._was_idle = False
 
     def report(self, request: ModelRequest, result: LLMResult | None) -> None:
@@ -161,10 +162,10 @@ class GraphUsage:
             self._report_error = error
 
     async def _check_blocked_nodes(self, journal: Journal) -> None:
-        """Releases the blocked nodes if the budget allows.
+        """Lets the blocked nodes begin if the budget allows.
 
-        The nodes are also released if nothing else is running and parking would lose work. The graph then
-        runs on until it can be parked safely.
+        They may also begin without budget if the graph is stuck. This happens if nothing else is running, but
+        parking the task would lose work. The graph then continues until the task can be parked safely.
         """
         may_continue = not self._attempt.stop.is_draining and await has_budget_capacity(self._attempt)
         is_idle = journal.is_idle_except(self._blocked_nodes) and not journal.can_resume_at(

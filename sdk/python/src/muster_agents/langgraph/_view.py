@@ -46,7 +46,8 @@ class Output:
     parts: list[WorkerPart] = field(default_factory=list)
     # The keys that identify the shown messages and texts.
     keys: list[str] = field(default_factory=list)
-    # For each tool call id, the hash of the call's name and arguments, or None once the call has a result.
+    # Maps the id of each unanswered tool call to a hash of its name and arguments. The value becomes None
+    # once the call has a result.
     calls: dict[str, str | None] = field(default_factory=dict)
     # For each node id, the text that the node has written, or None once the node has finished.
     texts: dict[str, str | None] = field(default_factory=dict)
@@ -103,7 +104,11 @@ class View:
             self.unfinished_texts[node] = self.unfinished_texts.get(node, "") + text
 
     def mark_known(self, state: Any) -> None:
-        """Marks the messages in a state as known, because a subgraph also returns the messages that it was given."""
+        """Marks the messages in a state as known, so that they are not streamed as new output.
+
+        A subgraph returns its input messages along with its new ones, and only the new ones should be
+        streamed.
+        """
         if isinstance(state, Mapping):
             state = [state.get(channel) for channel in (*_SHOWN_CHANNELS, _PREVIOUS)]
         for item in items_in(state):
@@ -113,7 +118,7 @@ class View:
                 self._known_objects[id(item)] = item
 
     def reply_output(self, message: BaseMessage, was_streamed: bool) -> Output:
-        """Returns the remaining output of a model call that has ended and is not private."""
+        """Returns the output that still has to be written after a public model call has ended."""
         parts: list[WorkerPart] = []
         if self.streams:
             if not was_streamed:
@@ -147,7 +152,11 @@ class View:
         return output
 
     def withheld(self, result: Any) -> tuple[str, list[WorkerPart]]:
-        """Returns the text and other parts of the new messages in the graph's result, unless they were streamed."""
+        """Returns the answer that was held back because streaming is off, as its text and its other parts.
+
+        The answer consists of the new AI messages in the graph's result. If streaming is on, both values are
+        empty.
+        """
         answers = [
             message
             for _, message in messages_in(result)
@@ -170,7 +179,7 @@ class View:
 
     def _answer_output(self, message: AIMessage, is_reply: bool) -> Output:
         output = Output(keys=self._mark_shown(_key_of(message)))
-        # A node may copy a model's text into a message of its own.
+        # Skip text that was already streamed. A node may have copied a model's reply into a new message.
         if self.streams and not is_reply and f"text {digest(str(message.text))}" not in self._shown_keys:
             output.parts += content_parts(message, Phases()) + _parts_after_text(message)
         for call in message.tool_calls:

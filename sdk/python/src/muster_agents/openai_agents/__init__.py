@@ -40,7 +40,8 @@ from ._unsupported import refuse_agents, refuse_options
 
 __all__ = ["ModelUsage", "run"]
 
-# Another try would replay the same guardrail verdict or the same turns, so these errors are fatal.
+# These errors fail the task without another try. Another try would replay the recorded model responses and
+# guardrail results, and would raise the same error.
 _FATAL_ERRORS = (
     InputGuardrailTripwireTriggered,
     MaxTurnsExceeded,
@@ -48,7 +49,8 @@ _FATAL_ERRORS = (
     ToolInputGuardrailTripwireTriggered,
     ToolOutputGuardrailTripwireTriggered,
 )
-# Only the SDK's error message shows that a response reached the token limit, or that the provider rejected it.
+# An error is also fatal if its message contains one of these texts. They mean that a response reached the
+# token limit, or that the provider rejected the request. The SDK reports these cases only in the message.
 _FATAL_MESSAGES = ("`response.incomplete`", "finish_reason='length'", *PERMANENT_CODES)
 
 
@@ -111,7 +113,8 @@ async def run(
         decide_retry(error, lambda cause: isinstance(cause, OpenAIError))
         raise
     finally:
-        # The SDK closes only a provider that it has made itself.
+        # Close the model provider unless it came from the caller. The SDK does not close a provider that it
+        # receives in a config.
         if not isinstance(run_config, RunConfig) and "model_provider" not in (run_config or {}):
             await config.model_provider.aclose()
 

@@ -21,7 +21,11 @@ Guardrail = TypeVar("Guardrail")
 
 
 def recorded_guardrails(steps: Steps, guardrails: list[Guardrail] | None) -> list[Guardrail]:
-    """Makes each guardrail a step, because a guardrail often asks a model, which might decide otherwise in a replay."""
+    """Wraps each guardrail so that it runs as a step.
+
+    A guardrail often asks a model. Without a recorded result, it could reach a different decision in a
+    replay.
+    """
     return [_recorded_guardrail(steps, guardrail, index) for index, guardrail in enumerate(guardrails or [])]
 
 
@@ -67,7 +71,8 @@ async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwar
         [argument for argument in (*args, *kwargs.values()) if isinstance(argument, Agent | list)]
     )
     await call_maybe_async(hook, *args, **kwargs)
-    # If the hooks are a dataclass, the snapshot reaches them through their agent. They may change their own fields.
+    # Ignore changes below an agent's `hooks` attribute, because a hooks object may change its own fields. The
+    # snapshot includes those fields if the hooks object is a dataclass.
     if any("hooks" not in path[:-1] for _, path, _ in before.changes()):
         raise Fatal(
             f"the {label} changed one of its arguments (an agent or a list). A replay skips hooks, so "

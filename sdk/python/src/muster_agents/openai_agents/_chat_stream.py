@@ -37,7 +37,8 @@ def observing() -> Iterator[ObservedResponse]:
     try:
         yield observed
     finally:
-        # The garbage collector closes an abandoned coroutine in another context.
+        # `reset` fails if the garbage collector closes the caller's coroutine, because that happens in
+        # another context.
         with suppress(ValueError):
             _current.reset(token)
 
@@ -52,7 +53,8 @@ async def _chunks(stream: AsyncIterator[Any], observed: ObservedResponse) -> Asy
 
 def _handle_observed_stream(cls: Any, response: Any, stream: Any, *args: Any, **options: Any) -> Any:
     if observed := _current.get():
-        # The SDK itself only requires a finish reason from OpenAI's own servers.
+        # Require a finish reason from every server, so that a stream that breaks off is an error. By default,
+        # the SDK requires one only from OpenAI's own servers.
         stream = _chunks(stream, observed)
         options = {**options, "require_finish_reason": True}
     return _handle_stream(cls, response, stream, *args, **options)

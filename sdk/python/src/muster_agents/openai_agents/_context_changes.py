@@ -23,10 +23,10 @@ _PATHS_MAX = 8
 
 
 def _members(value: Any, is_root: bool) -> dict[Any, Any] | None:
-    """Returns a value's members, or None if the value is not inspected.
+    """Returns a value's members, or None if changes inside the value are not tracked.
 
-    Instances of plain classes are not inspected, except for the root, because they may be clients that tasks
-    share.
+    An instance of a plain class is tracked only if it is the context object itself (`is_root`). Any other
+    instance may be a client that several tasks share.
     """
     if isinstance(value, dict):
         return dict(value)
@@ -105,8 +105,8 @@ def apply(context: Any, change: Change) -> None:
     elif action == "delete":
         vars(owner).pop(key, None)
     elif isinstance(present := getattr(owner, key, None), set) and isinstance(value, set):
-        # Update the set in place. The step may have done the same, and a frozen dataclass allows nothing
-        # else.
+        # Update the set in place, because the original step may have done so. The attribute of a frozen
+        # dataclass could not be replaced anyway.
         present.intersection_update(value)
         present.update(value)
     else:

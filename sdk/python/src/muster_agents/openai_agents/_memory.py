@@ -82,7 +82,10 @@ class Memory:
         return self._agent
 
     def continue_response(self) -> str | None:
-        """Returns the id of the response for OpenAI to continue. The input then omits the items up to that response."""
+        """Returns the id of the saved response that OpenAI should continue from.
+
+        OpenAI already has the items up to that response, so after this call they are left out of the input.
+        """
         self._sent_count = self._state.get("sent", 0)
         return self._state.get("response_id")
 
@@ -120,7 +123,10 @@ class Memory:
         self._save_items(state, items, self._name)
 
     def save_without_message(self) -> None:
-        """Saves the memory without a rejected message, in case the handler catches the guardrail's error."""
+        """Saves the memory, but leaves out the user message that an input guardrail has just rejected.
+
+        This matters if the handler catches the guardrail's error and completes the turn.
+        """
         if self._name is not None:
             added = self._items_of(_without_rejected(self._turns, is_last_rejected=True))
             if added[-1:] == [{"role": "user", "content": NO_MESSAGE}]:
@@ -136,7 +142,8 @@ class Memory:
         history = History.of(turns, bool(self._task._attempt.replay.records.legacy_keys))
         exchanges = history.exchanges(self._accepts_file)
         calls = [call for exchange in exchanges for call in exchange.calls]
-        # If two calls had the same id, the SDK would send only one of them.
+        # Give a call a new id if a saved call already has its id. Otherwise the SDK would send only one of
+        # the two calls.
         saved_ids = {item.get("call_id") for item in self._items}
         used_ids = saved_ids | {call.id for call in calls}
         unused = (id for number in itertools.count() if (id := f"call{number:05}") not in used_ids)
@@ -182,7 +189,8 @@ def _exchange_items(exchange: Exchange) -> Iterator[Any]:
     elif not exchange.calls:
         yield {"role": exchange.role, "content": text}
     elif text:
-        # For chat completions, the SDK only merges a message in this format with the calls that follow it.
+        # Use the full format of an output message. When the SDK converts items for chat completions, it
+        # attaches the following tool calls only to a message in this format.
         content = [{"type": "output_text", "text": text, "annotations": []}]
         yield {"type": "message", "role": "assistant", "status": "completed", "content": content}
 

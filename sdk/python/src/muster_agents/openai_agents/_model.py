@@ -126,7 +126,8 @@ class RecordedModel(Model):
 
     async def _request_streamed(self, request: Object, observed: ObservedResponse) -> Object:
         view = self._view
-        # The run continues, so the withheld text was not the final answer, and can be written now.
+        # The previous response's text may have been held back, in case a guardrail rejected it as the final
+        # answer. The run has continued, so that text was not the final answer. Write it now.
         await self._write([{"type": "text", "text": view.withheld_text}, *view.withheld_parts])
         response, items = await self._read_stream(request, observed)
         billed = observed.usage
@@ -171,7 +172,8 @@ class RecordedModel(Model):
         phases = Phases()
 
         async for event in self._open_stream(request):
-            # The chunks of a chat completion have more details than the SDK's copy of their usage.
+            # Use the event's usage only as a fallback. For a chat completion, the usage was already read from
+            # the raw chunks, which have more details.
             if not (observed.finish_reason and observed.usage):
                 observed.update(openai_usage(getattr(getattr(event, "response", None), "usage", None)))
             if event.type == "response.output_item.added":
@@ -187,7 +189,8 @@ class RecordedModel(Model):
 
         if not response:
             raise RuntimeError(NO_FINISH_REASON)
-        # Some servers do not repeat the items at the end.
+        # Some servers leave `output` empty in the final response. Use the items that were streamed in that
+        # case.
         return response, response.output or items
 
     def _open_stream(self, request: Object) -> AsyncIterator[TResponseStreamEvent]:

@@ -48,7 +48,8 @@ from ._unsupported import STORE_OPTIONS, handoff_target
 from ._usage import MeteringHooks
 from ._view import View, arguments_of
 
-# The calling recorder, while an agent that is used as a tool begins its run.
+# When an agent is used as a tool, this is the recorder of the run that calls the tool. It is set only while
+# the inner agent's run is being started.
 _calling_recorder: ContextVar["Recorder | None"] = ContextVar("muster_calling_recorder", default=None)
 
 
@@ -138,7 +139,8 @@ class Recorder:
         return Recorder(steps, self._approver, options.get("run_config") or self._config, is_nested=True)
 
     def _recorded_options(self, options: Object) -> Object:
-        # A model name stays a name, because the SDK derives the default settings from it.
+        # If the model is given by name, keep the name, because the SDK derives its default settings from it.
+        # `RecordedProvider` wraps the model when the SDK looks the name up.
         config = dataclasses.replace(
             self._config,
             model=self._recorded_model(self._config.model),
@@ -168,7 +170,8 @@ class Recorder:
 
     async def _approve(self, item: ToolApprovalItem) -> tuple[bool, str | None]:
         if self.original_of(item.agent) is item.agent:
-            # The nested run is a single step, so a replay could not continue it after the approval.
+            # This agent runs unrecorded, inside the single step of the tool that called it. A replay could
+            # not continue its run after an approval.
             raise self.steps.fatal(
                 f"the tool {item.name} needs approval, but some options of as_tool() prevent Muster from waiting"
                 " for approvals. Remove these options from "
@@ -233,7 +236,8 @@ class Recorder:
 
         async def invoke(context: RunContextWrapper[Any], arguments: str) -> Agent[Any]:
             if not target:
-                # An agent cannot be stored in a record, so a replay has to run the choice again.
+                # This handoff chooses its agent at run time. An agent cannot be stored in a record, so the
+                # function is not a step, and a replay calls it again.
                 return self._recorded_agent(await original.on_invoke_handoff(context, arguments))
             await self.steps.callback(f"handoff {original.tool_name}", invoke_as_step)(context, arguments)
             return self._recorded_agent(target)
@@ -251,9 +255,10 @@ class Recorder:
             return await tool.on_invoke_tool(context, arguments)
 
     def _began_unrecorded(self) -> bool:
-        """Returns whether an older release began the current call of an agent that is used as a tool.
+        """Returns whether the current tool call was begun by an older release, and so must stay unrecorded.
 
-        Older releases ran such a call as one step, and did not record its model requests.
+        If a tool ran another agent, older releases treated the whole call as one step. They did not record
+        that agent's model requests.
         """
         attempt = self.steps.task._attempt
         inside = (
@@ -263,7 +268,11 @@ class Recorder:
 
 
 class _RecordingRunner(AgentRunner):
-    """Records an agent that is used as a tool. Only the SDK's default runner can intercept that agent's run."""
+    """Intercepts the run of an agent that is used as a tool, so that the run is recorded.
+
+    The SDK starts such a run itself. The only way to intercept it is to replace the SDK's default runner with
+    this class.
+    """
 
     def __init__(self, inner: AgentRunner) -> None:
         self._inner = inner
@@ -276,8 +285,9 @@ class _RecordingRunner(AgentRunner):
     async def run(self, starting_agent: Agent[Any], input: Any, **options: Any) -> RunResult:
         caller = _calling_recorder.get()
         with _called_by(None):
-            # These options store the history outside Muster, and a replay would add to that history twice. A
-            # run with these options is therefore not recorded, and runs entirely inside the tool's step.
+            # `STORE_OPTIONS` make the SDK store the history outside Muster, and a replay would add to that
+            # history twice. A run with such an option is therefore not recorded. It runs entirely inside the
+            # tool's step.
             if not caller or any(options.get(name) is not None for name in STORE_OPTIONS):
                 return await self._inner.run(starting_agent, input, **_metered(options))
             recorder = caller.nested(starting_agent, options)
@@ -287,13 +297,18 @@ class _RecordingRunner(AgentRunner):
         return self._inner.run_sync(*args, **options)
 
     def run_streamed(self, *args: Any, **options: Any) -> Any:
-        # The streamed run inherits this context, but the runs inside it do not belong to an agent tool.
+        # Clear the calling recorder, because the streamed run would inherit it. Any run started inside the
+        # streamed run would then be mistaken for the caller's agent tool.
         with _called_by(None):
             return self._inner.run_streamed(*args, **_metered(options))
 
 
 def _metered(options: Object) -> Object:
-    """Adds usage counting to a run that begins inside a recorded run, but has no steps that count its requests."""
+    """Returns the options with hooks that count the run's model usage.
+
+    This is for an unrecorded run that begins inside a recorded one, such as `Runner.run` in a guardrail. For
+    any other run, the options are returned unchanged.
+    """
     meter = current_meter.get(None)
     config = options.get("run_config")
     is_recorded = isinstance(getattr(config, "model_provider", None), RecordedProvider)

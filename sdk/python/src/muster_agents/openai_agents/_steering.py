@@ -27,7 +27,10 @@ def _identity(item: Any) -> object:
 
 
 class _Anchor(NamedTuple):
-    """The item that a message follows. An index is not enough, because a handoff's filter may remove items."""
+    """Identifies the input item after which a steering message is inserted.
+
+    An index is not enough, because a handoff's filter may remove earlier items.
+    """
 
     identity: object
     # How many equal items come before it.
@@ -68,7 +71,10 @@ class Steering:
         self.context: RunContextWrapper[Any] = RunContextWrapper(None)
 
     def configure(self, first: Agent[Any], options: Object) -> RunConfig:
-        """Returns the run's configuration with a filter that adds the messages before the application's own filter."""
+        """Returns the run's configuration, with an input filter that adds steering messages to each request.
+
+        If the application has its own input filter, that filter runs afterwards and sees the messages.
+        """
         config: RunConfig = options["run_config"]
         sends_only_new_items = any(options.get(name) for name in _SERVER_HISTORY_OPTIONS)
 
@@ -96,7 +102,11 @@ class Steering:
         return dataclasses.replace(config, call_model_input_filter=add_messages)
 
     def insert_messages(self, items: list[Any], fallback: int) -> list[Any]:
-        """Returns the items with all messages so far. A message whose anchor is gone moves to the index `fallback`."""
+        """Returns the items with all steering messages inserted.
+
+        Each message goes after the item that it originally followed. If that item was removed, the message
+        goes to the index `fallback`.
+        """
         by_index: defaultdict[int, list[Any]] = defaultdict(list)
         index = 0
         for message in self._messages:

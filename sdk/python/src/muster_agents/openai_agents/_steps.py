@@ -69,7 +69,8 @@ class Steps:
             )
 
         self.last_error: Exception | None = None
-        # The SDK passes most errors to the model as text. These errors must end the run and the runs of its callers.
+        # The fatal errors of this run's steps. The SDK passes most errors to the model as text, so these are
+        # kept here and raised again. The list is shared with the calling run, which must end too.
         self._fatal_errors: list[Fatal] = caller._fatal_errors if caller else []
         context = context.context if isinstance(context, RunContextWrapper) else context
         self._context = None if isinstance(context, Task) or self.began_in_checkpoint else context
@@ -139,7 +140,11 @@ class Steps:
         return recorded
 
     async def _await_recorded_changes(self) -> None:
-        """Waits until recorded parallel steps are replayed, so that their changes cannot overwrite this step's."""
+        """Waits until the replay has passed the parallel steps that are already recorded.
+
+        Replaying a step applies its recorded changes to the context object. If that happened later, it could
+        overwrite the changes of a new step.
+        """
         if self._context is not None:
             await self.task._attempt.changed.until(
                 lambda: self._scope.last_order >= self._last_recorded_order, _REPLAY_SECONDS_MAX

@@ -125,7 +125,8 @@ class Tools:
         extras: Object = {}
 
         async def execute() -> Any:
-            # Counting in a copy separates this call's requests from those of parallel calls.
+            # Give this call its own copy of the usage counter. Its requests can then be told apart from those
+            # of parallel calls.
             before = _copy_of(shared_usage)
             context.usage = _copy_of(shared_usage)
             try:
@@ -140,7 +141,7 @@ class Tools:
                 extras["has_failed"] = True
 
             if not is_recordable(output):
-                # This is what the SDK would send to the model.
+                # The output cannot be stored, so convert it in the same way as the SDK would for the model.
                 output = as_json(output) if tool.output_json_schema else str(output)
             if tool.tool_output_guardrails or view.may_reject_results:
                 extras["is_withheld"] = True

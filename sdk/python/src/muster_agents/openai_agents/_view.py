@@ -19,7 +19,8 @@ from .._shared.parts import ToolResultPart, WorkerPart
 from .._shared.values import Object, as_text
 from ._steps import Steps, as_json
 
-# The types of the calls that the application runs or approves, with a display name for types that have no name.
+# The types of the tool calls that the application runs or approves. The value is the name to display if such
+# a call has no name of its own.
 _CALL_TYPES = {
     "function_call": "",
     "custom_tool_call": "",
@@ -41,7 +42,8 @@ class View:
         self.is_hidden = is_hidden
         self._steps = steps
         self._task = steps.task
-        # The agent of the latest request, and whether a guardrail or an error handler may still reject its answer.
+        # `_agent` is the agent that made the latest model request. `may_reject` says whether a guardrail or
+        # an error handler may still reject that agent's answer.
         self._agent: Agent[Any] | None = None
         self.may_reject = False
         # The last response's text, if it was not streamed because it might be rejected.
@@ -152,7 +154,10 @@ def _result_part(call: str, output: Any) -> ToolResultPart:
 
 
 def _without_file_data(output: Any) -> Any:
-    """Removes a file's base64, which may lack the `data:` prefix and media type that `without_files` looks for."""
+    """Removes the base64 content of the files in a tool's output.
+
+    `without_files` may miss this content, because it can lack both a `data:` prefix and a media type.
+    """
     if isinstance(output, list):
         return [_without_file_data(item) for item in output]
     if isinstance(output, dict) and output.get("type") in ("file", "input_file"):

@@ -13,9 +13,9 @@ from typing import Any
 from pydantic_ai import RunContext, RunUsage
 from pydantic_ai.durable_exec import CallToolResult
 
-# pydantic-ai's own durable engines record calls with these private functions. The public interface to them,
-# `BaseDurabilityCapability`, rejects toolsets without an id and unregistered models, and does not record a
-# run's own toolsets.
+# pydantic-ai's own durable execution engines use these private functions to record calls. The public
+# alternative, `BaseDurabilityCapability`, is too limited. It rejects toolsets without an id and unregistered
+# models, and it does not record toolsets that are passed to a run.
 from pydantic_ai.durable_exec._toolset import (
     apply_unit_side_effects,
     guard_run_context,
@@ -31,7 +31,8 @@ from ._usage import counting_delegates
 
 Work = Callable[[RunContext[Any]], Awaitable[Any]]
 
-# The words that pydantic-ai uses in its errors about what a function may not do with its context.
+# pydantic-ai raises an error if a recorded function misuses its context. These are the words that the error
+# message uses for Muster's concepts.
 _NOUNS = {"unit_noun": "step", "container_noun": "handler"}
 
 
@@ -59,12 +60,14 @@ class RecordedCall:
         ctx = self._ctx
         before = self._changes.digests()
         usage = copy(ctx.usage)
-        # Counting in a copy separates the usage of the function's own agents from that of parallel tools.
+        # Give the function its own copy of the usage counter. The usage of any agents that it runs can then
+        # be told apart from that of parallel tools.
         step_context = guard_run_context(replace(ctx, usage=copy(usage)), **_NOUNS)
 
         try:
             async with counting_delegates(step_context.usage):
-                # Only this second guard rejects `submit_output`.
+                # `guard_run_context` above does not stop the function from calling `submit_output`, so this
+                # second guard is needed.
                 with guarding_run_context(step_context, **_NOUNS):
                     result = await record_tool_call_result(self._work(step_context))
         except Exception:
@@ -81,7 +84,10 @@ class RecordedCall:
     async def finish(
         self, recorded: StepResult, on_result: Callable[[CallToolResult], None] = lambda _: None
     ) -> Any:
-        """Applies the recorded effects, also in a replay, and returns or raises as the function did."""
+        """Applies the recorded usage and side effects to the run. This also happens in a replay.
+
+        Then returns the function's recorded result, or raises its recorded error.
+        """
         if not self._has_run:
             self._changes.check_replay(recorded)
         if "usage" in recorded:

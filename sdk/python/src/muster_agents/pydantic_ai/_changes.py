@@ -19,7 +19,8 @@ from ._steps import StepResult, Steps
 class ChangeDetector:
     steps: Steps
     ctx: RunContext[Any]
-    # The texts for error messages: what the step runs, and how to avoid the change.
+    # These texts go into error messages. `subject` names what the step runs, such as a tool. `advice` says
+    # how to avoid the change.
     subject: str
     advice: str
 

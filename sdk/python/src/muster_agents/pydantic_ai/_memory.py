@@ -53,7 +53,8 @@ def save_messages(task: Task, name: str, messages: list[ai.ModelMessage], files:
         )
         task.keep({}, name)
     else:
-        # Aliases are used, because that is how the model receives a tool's result.
+        # Use the fields' aliases as names. The model received tool results with those names, so the saved
+        # copy must match.
         text = ai.ModelMessagesTypeAdapter.dump_json(files.stripped(messages), by_alias=True)
         task.keep({"upto": task.id, "messages": displayable(json.loads(text)), **files.state_fields()}, name)
 

@@ -155,7 +155,8 @@ class _RecordedModel(WrapperModel):
             )
 
         if response.finish_reason == "length":
-            # If the agent rejects this response, another try would only reach the same limit.
+            # The response reached the token limit. If the agent rejects it, do not ask the model again in
+            # another try, because it would reach the same limit.
             self._steps.mark_unrepeatable()
         view.is_response_shown = recorded["shown"]
         if recorded["shown"]:

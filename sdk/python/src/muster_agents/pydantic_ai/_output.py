@@ -42,8 +42,8 @@ class RecordOutput(AbstractCapability[Any]):
         output: Any,
         handler: WrapOutputProcessHandler,
     ) -> Any:
-        # No step is needed if there is no function to run, or if an older release, which had no such step,
-        # recorded the model's response.
+        # Run the handler without a step if the agent has no output function or validators. Also do so if an
+        # older release recorded the model's response, because that release had no such step.
         if self.steps.is_legacy_response or not (output_context.has_function or self.view.has_validators):
             return await handler(output)
 

@@ -36,8 +36,8 @@ from ._calls import RecordedCall
 from ._changes import ChangeDetector
 from ._steps import Codec, Steps
 
-# To wait for a long time, Muster cancels the handler and replays it later. That also cancels anything that a
-# capability runs in the background, which `_suspends_by_ending_run` tells pydantic-ai.
+# `_suspends_by_ending_run` tells pydantic-ai that a long wait ends the run. Muster cancels the handler and
+# replays it later, which also cancels any background work of a capability (plugin).
 _ENGINE = DurabilityEngineSpec(
     engine_name="Muster",
     durable_unit_noun="step",
@@ -45,7 +45,8 @@ _ENGINE = DurabilityEngineSpec(
     _suspends_by_ending_run=True,
 )
 
-# How many runs of each identity have begun in a handler, or in one try of a step.
+# Counts the agent runs that have begun in a handler or step. Runs are counted separately for each try of the
+# step, and for each identity (a hash of the agent's name, memory name and prompt).
 _run_counts: WeakKeyDictionary[Scope, Counter[tuple[int, str]]] = WeakKeyDictionary()
 
 
@@ -68,7 +69,11 @@ class RecordRun(AbstractCapability[Any]):
         return conversation_id_from_run_id(run_id)
 
     def _prepare_run_context(self, ctx: RunContext[Any]) -> None:
-        """pydantic-ai calls this before all hooks, and looks for a `@durable_operation` in `_durable_operations`."""
+        """Checks the run's capabilities (plugins), and makes their `@durable_operation` methods run as steps.
+
+        pydantic-ai calls this method before any hook. It later looks up each operation in
+        `ctx._durable_operations`.
+        """
         assert ctx.root_capability and ctx._durable_operations is not None
         for capability in leaf_capabilities(ctx.root_capability):
             operations = _operations_of(capability)
@@ -128,7 +133,8 @@ class RecordRun(AbstractCapability[Any]):
 
 def _operations_of(capability: AbstractCapability[Any]) -> dict[str, CapabilityMethodDeclaration]:
     declaring = operation_capability(capability)
-    # The only operation of `HandleDeferredToolCalls` is for a handler that takes a token, which is rejected anyway.
+    # Skip `HandleDeferredToolCalls`. Its only durable operation is for handlers that take a token, and this
+    # integration rejects such handlers anyway.
     if isinstance(declaring, HandleDeferredToolCalls) or not _declares_durable_operations(type(declaring)):
         return {}
     return collect_capability_operations(declaring)
@@ -137,7 +143,8 @@ def _operations_of(capability: AbstractCapability[Any]) -> dict[str, CapabilityM
 def _unsupported_reasons(
     capability: AbstractCapability[Any], operations: dict[str, CapabilityMethodDeclaration]
 ) -> Iterator[str]:
-    # Other engines must rebuild a model for each request. Muster's replay only needs the recorded response.
+    # Allow `ModelFromCredentials`, although pydantic-ai reports it as unsupported. Other engines must rebuild
+    # the model for each request, but Muster's replay only needs the recorded response.
     if not isinstance(capability, ModelFromCredentials):
         reason = capability.durable_unsupported_reason(_ENGINE)
         if reason:

@@ -31,7 +31,7 @@ class StepResult(TypedDict, total=False):
     tools: list[str]
     # For a tool or another function.
     result: Any
-    # For an output function, which has at most one of these.
+    # The outcome of an output function. At most one of these three fields is set.
     value: RecordChanges
     feedback: Any
     error: Any
@@ -47,7 +47,8 @@ class Codec:
 
     def dump(self, value: Any) -> Any:
         try:
-            # Aliases are used, because that is how the model receives a tool's result.
+            # Use the fields' aliases as names. The model receives tool results with those names, so the
+            # recorded copy must match.
             return json.loads(self._adapter.dump_json([value], by_alias=True))[0]
         except PydanticSerializationError as error:
             raise Fatal(f"a result must be JSON: {error}") from None
@@ -109,7 +110,11 @@ class Steps:
         return any(record.get("name") == "model" and "digest" not in record for record in records)
 
     def mark_unrepeatable(self) -> None:
-        """Marks the earlier steps as not repeatable, because asking the model again would repeat an effect."""
+        """Keeps the next try from running the earlier steps again.
+
+        Call this after something with a side effect has happened. If the model were asked again, it could
+        cause that side effect a second time.
+        """
         self._repeatable.clear()
 
     def reject_responses(self, error: Exception) -> None:

@@ -48,7 +48,8 @@ class WatchedStream:
         response = self.response()
         classes = [cls for cls in type(self.events).__mro__ if _PROVIDERS.match(cls.__module__)]
         if any(cls.__name__ == "OpenAIStreamedResponse" for cls in classes):
-            # This class makes up a `finish_reason` if the server has sent none.
+            # This class invents a `finish_reason` if the server has sent none. Read its private flag to learn
+            # whether the server really sent one.
             has_reason = getattr(
                 self.events, "_has_finish_reason", response.finish_reason == "content_filter"
             )

@@ -56,7 +56,8 @@ class RecordTools(AbstractCapability[Any]):
         return _RecordedToolset(toolset, self.steps, self.view, set())
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
-        # A node that already has results belongs to the response of an earlier run.
+        # Show the model's response only if its tool calls have no results yet. If they have results, the
+        # response comes from an earlier run that deferred those calls.
         if isinstance(node, CallToolsNode) and node.tool_call_results is None:
             await self.view.show_response(node.model_response, list(ctx.tools.values()))
         return node
@@ -92,7 +93,8 @@ class RecordTools(AbstractCapability[Any]):
 class _RecordedToolset(WrapperToolset[Any]):
     steps: Steps
     view: View
-    # The values of pydantic-ai's `run_step` in which a tool with `durable=False` may have changed `deps`.
+    # The `run_step` numbers in which the agent called a tool with `durable=False`. Such a tool is not a step,
+    # and may have changed `deps` while a recorded tool was running.
     with_plain_calls: set[int]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
@@ -160,7 +162,11 @@ def _value_or_error(result: CallToolResult) -> Any:
 
 
 def _outcome_of(value: Any) -> Object:
-    """Returns the fields of a `tool_result` part, or none if the call is still open or a hook may handle the error."""
+    """Returns the `output` or `error` field for a `tool_result` part.
+
+    Returns an empty dict if the call has no final result yet. That is the case if it needs approval, is
+    deferred, or has a validation error that a hook may still handle.
+    """
     if isinstance(value, ApprovalRequired | CallDeferred | ValidationError):
         return {}
     if isinstance(value, Exception):

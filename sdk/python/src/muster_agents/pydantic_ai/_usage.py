@@ -83,7 +83,10 @@ async def report_request(
 
 @asynccontextmanager
 async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
-    """Counts the usage of delegates. Use it around a function that may pass `usage` to `agent.run`."""
+    """Reports the usage of other agents that a function runs directly (delegates).
+
+    Use it around a function that may pass `usage` to `agent.run`.
+    """
     delegated = _DelegatedUsage(usage, copy(usage))
     token = _delegated.set(delegated)
     try:
@@ -96,7 +99,10 @@ async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
 
 @contextmanager
 def counted_by_steps(options: Object) -> Iterator[Object]:
-    """Yields the options for a run that counts its own requests, so that the enclosing tool does not count them too."""
+    """Yields the options for a run that reports its own usage.
+
+    If a tool has started the run, this keeps the tool from reporting the same usage a second time.
+    """
     delegated = _delegated.get()
     if not delegated or options.get("usage") is not delegated.usage:
         yield options

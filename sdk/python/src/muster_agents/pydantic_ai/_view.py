@@ -55,7 +55,10 @@ _REDACTED = "[Not shown]"
 
 class View:
     def __init__(self, steps: Steps, agent: Agent[Any, Any], output_type: Any, is_private: bool) -> None:
-        """For a private run, readers see only the tool calls, because they may have to approve them."""
+        """If `is_private` is true, the run's text is not streamed.
+
+        Its tool calls are still streamed, because a person may have to approve them.
+        """
         self._steps = steps
         self._task = steps.task
         self._is_private = is_private
@@ -67,12 +70,13 @@ class View:
         self._may_change_response = False
         self._may_change_output = False
         self._may_change_results = False
-        # Whether the step of the last request has written its response.
+        # Whether the latest model response was already written to the stream, during the step that requested
+        # it.
         self.is_response_shown = False
         # The text of the last response, if the agent has yet to accept it.
         self._withheld_text = ""
         self._withheld_parts: list[WorkerPart] = []
-        # The shown calls that have no result yet, each with whether readers may see its result.
+        # Maps the id of each streamed tool call that has no result yet to whether readers may see its result.
         self._open_calls: dict[str, bool] = {}
 
     def inspect_hooks(self, root: AbstractCapability[Any] | None) -> None:
@@ -110,7 +114,8 @@ class View:
         await self._write_result(id, outcome)
         return True
 
-    # These methods run after such a step, and therefore in a replay too.
+    # The methods below run after the step of a request or a tool has ended. They are outside the step, so
+    # they also run in a replay.
 
     def mark_calls_shown(self, response: ai.ModelResponse, tools: Sequence[ToolDefinition]) -> None:
         self._open_calls |= {
@@ -144,7 +149,11 @@ class View:
         self.mark_result_shown(id)
 
     async def show_results(self, results: Iterable[ai.ToolReturnPart]) -> None:
-        """Shows the results that no tool's step has written, such as that of a call with invalid arguments."""
+        """Writes the tool results that are not in the stream yet.
+
+        A tool's step normally writes its own result. But some calls never reach that step, such as a call
+        with invalid arguments.
+        """
 
         async def write() -> None:
             for result in missing:

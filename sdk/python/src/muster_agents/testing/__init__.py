@@ -383,7 +383,8 @@ class TestServer:
 
         due_at = schedule["next_times"][0]
         self._skip_until(timestamp_ms(due_at), parked)
-        # The newest run may be a later one, because a schedule with a short interval may have run again.
+        # Look for the run that was due at `due_at`. It may not be the newest run, because a schedule with a
+        # short interval may already have run again.
         runs = [run for run in self.client.get_schedule(name, user=user)["runs"] if run["due_at"] == due_at]
         if not runs:
             raise AssertionError(
@@ -519,7 +520,11 @@ def _describe(task: TaskRow) -> str:
 
 
 def _comparable(outcome: Outcome) -> Outcome:
-    """Removes what differs between tasks: the sequence numbers and ids of parts, and where steps have split a text."""
+    """Removes the details that differ between two runs of the same task, so that their outcomes can be
+    compared.
+
+    These are the parts' sequence numbers and ids, and the points at which steps have split a text.
+    """
     parts: list[Any] = []
     parents: dict[str, int] = {}
     for part in outcome.parts:

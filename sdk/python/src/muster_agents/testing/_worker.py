@@ -32,11 +32,13 @@ class Controls:
         # The worker crashes at the commit that reduces this counter to 0.
         self.countdown = 0
         self.crashed_at = ""
-        # For each task that is parked until a time or a retry, when it wakes.
+        # Maps a task id to the time at which the task wakes. It covers tasks that wait for a timer or for
+        # their next try.
         self.wakes_ms: dict[str, int] = {}
         # For each parked task, the names of the events that it waits for.
         self.awaited_events: dict[str, list[str]] = {}
-        # The task id of each claim so far, and the API key of the worker that last claimed each task.
+        # `claims` has one task id for each claim so far. `worker_keys` maps each task id to the API key of
+        # the worker that last claimed it.
         self.claims: list[str] = []
         self.worker_keys: dict[str, str] = {}
         # The lock is needed because each worker has its own thread.
@@ -45,7 +47,9 @@ class Controls:
         self._timeouts_ms: dict[tuple[str, str], int] = {}
 
     def record_wake_conditions(self, payload: Frame) -> None:
-        """Reads from a worker's request when its task will wake by itself, and which events it waits for."""
+        """Notes when a task will wake by itself and which events it waits for. Both are read from a request
+        that the worker sends.
+        """
         task = payload["task_id"]
         self.awaited_events[task] = list(payload.get("events") or ())
         if expires_ms := payload.get("expires_ms"):
@@ -135,7 +139,10 @@ class _TestConsumer(Consumer):
         await super().send(action, payload)
 
     async def _crash(self, payload: Frame) -> None:
-        """Drops the commit and ends the attempt. The release simulates the expiry of a dead worker's claim."""
+        """Simulates a crash: discards the request in `payload`, and ends the attempt.
+
+        The task is then released to the queue, as if the claim of a dead worker had expired.
+        """
         attempt = self._attempt_by_task_id[payload["task_id"]]
         records = [record for record in payload.get("records", []) if record["kind"] != "handler"]
         location = f"the {records[-1]['kind']} {records[-1]['name']!r}" if records else "the end"
