@@ -16,7 +16,7 @@ import type { Link } from "./link.js";
 export class AskError extends Error {
   override name = "AskError";
 
-  /** @param retry Whether asking again may work later. An interrupted call may have run all the same. */
+  /** @param retry Whether a later retry may succeed. An interrupted call may already have run, so a retry can run it twice. */
   constructor(
     message: string,
     readonly retry: boolean,
