@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use crate::ports::environment::Environment;
 
-/// A run that takes longer than this does not reset the backlog to zero, because more data has
-/// expired while it was running.
+/// A run normally resets the backlog to zero when it ends. A run that takes longer than this does
+/// not, because more data has expired while it was running.
 const LONG_RUN_MS: u64 = 60_000;
 
 /// A kind of data that expires.

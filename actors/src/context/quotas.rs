@@ -53,8 +53,9 @@ struct CachedUsage {
     /// Whether this node's last count found the quota to be full, and nothing has been deleted
     /// since.
     is_counted_full: bool,
-    /// The bytes that this node has flushed since its last count. The writes that these bytes stand
-    /// for may not be committed yet.
+    /// The bytes that this node has added to the store's total since it last counted the owner's
+    /// rows. A write is added to the total before it commits, so some of these bytes may not be
+    /// stored yet.
     recent_bytes: u64,
     /// Held while the owner's usage is read or counted for a request.
     refreshing: Arc<tokio::sync::Mutex<()>>,
@@ -273,9 +274,9 @@ impl Quotas {
         }
 
         let mut count_result = self.count(owner, CountReason::BeforeRefusal).await;
-        // If a periodic count finished while our count was running, the store has discarded our
-        // result. The periodic result may still include deleted data. So if our count found free
-        // space but the total still says full, count again.
+        // Count again if our count found free space, but the total still says that the quota is
+        // full. That happens if a periodic count finished while ours was running. The store then
+        // keeps the periodic result, which may still include deleted data.
         let has_capacity = self.usage.with(&owner, |usage| usage.is_counted_full) == Some(false);
         if count_result.is_ok() && has_capacity && self.limit_if_reached(owner).is_some() {
             count_result = self.count(owner, CountReason::BeforeRefusal).await;
@@ -336,9 +337,9 @@ impl Quotas {
             .unwrap_or(0);
 
         let counted_bytes = self.store.count_bytes(owner).await?;
-        // A write is added to the estimate before it commits, so the count may have missed recent
-        // writes. A periodic count therefore keeps up to `recent_bytes` of the estimate. A count
-        // that decides on a rejection uses only the counted bytes, because the owner may just have
+        // The count may have missed recent writes that are not committed yet. A periodic count
+        // therefore keeps the estimate, if it is at most `recent_bytes` above the counted size. A
+        // count before a rejection uses only the counted size, because the owner may just have
         // deleted the recent data.
         let bytes = match reason {
             CountReason::Periodic => usage_before

@@ -12,8 +12,8 @@ use crate::ports::store::{Store, StoreResult};
 pub struct UpgradeGate {
     store: Arc<dyn Store>,
     is_single_node: bool,
-    /// One bit for each feature. A bit stays set, because an older node cannot start once the
-    /// upgrade is finalized.
+    /// The features that are known to be allowed, with one bit for each. A bit is never cleared,
+    /// because an older node cannot start once the upgrade is finalized.
     allowed_features: AtomicU64,
 }
 

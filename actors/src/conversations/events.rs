@@ -124,8 +124,9 @@ impl Conversations {
         let next = |follower: Option<ConversationFollower>| async {
             let mut follower = follower?;
             let event = match follower.next().await {
-                // Version 0 makes a client that reconnects start from the beginning, in case a new
-                // conversation has been created with the same name.
+                // The conversation was deleted. Report version 0, so that a client that reconnects
+                // reads from the beginning. By then, a new conversation may have been created with
+                // the same name.
                 Err(StoreError::NotFound) => ConversationEvent {
                     name: DELETED_EVENT,
                     version: 0,
@@ -150,7 +151,7 @@ struct ConversationFollower {
     id: ConversationId,
     is_end_user: bool,
     file_format: InlineFileFormat,
-    /// The version of the last event, counting the events in `missed`.
+    /// The conversation's version as of the newest event that was sent or is waiting in `missed`.
     version: u64,
     /// Distinguishes this conversation from a later one with the same name.
     created_at: Option<Timestamp>,
@@ -220,8 +221,8 @@ impl ConversationFollower {
         let Some(conversation) =
             found.filter(|found| self.created_at.is_none_or(|at| at == found.created_at))
         else {
-            // A conversation that has not been created yet is no error. One that this follower has
-            // seen before must have been deleted.
+            // The conversation does not exist. That is no error if it has not been created yet. If
+            // this follower has seen the conversation before, it must have been deleted.
             return if self.version == 0 && self.created_at.is_none() {
                 Ok(())
             } else {
@@ -258,7 +259,8 @@ impl ConversationFollower {
             _ => conversation.version,
         };
 
-        // Later changes arrive as announcements, or with the next page.
+        // Drop the turns that changed after `last_version`. The follower gets those changes later,
+        // from an announcement or from the next page.
         turns.retain(|turn| turn.version <= last_version);
         self.missed.extend(
             turns

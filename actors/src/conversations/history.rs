@@ -150,8 +150,8 @@ impl Conversations {
             && is_last_page
             && window.repeats_system_messages()
         {
-            // The window cuts off the first turn, so copy that turn's system messages to the oldest
-            // returned turn.
+            // The requested history does not reach back to the conversation's first turn, which
+            // holds the system messages. Copy those messages to the oldest turn that is returned.
             let first_id = self.store().first_turn(oldest.id).await?;
             let first = self.context.store.task(first_id).await?;
             let context = TurnInput::from_task(&requester.visible_task(first)).context;
@@ -215,9 +215,9 @@ impl Conversations {
         }
     }
 
-    /// Returns a task's output for a protocol endpoint. The output is read from the chunks as long
-    /// as they exist, so that a client that connects late gets the same parts as a client that was
-    /// connected from the start.
+    /// Returns a task's output for a protocol endpoint. The output is built from the task's chunks,
+    /// unless they have expired. A client that connects late thus gets the same parts as a client
+    /// that was connected from the start.
     pub async fn output(
         &self,
         requester: TaskRequester<'_>,
@@ -368,7 +368,8 @@ impl Conversations {
         Ok(TurnView::from_task(&turn.task, turn.siblings).with_parts(folded))
     }
 
-    /// Folds all chunks of a task. Also returns whether the chunks still exist.
+    /// Combines all of a task's chunks into complete parts. Also returns `false` if some chunks
+    /// have already been deleted.
     async fn fold_all(&self, task: &Task, fold: PartFolder) -> Result<(PartFolder, bool), Refusal> {
         let (mut fold, has_all_chunks) = self.streams.fold(task, fold).await?;
         // Add the user's corrections (steering messages) that the handler never read, so that they

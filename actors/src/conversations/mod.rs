@@ -117,8 +117,8 @@ impl Conversations {
         Ok(patched)
     }
 
-    /// Cancels the open turns, and returns their ids. A turn that the backend started is not
-    /// cancelled while it is still waiting behind another turn, because the user cannot see it yet.
+    /// Cancels the open turns that the user can see, and returns their ids. The user cannot see a
+    /// turn that the backend started while that turn is still queued behind another one.
     pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let conversation = self.get(id).await?;
         self.cancel_all(
@@ -222,9 +222,9 @@ impl Conversations {
         Ok(self.files.delete_released(vec![client]).await?)
     }
 
-    /// Removes an ended turn from its conversation. Removing the last turn deletes the
-    /// conversation. If the conversation has open turns, this removes nothing and returns their
-    /// ids.
+    /// Removes an ended turn from its conversation. If it was the only turn, the conversation is
+    /// deleted. If the conversation has open turns, nothing is removed, and the ids of the open
+    /// turns are returned.
     pub(crate) async fn remove_turn(
         &self,
         id: ConversationId,

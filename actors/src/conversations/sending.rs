@@ -375,8 +375,9 @@ impl Conversations {
         Ok((turn, admitted.ok().flatten()))
     }
 
-    /// Loads the turn that the request regenerates or edits. A REST request specifies only the
-    /// preceding turn, so the replaced turn is then the one that follows it.
+    /// Loads the turn that the request regenerates or edits. A REST request does not name that
+    /// turn, but the turn before it (`previous_task_id`). In that case, this loads the turn that
+    /// follows the named one.
     async fn replaced_turn(
         &self,
         id: ConversationId,

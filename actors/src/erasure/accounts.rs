@@ -84,8 +84,8 @@ impl Erasure {
             self.delete_apps(*user).await?;
         }
 
-        // The classes of hosted agents that a user's agents created have been transferred to the
-        // user. One query for the user's account therefore finds all classes.
+        // Find the account's classes of hosted agents. For a user, one query is enough, because the
+        // classes that the user's agents created have been transferred to the user.
         let classes = store.classes_of(subject.account()).await?;
         let deletions = classes
             .into_iter()
@@ -159,8 +159,9 @@ impl Erasure {
             .await;
 
         if let Err(refusal) = released {
-            // The release can fail because disabling the account has already taken the task from
-            // its worker. Report the error only if the task has not changed.
+            // The account has been disabled, which may already have taken the task away from its
+            // worker. The release then fails, but is no longer needed. Report the error only if the
+            // task has not changed.
             let current = self.core.store.task_without_input(task.id).await?;
             if current.updated_at == task.updated_at {
                 return Err(refusal);

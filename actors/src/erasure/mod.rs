@@ -171,8 +171,9 @@ impl Erasure {
 
     async fn run(&self, subject: &ErasureSubject) -> Result<ErasedCounts, Refusal> {
         let _permit = self.permits.acquire().await;
-        // The stored responses of idempotent requests may contain erased data. Index those that
-        // older releases have stored, so that they can be erased too.
+        // The server stores its responses to idempotent requests, and they may contain the data to
+        // erase. An index is used to find them. First add the responses that older releases stored
+        // to that index.
         self.core.store.index_responses().await?;
         let mut erased = ErasureProgress::default();
         let mut schedules = 0;

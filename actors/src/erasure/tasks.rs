@@ -76,8 +76,9 @@ impl Erasure {
             require_no_open_tasks(&open_turns)?;
         }
 
-        // The stored responses of idempotent requests may contain the task. Index those that older
-        // releases have stored, so that they can be erased too.
+        // The server stores its responses to idempotent requests, and they may contain the task. An
+        // index is used to find them. First add the responses that older releases stored to that
+        // index.
         self.core.store.index_responses().await?;
         self.erase_tasks(TaskSelection::One(task.id), &mut ErasureProgress::default())
             .await?;

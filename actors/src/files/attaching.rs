@@ -75,9 +75,9 @@ pub async fn attach(
     }
 }
 
-/// Attaches the files that a worker's `file` part or output refers to. This does nothing if the
-/// task has ended or the agent has never worked on it, because the worker's write will then be
-/// rejected anyway.
+/// Attaches to a task the files that a worker's output or `file` part refers to. This does nothing
+/// if the task has ended, or if the worker has never worked on the task. In both cases, the
+/// worker's output will be rejected anyway.
 pub async fn attach_output(
     context: &Context,
     worker: AgentId,

@@ -60,8 +60,9 @@ impl Files {
 
     /// Converts the files of a turn's message and context to the requested format.
     ///
-    /// Files are inlined up to the maximum size of a task's input. Earlier releases stored files
-    /// inside the input, so every turn that they would have accepted can be inlined completely.
+    /// The total size of the inlined files is limited to the maximum size of a task's input. That
+    /// is enough for any turn that earlier releases accepted, because they stored the files inside
+    /// the input.
     async fn format_attachments(
         &self,
         message: &mut Option<Json>,

@@ -74,9 +74,9 @@ impl DealWaits {
             // The deal is still open, but its task has ended or its time is up, so end the deal.
             if due.result.is_none() && (due.has_task_ended || ends_at <= now) {
                 self.end_deal(due.wait).await?;
-                // Normally, ending the deal has incremented its revision, so the write below has no
-                // effect. The revision is unchanged only if the deal no longer exists, because it
-                // was erased with an agent. The write then records that result.
+                // This write matters only if the deal no longer exists, because it was erased
+                // together with an agent. In every other case, ending the deal has incremented the
+                // row's revision, and the write has no effect.
                 return Ok(store
                     .set_deal_result(
                         deal,
@@ -103,8 +103,8 @@ impl DealWaits {
         result
     }
 
-    /// Ends a vote, or rejects a negotiation. A deal that is past its deadline expires in the usual
-    /// way.
+    /// Ends a vote, or rejects a negotiation. If the deal's deadline has already passed, the deal
+    /// is marked as expired instead.
     async fn end_deal(&self, wait: DealWait) -> Result<(), Refusal> {
         use ErrorCode::{NotFound, SessionExpired, SessionNotOpen};
         let ended = match wait.deal {

@@ -70,7 +70,8 @@ impl Environment {
         let mut bytes: IdEntropy = self.random();
         let counter = self.id_counter.fetch_add(1, Ordering::Relaxed) % (1 << COUNTER_BITS);
 
-        // An id uses the low 12 bits of the first two bytes and the low 6 bits of the third.
+        // Write the 26-bit counter to the bits that an id keeps. The top 12 bits of the counter go
+        // into the first two bytes, and the other 14 bits into the next two.
         let [_, _, low_bits @ ..] = (counter & 0x3FFF).to_be_bytes();
         let [_, _, high_bits @ ..] = (counter >> 14).to_be_bytes();
         bytes[..2].copy_from_slice(&high_bits);

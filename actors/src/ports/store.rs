@@ -365,10 +365,9 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn credential(&self, id: CredentialId) -> StoreResult<StoredCredential>;
     /// Lists an owner's credentials, including revoked ones.
     async fn credentials_of(&self, owner: CredentialOwner) -> StoreResult<Vec<StoredCredential>>;
-    /// Lists the credentials that were revoked since `at`, oldest first. `after` continues a
-    /// previous page: among credentials that were revoked exactly at `at`, only later ids are
-    /// listed. A caller that polls should let its time ranges overlap, to allow for clock skew and
-    /// slow commits.
+    /// Lists the credentials that were revoked at or after the time `at`, oldest first. To get the
+    /// next page, pass the last entry's time as `at` and its id as `after`. A caller that polls
+    /// should let its time ranges overlap, to allow for clock skew and slow commits.
     async fn credentials_ended_since(
         &self,
         at: Timestamp,
@@ -379,8 +378,8 @@ pub trait AccountStore: Send + Sync + 'static {
     /// revoked ids, including those of app keys.
     ///
     /// Revoking an agent's key also revokes its sessions and the keys that it issued, recursively.
-    /// For a user's token, the derived credentials are revoked only if `include_derived` is set,
-    /// because the token may have registered many agents.
+    /// Revoking a user's token does this only if `include_derived` is set. The token may have been
+    /// used to register many agents, which would all lose their keys.
     async fn revoke_credential(
         &self,
         owner: CredentialOwner,
@@ -569,9 +568,9 @@ pub trait Store:
     async fn check(&self, now: Timestamp) -> StoreResult<()>;
     /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>>;
-    /// Returns whether a new feature must stay disabled because of an older release that lacks it.
-    /// This is the case while the cluster can still be rolled back to that release, or if a node of
-    /// that release was running within the last minute.
+    /// Returns whether a new feature must stay disabled, because an older release does not support
+    /// it. The feature stays disabled while the cluster can still be rolled back to that release.
+    /// It also stays disabled if a node of that release was running within the last minute.
     async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool)
     -> StoreResult<bool>;
     /// Releases what this node no longer needs in a shared store. Call it twice a minute.

@@ -36,8 +36,9 @@ const CALL_BYTES_PER_AGENT: usize = 8 * 1024 * 1024;
 /// The maximum total size of all agents' pending requests.
 const CALL_BYTES_MAX: usize = 32 * CALL_BYTES_PER_AGENT;
 
-/// Returns how many bytes of its agent's quota a request uses. Even a tiny request counts as a
-/// minimum size, so that all of an agent's pending requests always fit in one batch.
+/// Returns how many bytes a request counts against its agent's quota. Small requests are rounded up
+/// to a minimum size. This limits the number of an agent's pending requests, so that they always
+/// fit in one batch.
 fn permit_bytes(bytes: usize) -> usize {
     bytes.max(CALL_BYTES_PER_AGENT / BATCH_MAX)
 }
@@ -73,7 +74,8 @@ impl TaskCalls {
     /// Queues an event for the dispatcher, which applies events in order. Waits for a permit, but
     /// not for the result.
     pub async fn submit(&self, task_id: TaskId, event: JobEvent, reply: Reply<AppliedEvent>) {
-        // The task's input counts too, because SQLite rewrites the task's entire row.
+        // Count the size of the task's input as part of the request, because SQLite rewrites the
+        // task's entire row on every update.
         let input_bytes = self
             .state
             .workers
@@ -195,9 +197,9 @@ impl TaskCalls {
     async fn check_wait(&self, task_id: TaskId, wait: &WaitRequest) -> Result<(), Refusal> {
         let context = &self.state.context;
 
-        // Call `require` even if this wait has no step records, because the call caches whether the
-        // cluster supports the feature. The dispatcher needs that cached result to decide whether
-        // it may move a task's older answers to their own table.
+        // Call `require` even if this wait has no step records, because the call has a side effect:
+        // it caches whether the cluster supports step records. The dispatcher reads that cached
+        // value before it moves a task's older answers to their own table.
         if let Err(refusal) = context.upgrades.require(Feature::StepRecords).await
             && wait.requires_step_record_support()
         {
@@ -208,8 +210,8 @@ impl TaskCalls {
             context.admit_step_records(task_id, writes).await?;
         }
 
-        // The ids need no check if `until_any` is set. In that case, an id that is not an open
-        // child simply wakes the task at once.
+        // Check that the ids belong to children of the task. Skip the check if the task waits for
+        // any one of several things (`until_any`). A wrong id then simply wakes the task at once.
         if let Some(child_ids) = &wait.children
             && wait.until_any.is_none()
         {
@@ -264,7 +266,8 @@ impl TaskCalls {
             // When a later attempt completes the task, discard any unfinished output of earlier
             // attempts, so that it does not become part of the result.
             let restarts_stream = attempt > 1 && matches!(action, WorkerAction::Complete(_));
-            // `is_last` marks this as a flush request. `resume` keeps the earlier attempts' output.
+            // Setting `is_last` makes the stream flush its pending chunks. If `resume` is true, the
+            // stream keeps the output of earlier attempts.
             let claim = ChunkClaim {
                 attempt,
                 resume: !restarts_stream,

@@ -43,8 +43,8 @@ pub(super) enum DispatcherCommand {
     AddTurn(Box<NewTurn>, Reply<AddedTurn>),
     /// Adds the copies of a realtime message, one for each consumer group, in a single batch.
     AddMessages(Vec<Job>, Reply<()>),
-    /// Makes the next batch check the rules' limit counters that are due. Jobs that a rule has been
-    /// holding back may then be able to run.
+    /// Asks the next batch to check whether the limits of rules have room again. If they do, the
+    /// jobs that those rules have held back can run.
     CheckDueCounters(Reply<()>),
     RegisterWorker(u64, Box<WorkerRegistration>),
     /// Sets a worker's slots, filters and lanes.
@@ -52,12 +52,12 @@ pub(super) enum DispatcherCommand {
     /// These agents have changed, so the lanes from which their workers may claim must be
     /// recomputed.
     RefreshAgents(Vec<CandidateAgent>),
-    /// The wait time of a worker's long-poll request is over. The request ends as soon as it is
-    /// certain that no task is available for it.
+    /// A worker's long-poll request has timed out. The request is answered as soon as the
+    /// dispatcher is sure that there is no task for the worker.
     StopWaiting(u64),
     UnregisterWorker(u64),
-    /// A worker's message was rejected before it was parsed, so its task is unknown. This records
-    /// the reason on all tasks that the worker has claimed.
+    /// A worker's message was rejected before it was parsed, so it is unknown which task the
+    /// message was about. This command records the reason on all tasks that the worker has claimed.
     RecordRejection(u64, String),
     /// A job was queued at this position of the lane.
     JobQueued(Lane, i64),

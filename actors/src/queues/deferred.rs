@@ -21,8 +21,9 @@ use super::worker_table::WorkerTable;
 
 /// The pause before a batch that contains only deferred commands.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);
-/// With this many deferred commands, the timeout is shortened. Each deferred command holds a
-/// permit, so this many commands could block all new tasks of one owner.
+/// Once this many commands are deferred, they time out sooner. Each deferred command occupies one
+/// of its owner's slots for pending submissions. This many commands could fill all slots, and block
+/// the owner's new tasks.
 const CROWDED_COMMAND_COUNT: usize = super::submissions::WAITING_PER_OWNER;
 
 #[derive(Default)]

@@ -62,7 +62,7 @@ struct PendingAdditions {
     children: VecDeque<(Job, TaskId, JobEvent, Reply<AppliedEvent>)>,
     messages: VecDeque<(Vec<Job>, Reply<()>)>,
     turns: VecDeque<(NewTurn, Reply<AddedTurn>)>,
-    /// The callers that wait for a batch to check the rules' limit counters that are due.
+    /// The callers that have sent `CheckDueCounters`, and are waiting for the reply.
     counter_checks: Vec<Reply<()>>,
 }
 

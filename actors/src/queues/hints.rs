@@ -108,8 +108,9 @@ impl QueueHints {
         for (lane, position) in message.queued {
             self.state
                 .send(DispatcherCommand::JobQueued(lane, position));
-            // `LANE_START` is used for tasks that are addressed to one agent. Only the other tasks
-            // are offered to the online agents.
+            // A task that is addressed to one agent is announced with the position `LANE_START`.
+            // Skip those tasks, because only tasks that any agent may claim are offered to the
+            // online agents.
             if position > LANE_START.0 {
                 self.lanes_to_offer.add(lane);
             }

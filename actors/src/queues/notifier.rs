@@ -39,9 +39,9 @@ pub fn revoked_payload(task_id: TaskId, attempt: u32, reason: ClaimEndReason) ->
     Json::from_value(&json!({ "task_id": task_id, "attempt": attempt, "reason": reason }))
 }
 
-/// Returns the metric label for a new task that this module must announce, or `None` if the code
-/// that submitted the task announces it. Children, turns, cleanups and scheduled tasks are
-/// announced here, because only the batch knows whether they were added.
+/// Returns the metric label for a new task, if this module must announce the task. That applies to
+/// children, turns, cleanups and scheduled tasks, because only the batch knows whether they were
+/// added. Returns `None` for other tasks, which the submitting code announces.
 fn new_task_label(task: &Task) -> Option<&'static str> {
     let is_retry = task
         .queue
@@ -156,10 +156,10 @@ impl BatchNotifier {
     fn notify_effect(&self, job: &Job, task: &Task, effect: &JobEffect) {
         self.listener.task_changed(job, task, effect);
         match effect {
-            // The child has started, so wake its parent, which relays the child's output.
-            // `BudgetRaised` serves only as a wake-up signal here. The claim's transaction did not
-            // lock the parent, so the signal goes into a later batch. A lost signal only delays the
-            // relaying.
+            // The child has started, so wake its parent to relay the child's output. No budget was
+            // raised: the signal `BudgetRaised` is used only because it wakes a task. The signal
+            // goes into a later batch, because this batch did not lock the parent. If the signal is
+            // lost, the output is only relayed later.
             JobEffect::Claimed(_) if job.record().is_some_and(|record| record.wakes_parent) => {
                 if let Some(parent) = task.parent() {
                     self.state.send(DispatcherCommand::ApplyEvent(

@@ -16,8 +16,8 @@ use crate::context::Context;
 
 /// Minimum interval between recounts for an owner at its limit.
 const RECOUNT_INTERVAL_MS: u64 = 250;
-/// If the estimated spare capacity is below this number, the jobs are counted again. Counts miss
-/// the tasks that are still being stored, so the estimate is too imprecise this close to the limit.
+/// The jobs are counted again when fewer than this many seem to fit below the limit. A count misses
+/// the tasks that are still being stored, so the estimate is too imprecise that close to the limit.
 const ESTIMATED_CAPACITY_MIN: u64 = 128;
 /// How long a count is used before it expires.
 const COUNT_TTL_MS: u64 = 60_000;
@@ -43,9 +43,9 @@ impl OpenJobQuota {
             .retain(|_, estimate| !estimate.is_expired(now_ms));
     }
 
-    /// Decides whether an owner's jobs must be counted again, which is the case if the last count
-    /// has expired or `is_needed` returns true. If so, marks the count as begun and returns true.
-    /// The caller must then call [`Self::recount`].
+    /// Returns true if an owner's jobs must be counted again, because the last count has expired or
+    /// `is_needed` returns true. The count is then marked as begun, and the caller must call
+    /// [`Self::recount`].
     fn begin_count_if(
         &self,
         owner: [u8; 16],

@@ -33,8 +33,8 @@ impl SeparateBatches {
         self.apply_with_origin(batch, None)
     }
 
-    /// Like [`Self::apply`]. `origin` is the request to hire an agent, or the message that offers
-    /// it a task, which created the batch's child task. It is stored in the same transaction.
+    /// Like [`Self::apply`], but also stores `origin` in the same transaction. `origin` is the
+    /// hiring request or the handoff message that created the batch's child task.
     pub async fn apply_with_origin(
         &self,
         mut batch: Batch,
@@ -43,7 +43,8 @@ impl SeparateBatches {
         batch.now = self.state.now();
         batch.serving = self.state.serving();
         batch.limits = self.state.context.limits.clone();
-        // Pass the lowest known position (sort key) in each new job's lane (queue) to the store.
+        // Tell the store the lowest known position in the lane of each new job. A lane is a queue,
+        // and a position is a sort key within that queue.
         batch.min_positions = batch
             .added_jobs()
             .map(|job| {

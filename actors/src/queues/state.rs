@@ -72,8 +72,8 @@ impl QueueState {
         self.now().plus_ms(self.settings.grace_ms.into())
     }
 
-    /// Returns the current period in which workers have been able to reach this node without
-    /// interruption.
+    /// Returns the period since this node was last interrupted. Workers have been able to reach the
+    /// node for this whole period.
     pub fn serving(&self) -> ServingPeriod {
         let since = self
             .uptime

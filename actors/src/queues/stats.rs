@@ -201,8 +201,9 @@ impl QueueStats {
     async fn count_lane(&self, lane: Lane, task: &Task) -> Result<LaneStats, Refusal> {
         let min_position = {
             let workers = self.state.workers.lock();
-            // Skip the count if this node knows that the lane is empty. The planner may not have
-            // heard of the new task yet, so trust it only if that task has already been claimed.
+            // Skip counting in the store if the planner knows that the lane is empty. The planner
+            // may not know about the new task yet, so trust the planner only if a worker has
+            // already claimed that task.
             let is_empty = workers.claims.contains_key(&task.id) && workers.planner.is_empty(lane);
             (!is_empty).then(|| workers.planner.min_position(lane))
         };

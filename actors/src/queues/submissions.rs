@@ -84,7 +84,8 @@ impl From<Task> for Submission {
     }
 }
 
-/// A child that has been submitted. `F` is the future result of a shared batch.
+/// A child task that has been submitted to the store. If the child joined a shared batch, `F` is
+/// the future that yields the result.
 enum SubmittedChild<F> {
     InBatch(F),
     StoredAlone(Result<(), Refusal>),
@@ -291,8 +292,9 @@ impl Submissions {
             ));
             added.await
         } else {
-            // If a running task posts this turn, that task must still be open. Add a tick for it,
-            // which makes the batch lock and check the task.
+            // A running task can post a turn, but only while that task is still open. Add a `Tick`
+            // event for the posting task, which makes the batch lock that task and check its
+            // status.
             let events = turn
                 .poster
                 .map(|poster| (poster, JobEvent::Tick))
@@ -330,8 +332,8 @@ impl Submissions {
         {
             Err(StoreError::AlreadyExists) => {
                 match self.state.context.store.task_without_input(task.id).await {
-                    // The conflict was with another task's idempotency key, and not with this
-                    // task's id.
+                    // No task with this id is stored. The conflict must therefore have been with
+                    // another task that has the same idempotency key.
                     Err(StoreError::NotFound) => Err(StoreError::AlreadyExists),
                     found => found.map(|_| notify()),
                 }

@@ -44,9 +44,9 @@ const MIN_SWEEP_PAUSE: Duration = Duration::from_millis(20);
 /// after it has been in contact with the store for a while. With a single sweeping node, no claims
 /// would expire for some time after that node failed.
 const SWEEPING_NODES: usize = 3;
-/// How long any other node keeps sweeping after it last had workers or due work. Each time a node
-/// starts sweeping, it extends all claim timeouts, as it does after a restart. This period is long,
-/// so that nodes rarely stop and start again.
+/// How long a node keeps sweeping after it last had workers or due work. This does not apply to the
+/// nodes that always sweep. The period is long, because stopping and starting has a cost: a node
+/// extends all claim timeouts each time that it starts sweeping.
 const KEEP_SWEEPING_MS: u64 = 600_000;
 /// One in this many polls also looks for tasks that name their provider.
 const THOROUGH_EVERY: u64 = 5;
@@ -103,8 +103,9 @@ impl Sweeper {
                     None
                 };
 
-                // Start the minimum pause now, so that it runs concurrently with the wait below. It
-                // has usually expired by the time it is awaited, and then causes no extra wake-up.
+                // Start the timer for the minimum pause now, so that it runs during the wait below.
+                // The timer has usually expired when that wait ends, so awaiting it causes no extra
+                // wake-up.
                 let min_pause = tokio::time::sleep(MIN_SWEEP_PAUSE);
                 let woken =
                     tokio::time::timeout(pause.unwrap_or(SECOND), self.state.due_soon.notified())

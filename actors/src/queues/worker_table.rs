@@ -93,10 +93,10 @@ pub(super) struct LocalClaim {
     /// Set if the job may have crashed an earlier worker. The value limits how many such jobs one
     /// worker may run at once.
     suspect_limit: Option<u32>,
-    /// The highest load that the worker has had during this claim. If the worker crashes, this
-    /// shows whether it was also running other jobs that could have caused the crash. The load at
-    /// the end of the claim would be too low, because the worker's other claims may already have
-    /// ended in an earlier batch.
+    /// The highest number of jobs that the worker has run at once during this claim. If the worker
+    /// crashes, this shows whether another job could have caused the crash. The number at the end
+    /// of the claim could be too low, because an earlier batch may already have ended the worker's
+    /// other claims.
     peak_load: WorkerLoad,
 }
 
@@ -417,8 +417,9 @@ impl WorkerTable {
                 .is_some_and(|socket| socket.id == claim.worker_id)
             && attempt.is_none_or(|attempt| attempt == claim.attempt)
         {
-            // The worker passed the job on to another process (a host), and lost that process.
-            // Report the load as for a crashed worker.
+            // The worker ran the job in a separate process (a host), and that process has died.
+            // Treat this like a crash of the worker, and report how many jobs the worker was
+            // running.
             if let WorkerAction::HostLost(load) = action {
                 *load = claim.peak_load;
             }
@@ -478,9 +479,9 @@ impl WorkerTable {
                 .insert(agent, self.claim_counts.get(&agent).copied().unwrap_or(0));
         }
 
-        // This table does not track the claims that were made over HTTP, so its count for such an
-        // agent may be too low. Remove the count, which makes the store count the agent's claims
-        // itself.
+        // This table does not track claims that were made over HTTP. If an agent claims over HTTP,
+        // the table's count of its claims may be too low. Remove that count from the batch, so that
+        // the store counts the claims itself.
         for free in batch
             .workers
             .values()

@@ -162,8 +162,9 @@ impl WorkerHandle {
                 .all(|listed| listed.task_id != *task_id)
         });
 
-        // Release the claims on behalf of the agent, and not of this socket. A socket is not
-        // notified when it ends a claim itself, and here it needs that notification.
+        // Release the claims in the name of the agent, without naming this socket. The socket must
+        // be told that the claims have ended, and a socket is not told about the claims that it
+        // ends itself.
         let agent = ClaimCaller::from(self.agent).into();
         let release = WorkerAction::Release {
             delay_ms: Some(0),
@@ -188,8 +189,8 @@ impl WorkerHandle {
         Ok(lost_task_ids)
     }
 
-    /// Returns the reason why each of these claims was lost. A task is included only if it was
-    /// cancelled or has missed its deadline.
+    /// Returns the reasons why the claims on these tasks were lost. Only two reasons are reported:
+    /// a cancellation and a missed deadline. Other tasks are left out of the result.
     pub async fn revocation_reasons(
         &self,
         lost_task_ids: &[TaskId],

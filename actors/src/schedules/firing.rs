@@ -67,8 +67,8 @@ impl Schedules {
         let end_ms = environment.monotonic_ms() + SWEEP_MS_MAX;
         let mut pacer = Pacer::new(environment);
 
-        // If the previous sweep stopped partway, another pass from the start is needed to see all
-        // due schedules.
+        // If the previous sweep stopped partway, this sweep starts in the middle of the list. It
+        // then needs a second pass from the start, to see all due schedules.
         let mut needs_another_pass = cursor.is_some();
         while environment.monotonic_ms() < end_ms {
             let after = cursor.take();
@@ -98,10 +98,12 @@ impl Schedules {
         Ok(())
     }
 
-    /// Starts an overdue run of a debounced schedule, which has been postponed for as long as
-    /// allowed. Call this before the schedule is declared again. The periodic sweep might never
-    /// manage to start the run, because each new declaration invalidates the version that the sweep
-    /// has read.
+    /// Starts the run of a debounced schedule if the run may not be postponed any longer. Call this
+    /// before the schedule is declared again.
+    ///
+    /// The periodic sweep cannot be relied on for this. Each declaration changes the schedule's
+    /// version, which makes the sweep's update fail. With frequent declarations, the sweep might
+    /// never succeed.
     pub(super) async fn fire_overdue(&self, id: ScheduleId) -> Result<(), Refusal> {
         for _ in 0..OVERDUE_RUN_TRIES {
             let Some(stored) = if_found(self.store().schedule(id).await)? else {

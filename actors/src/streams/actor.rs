@@ -98,8 +98,8 @@ pub(super) struct State {
     task: Task,
     /// Whether `task` is stale, because the task has changed and could not be reloaded.
     is_outdated: bool,
-    /// The number of the attempt whose worker has said that it continues the earlier output instead
-    /// of restarting the stream. 0 means that no worker has said so.
+    /// The latest attempt whose worker has asked to continue the earlier output instead of
+    /// restarting the stream. 0 if no worker has asked for that.
     resuming: u32,
     /// The task's outcome, once the task has ended.
     ending: Option<TaskOutcome>,
@@ -470,8 +470,8 @@ impl State {
         self.count_bytes();
     }
 
-    /// Returns how much of the stream may stay in memory. Nothing may stay if the node is short of
-    /// memory.
+    /// Returns how much of the stream may stay in memory. The limits are zero if the node is short
+    /// of memory.
     fn retain(&self) -> LogMemoryLimits {
         let limits = &self.registry.context.limits;
         if self.registry.memory_is_short() {
@@ -538,8 +538,8 @@ impl State {
             None => self.registry.settings.idle_unload_ms,
         };
 
-        // On a follower, unsubscribe from the chunks if no reader is left, and repeat the request
-        // to follow the owner.
+        // These two calls affect only a follower. The first stops receiving chunks if no reader is
+        // left. The second repeats the request to follow the owner.
         self.mind_readers(myself);
         self.remind_owner(myself);
         if idle_ms < keep_ms || !self.end_if_unused(myself) {

@@ -45,7 +45,8 @@ pub(super) enum StreamCommand {
         bytes_max: usize,
         reply: oneshot::Sender<Result<StreamReadResult, Refusal>>,
     },
-    /// The result of appending chunks through `upto` under `epoch`.
+    /// The result of storing the chunks up to the seq `upto`. `epoch` is the ownership number with
+    /// which they were written.
     Stored {
         upto: u64,
         epoch: u64,
@@ -142,7 +143,7 @@ pub struct StreamReadResult {
     pub seq: u64,
     /// The last seq visible to readers, even if its chunk has been purged.
     pub last_seq: u64,
-    /// The first seq available to this read; 0 if there is none.
+    /// The first seq that this read could return, or 0 if there are no chunks.
     pub first_seq: u64,
     /// The stream's generation, which changes whenever the task continues after a database restore.
     /// It is 0 if that has never happened.

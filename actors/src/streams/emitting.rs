@@ -123,7 +123,8 @@ impl StreamService {
         ack.refuse(refusal);
     }
 
-    /// Milliseconds until the agent's and the stream's rate limits admit a chunk; 0 if they do now.
+    /// Returns how many milliseconds the agent must wait before the rate limits allow another
+    /// chunk, or 0 if it need not wait. Both the agent and the stream have a rate limit.
     #[must_use]
     pub fn chunk_wait_ms(&self, principal: &Principal, task: TaskId, now_ms: u64) -> u64 {
         let limits = &self.registry.context.limits;

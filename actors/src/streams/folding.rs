@@ -132,9 +132,9 @@ impl StreamService {
             return Err(limit.refusal(ErrorCode::StreamTooLarge));
         }
 
-        // Lost chunks are an error only for an ended task outside a conversation. For a turn, an
-        // error would make the whole conversation unusable, so the loss appears as a part instead.
-        // For an open task, a restart may still discard the lost chunks.
+        // Report lost chunks as an error only if the task has ended and is not a conversation turn.
+        // In a turn, the loss is shown as a part, because an error would make the whole
+        // conversation unusable. In an open task, a restart may still discard the lost chunks.
         if task.conversation_if_turn().is_none()
             && task.status.is_final()
             && fold.parts().iter().any(is_lost_chunk_marker)

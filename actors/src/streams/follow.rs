@@ -86,8 +86,9 @@ impl StreamService {
                 .await?
                 .ok_or(ErrorCode::NotFound)?;
             if identity.may_read_stream(&parties) {
-                // Access through an ancestor cannot be checked against this task's own agents
-                // later, so return `GRANTED`, which passes every such check.
+                // The reader's access is checked again later, but only against this task and not
+                // its ancestors. A reader that has access through an ancestor would fail that
+                // check. Such a reader gets `GRANTED`, which always passes.
                 return Ok(if task_or_ancestor == task {
                     identity
                 } else {

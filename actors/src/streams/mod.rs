@@ -350,8 +350,8 @@ impl StreamService {
         .await
     }
 
-    /// Records that `owner` now owns the agent `client`, and may therefore read the streams of that
-    /// agent's tasks. This updates the streams that are in memory.
+    /// Updates the streams in memory after the user `owner` has become the owner of the agent
+    /// `client`. That user may now read the streams of the agent's tasks.
     pub fn on_client_owner_changed(&self, client: AgentId, owner: UserId) {
         self.registry.unopened.clear();
         self.registry
@@ -520,9 +520,9 @@ impl StreamService {
     }
 
     /// Loads a stream and starts its actor. If this node has just created the task, the stream is
-    /// known to be empty, and needs no store call. Otherwise, a single node takes ownership at
-    /// once, whereas a cluster node only reads the stream and leaves it to the actor to find the
-    /// owner.
+    /// known to be empty, and the store is not read. For any other task, a node that runs alone
+    /// takes ownership of the stream immediately. A node in a cluster only reads the stream, and
+    /// the actor then finds the owner.
     async fn start(&self, task: TaskId) -> Result<Arc<StreamHandle>, Refusal> {
         let registry = &self.registry;
         let is_alone = registry.context.cluster.is_alone();

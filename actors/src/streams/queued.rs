@@ -177,10 +177,10 @@ impl StreamService {
         claim: ChunkClaim,
     ) -> Result<(), Refusal> {
         let registry = &self.registry;
-        // Without `claim.resume`, the flush may also have to discard an earlier attempt's
-        // unfinished output. If the stream is not loaded here, another node may own it. That
-        // matters only for such a discard, or if chunks are acknowledged before they are stored
-        // (`Acknowledge::Memory`).
+        // If the stream is not loaded on this node, another node may own it. The flush needs to
+        // reach that owner in only two cases. The first is that `claim.resume` is false, so an
+        // earlier attempt's unfinished output may have to be discarded. The second is that chunks
+        // are acknowledged before they are stored (`Acknowledge::Memory`).
         let handle = match self.live_handle(task) {
             Some(handle) if handle.is_flushed() && claim.resume => return Ok(()),
             Some(handle) => handle,

@@ -39,9 +39,10 @@ pub struct ReaderOptions {
     /// Whether the reader understands typed parts. Such a reader retains the text that survives a
     /// restart of the stream. Other readers discard everything, and are sent that text again.
     pub reads_parts: bool,
-    /// The generation of the stream to which `after` refers. The generation changes after a
-    /// database restore, which invalidates older positions. It is 0 if the client sent no
-    /// generation, and `None` if the server itself has just determined the position.
+    /// The stream's generation at the time when the reader got the position `after`. The generation
+    /// changes after a database restore, which invalidates older positions. This is `Some(0)` if
+    /// the client sent no generation. It is `None` if the server has just chosen the position
+    /// itself.
     pub generation: Option<u64>,
 }
 

@@ -56,8 +56,8 @@ pub(super) struct StreamRegistry {
     pub agent_buckets: RateLimitBuckets<AgentId>,
     /// The bytes of all chunks that this node's streams have in memory.
     pub memory_bytes: AtomicUsize,
-    /// Incremented whenever an agent gets an owner. A stream that is opening compares this count to
-    /// detect that its task's owner may have changed.
+    /// Counts how often a user has become the owner of an agent. If the count changes while a
+    /// stream is opening, the owner of the task's client is read again.
     pub agent_owner_changes: AtomicU64,
     pub members: watch::Receiver<Arc<ClusterMembers>>,
     /// Pending release requests for streams that this node is about to claim.
@@ -90,8 +90,8 @@ impl StreamRegistry {
         self.queues.get()?.upgrade()
     }
 
-    /// Returns this node's name if this node may own a new stream from the moment that it creates
-    /// the task. Returns `None` if other nodes might choose a different owner.
+    /// Returns this node's name if this node can own the stream of a task that it is creating.
+    /// Returns `None` if other nodes might choose a different owner for the stream.
     pub fn name_as_creator(&self, task: TaskId) -> Option<SmolStr> {
         let me = self.context.cluster.me();
         let name = me.to_smolstr();
@@ -195,7 +195,7 @@ impl StreamRegistry {
         }
     }
 
-    /// Stops waiting for `node` in all pending releases.
+    /// Stops waiting for `node` to reply to any request to release a stream.
     pub fn gone(&self, node: &NodeKey) {
         let numbers: Vec<u64> = self.releases.lock().keys().copied().collect();
         for number in numbers {

@@ -56,8 +56,8 @@ impl UnopenedStreams {
         })?
     }
 
-    /// Removes and returns a task. Only the first caller gets it, and only that caller may write to
-    /// the stream without first taking ownership in the store.
+    /// Removes a task from the cache and returns it. Only one caller can get the task. That caller
+    /// may write to the stream without first taking ownership in the store.
     pub fn take(&self, task: TaskId) -> Option<UnopenedTask> {
         self.0.remove(&task)
     }

@@ -38,8 +38,9 @@ use crate::streams::StreamService;
 #[derive(Clone, Copy)]
 pub enum TaskRequester<'a> {
     Account(&'a Principal),
-    /// An app's backend, acting as a proxy for the end user with this name. The response goes to
-    /// that end user's browser, so it is restricted like a response to the end user.
+    /// An app's backend that passes on a request from the end user with this name. The backend
+    /// sends the response to the end user's browser, so the response may contain only what the end
+    /// user may see.
     Forwarded(&'a Principal, &'a str),
     EndUser(&'a EndUser),
 }
@@ -82,8 +83,8 @@ impl TaskRequester<'_> {
         }
     }
 
-    /// Returns whether a chat endpoint includes this task in the caller's list of tasks. This does
-    /// not check that the task belongs to the caller's agent, so check that first.
+    /// Returns whether a chat endpoint shows this task when the caller lists its tasks. Before
+    /// calling this, check that the task belongs to the caller's agent.
     #[must_use]
     pub fn is_task_listed(self, task: &Task) -> bool {
         match self {
@@ -99,9 +100,9 @@ impl TaskRequester<'_> {
 pub enum TaskRole {
     Client,
     Provider,
-    /// The client of the root task, if it has the same owner as this task's client. This role may
-    /// read, answer, notify and cancel the task, and change its budget. It may not do anything that
-    /// could spend the money of the task's own client.
+    /// The caller submitted the root task, and the clients of the root task and of this task have
+    /// the same owner. The caller may read, answer, notify and cancel this task, and change its
+    /// budget. The caller may not do anything that could spend the money of this task's client.
     RootClient,
 }
 
@@ -474,8 +475,8 @@ impl TaskAccess {
                 .await?)
     }
 
-    /// Loads an open task that the agent is working on. An error names `field` as the invalid
-    /// field.
+    /// Loads an open task that the agent is working on. `field` is the request field that contained
+    /// the task id, and is named in the error.
     pub(crate) async fn load_claimed_task(
         &self,
         worker: &Agent,

@@ -58,8 +58,8 @@ impl TaskAdmission {
             return Ok(());
         };
 
-        // The quota is full, but a repeated request is still accepted. It stores nothing new, and
-        // its client needs to learn that the task exists.
+        // The quota is full. Still accept the request if it repeats an earlier one. A repeated
+        // request stores nothing new, and the client needs to learn that the task exists.
         let Some(request) = task.payment.request_hash else {
             return Err(refusal);
         };
@@ -191,9 +191,9 @@ impl TaskAdmission {
         })
     }
 
-    /// Loads a negotiated agreement, and checks that this client may buy work under it. Any agent
-    /// with the same owner as the buyer may use the agreement. The reason is that the task which
-    /// negotiated the agreement can move to another of the owner's agents.
+    /// Loads a negotiated agreement, and checks that this client may buy work under it. The client
+    /// may be any agent that has the same owner as the buyer. This is allowed because the task that
+    /// negotiated the agreement can move from one of the owner's agents to another.
     pub(crate) async fn load_agreement(
         &self,
         client: &Agent,

@@ -134,8 +134,9 @@ impl Assignments {
         self.add_outcome_for_cleanup(task_with_input).await
     }
 
-    /// If this is a cleanup task, adds the output or error of the original task to it. A cleanup is
-    /// a task that starts after the original task, which registered it, has ended.
+    /// If `task` is a cleanup, adds the output or error of the original task to `task`. The
+    /// original task is the one that registered the cleanup. The cleanup starts after the original
+    /// task has ended.
     pub(crate) async fn add_outcome_for_cleanup<'a>(
         &self,
         mut task: Cow<'a, Task>,
@@ -171,9 +172,9 @@ impl Assignments {
             return Ok(None);
         };
 
-        // Also withhold the result if the conversation was deleted. Deleting a conversation cancels
-        // its tasks before it erases them, so a cleanup can start before the task is marked as
-        // erased.
+        // Withhold the result if the original task's conversation was deleted. Deleting a
+        // conversation first cancels its tasks, and then erases them. The cancellation can start a
+        // cleanup while the original task is not yet marked as erased.
         if let Some(conversation) = record.links.conversation
             && store.conversation(conversation).await?.is_none()
         {

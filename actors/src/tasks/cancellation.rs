@@ -27,9 +27,10 @@ const CONCURRENT_CANCELLATIONS_MAX: usize = 100;
 pub(crate) const DESCENDANTS_PER_ROUND: usize = 500;
 
 /// Returns whether the task is a direct child of the root task, and the root has already ended.
-/// These are the only children that an end user may cancel. If the parent were still waiting, an
-/// end user could cancel a child that performs a check, and the parent might treat the check as
-/// passed.
+/// These are the only children that an end user may cancel.
+///
+/// Cancelling the child of a waiting parent would be unsafe. For example, an end user could cancel
+/// a child that performs a check, and the parent might treat the check as passed.
 fn runs_in_background(task: &Task, root: &Task) -> bool {
     task.parent() == Some(root.id) && root.status.is_final()
 }
@@ -159,7 +160,7 @@ impl TaskCancellation {
         Ok(task)
     }
 
-    /// Cancels the given descendants of a cancelled task. Returns whether the list contained any.
+    /// Cancels the given descendants of a cancelled task. Returns `false` if the list was empty.
     pub(crate) async fn cancel_descendants(&self, tasks: Vec<TaskId>) -> Result<bool, Refusal> {
         let ending = TaskOutcome::cancelled(Some("a parent or ancestor task was cancelled"));
         let events = tasks

@@ -366,8 +366,9 @@ impl ChildTasks {
         parent: &Task,
         spec: &ChildTaskSpec,
     ) -> Result<Option<Task>, Refusal> {
-        // Prefer the step record to the idempotency key. If the handler races several children
-        // against each other, they get new keys each time that the race runs.
+        // Look for the child by its step record first, because its idempotency key may have
+        // changed. For example, a handler may race several children against each other. Those
+        // children get new keys each time that the race runs.
         let child = match self.previous_child_by_record(parent, spec).await? {
             None => self.previous_child_by_key(parent, spec).await?,
             found => found,
@@ -378,9 +379,9 @@ impl ChildTasks {
         };
 
         let newest = self.load_child(newest).await?;
-        // Use the newest retry only if it belongs to this parent or to a task that this parent
-        // retries. Any other retry is part of a separate chain, which a client started by retrying
-        // with `from`.
+        // A client has retried the child. Use that retry only if its parent is the child's own
+        // parent, or an earlier task in `parent`'s chain of retries. Any other retry belongs to a
+        // separate chain, which a client started by retrying with `from`.
         let is_same_lineage = newest.parent() == child.parent()
             || parent
                 .predecessors()
@@ -407,15 +408,16 @@ impl ChildTasks {
             else {
                 continue;
             };
-            // `continues` lists the predecessors that were retried without `from`.
+            // `continues` lists the earlier tasks that were retried without a restart point
+            // (`from`). All children of those tasks may be continued.
             if record.continues.contains(&earlier) {
                 return Ok(Some(child));
             }
 
-            // The parent was retried with `from`, so children that have a step record after that
-            // point must start afresh. Continue the child only if no step record mentions it and
-            // the request is identical. That happens when the earlier parent ended before it could
-            // record the child.
+            // The earlier parent was retried from a chosen step (`from`), so the children of later
+            // steps must start again. There is one exception: the earlier parent may have ended
+            // before it could record a child. Continue the child if no step record mentions it and
+            // the new request is identical.
             let has_same_target = match spec.request.capability.as_str() {
                 "" => spec
                     .request

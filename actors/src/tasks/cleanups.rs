@@ -77,9 +77,11 @@ impl TaskCleanups {
         }
     }
 
-    /// Stores the change as part of a renewal of the worker's claim on the task. The change
-    /// therefore takes effect only if the worker still holds the task. The limits are checked
-    /// before that transaction, so concurrent requests can each exceed them by one cleanup.
+    /// Stores a change to the task's cleanups. The change is attached to a renewal of the worker's
+    /// claim, so it takes effect only if the worker still holds the task.
+    ///
+    /// The limits on cleanups are checked before the transaction. Concurrent requests can therefore
+    /// exceed the limits, by one cleanup each.
     async fn apply(
         &self,
         worker: &Agent,

@@ -33,8 +33,8 @@ pub struct TaskCompletion {
 }
 
 impl TaskCompletion {
-    /// Ends a task. `ended_by` is the acting agent. `provider` is set if the caller acts on behalf
-    /// of the task's provider.
+    /// Ends a task. `ended_by` is the agent that ends it, if any. `provider` is set if the caller
+    /// acts on behalf of the task's provider.
     ///
     /// # Errors
     /// Fails if the task has already ended or has been reassigned, or if its result is too large.
@@ -125,9 +125,9 @@ impl TaskCompletion {
         }
     }
 
-    /// Tells the queue that a task has ended through its stream. This is needed after a race: a
-    /// worker pool claimed a direct task, which put the task into the queue, just as the task was
-    /// ending.
+    /// Tells the queue that a task has ended through its stream. Such a task is normally not in the
+    /// queue. However, a worker pool may claim the task just as it ends, and the claim adds the
+    /// task to the queue.
     async fn sync_queue_after_stream_end(&self, task: TaskId) {
         self.queues
             .calls

@@ -42,8 +42,8 @@ impl TaskContinuation {
         previous: &Task,
         request: &RetryRequest,
     ) -> Result<(Submission, usize), Refusal> {
-        // A cleanup that has run may have undone some steps, so the client must then say where to
-        // restart.
+        // A cleanup may have undone some of the previous task's steps. If any cleanup has been
+        // started, require the client to choose the step to restart from (`from`).
         if request.from.is_none() && previous.has_cleanups() {
             check_none_submitted(&self.context.store.cleanups(previous.id).await?)?;
         }

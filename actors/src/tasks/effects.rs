@@ -158,7 +158,8 @@ impl BatchListener for EffectPublisher {
         }
 
         for conversation in changes.created.iter().chain(&changes.updated) {
-            // The latest change was an edit of the conversation itself, such as a new title.
+            // The two versions are equal if the latest change edited the conversation itself, for
+            // example its title.
             if conversation.patched_version == conversation.version {
                 notify_changed(pubsub, conversation.id, UPDATED_EVENT);
             }
@@ -199,9 +200,9 @@ impl BatchListener for EffectPublisher {
             }
         };
 
-        // If the client addressed the task to a specific agent, that agent may have processes that
-        // do not claim tasks from the queue. Only `task.created` tells them that the task is
-        // available again.
+        // Send `task.created` again if the task is addressed to a specific agent. That agent may
+        // have processes that do not claim tasks from the queue. They have no other way to learn
+        // that the task is available again.
         let resend_to_provider = || {
             if policy.has_named_provider && task.status == TaskStatus::Pending {
                 self.send_to_provider(task);

@@ -20,8 +20,8 @@ use crate::runtime::cache::Cache;
 
 const CACHED_END_USERS_MAX: usize = 65_536;
 
-/// Hold this guard until the admitted data is stored. Otherwise, a concurrent request of the same
-/// end user could recount the usage and miss that data.
+/// A lock on an end user's usage estimate. Hold it until the new data is stored. Otherwise, a
+/// concurrent request could recount the end user's usage in the store, and miss the new data.
 pub(crate) type EndUserQuotaGuard = OwnedMutexGuard<EndUserUsageEstimate>;
 
 /// The estimated usage of each end user. An estimate is locked while the store counts that end

@@ -302,8 +302,8 @@ impl TaskEvents {
                     }
                 };
 
-                // Notify the worker of a repeated event too, because the node that stored the
-                // original may have died before it sent the notification.
+                // Notify the worker even if the event is a duplicate. The node that stored the
+                // first copy may have died before it notified the worker.
                 if provider != NOBODY {
                     let payload = Json::from_value(&json!({ "task_id": task, "name": event.name }));
                     self.context

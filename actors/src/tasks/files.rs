@@ -235,8 +235,8 @@ impl TaskFiles {
         .map(|()| file)
     }
 
-    /// Stores the content of a `data:` URL as a file, or reuses an identical file of the same
-    /// owner. If `name` is `None`, the existing file may have any name.
+    /// Stores the content of a `data:` URL as a file. If the owner already has an identical file,
+    /// that file is reused. If `name` is `None`, only the files' contents are compared.
     pub async fn store_inline(
         &self,
         uploader: &Uploader<'_>,
@@ -326,9 +326,9 @@ impl TaskFiles {
             .file(id, Some(uploader.party().into()))
             .await?;
 
-        // The client is sending a file from an earlier turn again. Workers with older libraries
-        // expect to receive that file inline, as they did then. Setting the header marks the file
-        // to be inlined.
+        // The client has sent a file from an earlier turn again. Workers with older libraries
+        // expect to receive the file inline, as a `data:` URL. Setting `data_url_header` makes the
+        // server inline the file for them.
         Ok(file.map(|file| FileReference {
             file: id,
             data_url_header: header_for(&file.media_type),

@@ -104,8 +104,9 @@ impl Handoffs {
             .build_for_handoff(&sender, task_request)
             .await?;
 
-        // A duplicate message stores no task. Skip the checks on the parent and its budget, so that
-        // the sender still gets the original receipt.
+        // If the message is a duplicate, no new task will be stored. In that case, skip the checks
+        // on the parent and its budget. They might fail now, and the sender must get the original
+        // receipt.
         if let Some(parent) = parent
             && self.context.upgrades.allows(Feature::PaidWork).await?
             && !self.is_duplicate(new_message).await?
@@ -334,8 +335,8 @@ impl Handoffs {
         }
     }
 
-    /// Cancels the tasks of declined handoffs that are still open, because a node crashed between
-    /// storing the decline and cancelling the task.
+    /// Cancels the tasks that are still open although their handoff was declined. This happens if a
+    /// node crashes after storing the decline, and before cancelling the task.
     pub async fn cancel_declined(&self) -> Result<(), Refusal> {
         let declined = self
             .context

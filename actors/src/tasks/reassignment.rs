@@ -75,8 +75,8 @@ impl TaskReassignment {
         // Wake the new provider's workers.
         self.queues.hints.task_addressed_to(task.provider);
 
-        // Publish this even if the provider seems unchanged, because `before` may be stale. This
-        // event closes the subscriptions of a replaced provider.
+        // This event closes the previous provider's subscriptions. Publish it even if the provider
+        // seems unchanged, because the task that was read earlier (`before`) may be stale.
         channel::publish_reassigned(&self.context.pubsub, &task);
 
         // Only the new provider is notified here. The reassignment above has already notified the

@@ -163,8 +163,8 @@ impl TaskReplies {
     }
 
     /// Determines which open questions a message from this caller may answer. A message answers
-    /// only the first open text question, but all of them are checked. A concurrent request may
-    /// answer the first question before this message is stored.
+    /// only the first open text question. All open questions are checked anyway, because a
+    /// concurrent request may answer the first one, and the message then answers the next.
     async fn answer_authority(
         &self,
         requester: TaskRequester<'_>,
@@ -199,9 +199,9 @@ impl TaskReplies {
         Ok(authority)
     }
 
-    /// Sends a message to a task's other parties. If the sender is the task's client, the message
-    /// also answers an open text question. If there is none and the task is a conversation turn, it
-    /// becomes a steering message (a correction for the running handler).
+    /// Sends a message to a task's other parties. A message from the task's client also answers an
+    /// open text question. If no such question is open and the task is a conversation turn, the
+    /// client's message becomes a steering message (a correction for the running handler).
     pub async fn send_message(
         &self,
         requester: TaskRequester<'_>,
@@ -256,8 +256,8 @@ impl TaskReplies {
             SenderSettings::default()
         };
 
-        // Check the tags now. If this message later becomes a new turn, there is no request left
-        // that could be rejected.
+        // Validate the tags now, while the sender can still get an error. The message may become a
+        // new turn later, after this request has ended.
         if let Some(tags) = &sender_options.tags {
             task.backend_tags().with(tags).check("tags")?;
         }

@@ -1,4 +1,4 @@
-//! Deletes the tasks that ended longer ago than `tasks.retention_ms`.
+//! Deletes old tasks. A task is deleted `tasks.retention_ms` after it has ended.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -54,9 +54,9 @@ impl TaskRetries {
     /// Submits a task again with the same content and options. The retry of a conversation turn
     /// becomes a new branch of the conversation.
     ///
-    /// Without `from`, a task gets at most one retry, because a second retry would repeat the steps
-    /// of the first. If a retry exists, it is returned. If that retry has failed too, it is retried
-    /// in place of the original task.
+    /// Without `from` (a step to restart at), a task gets at most one retry, because a second retry
+    /// would repeat the steps of the first. A repeated request returns the existing retry. If the
+    /// existing retry has failed too, the request retries that retry.
     ///
     /// # Errors
     /// Fails if the task is neither failed nor cancelled, if `from` does not match the task's
@@ -94,9 +94,9 @@ impl TaskRetries {
         // retries.
         let key = hash(&[b"bulk retry", id.as_bytes()]);
         Box::pin(self.create(client, newest, request, Some(key))).await.map_err(|mut refusal| {
-            // The error tells the client to retry with `from`. Add the id of the newest retry,
-            // which the client should use for that. Retrying the originally requested task would
-            // repeat steps that its retries have completed.
+            // This error tells the client to retry with `from`. Add the id of the newest retry,
+            // because the client should retry that task. Retrying the original task would repeat
+            // the steps that its retries have completed.
             if id != requested_id && refusal.field.as_deref() == Some("from") {
                 refusal.message = refusal.message.map(|text| {
                     format!(
@@ -225,8 +225,9 @@ impl TaskRetries {
             (None, None) => self.submitter.submit(submission).await?,
         };
 
-        // Add the copied bytes to the storage quota only now. Submitting the retry may recount the
-        // owner's rows, which would discard bytes that were added earlier.
+        // Count the copied bytes against the storage quota only after the retry is stored. Storing
+        // it may recount the owner's usage, and a recount would discard bytes that were counted
+        // earlier.
         self.context.quotas.add(retry.client_owner, copied_bytes);
         Ok(CreatedTask {
             existed: retry.id != id,

@@ -72,10 +72,12 @@ impl RetryChecks {
     /// Returns the parent under which the retry of a child runs, or `None` if the retry becomes a
     /// top-level task.
     ///
-    /// If the child's client and the root's client have the same owner, the retry always stays
-    /// under the parent. Otherwise, it stays there only if the child's client is running the parent
-    /// or has completed it. Without this rule, a worker that lost the parent long ago could use a
-    /// retry to send questions to the root's client, or to block retries of the root.
+    /// The retry stays under the parent in two cases. In the first, the child's client and the
+    /// root's client have the same owner. In the second, the child's client is running the parent
+    /// or has completed it.
+    ///
+    /// This rule keeps out a worker that lost the parent long ago. Such a worker could otherwise
+    /// use a retry to send questions to the root's client, or to block retries of the root.
     pub(super) async fn parent_to_join(&self, child: &Task) -> Result<Option<TaskId>, Refusal> {
         let Some((root, parent)) = child.root().zip(child.parent()) else {
             return Ok(None);
@@ -119,8 +121,8 @@ impl RetryChecks {
     /// Rejects a retry that would share a callback URL with an earlier retry that is still open.
     ///
     /// A callback URL delivers to only one task, so two open tasks cannot both inherit the step
-    /// that fetched the URL. That step may belong to a descendant, which can still be open after
-    /// the earlier retry itself has completed.
+    /// that fetched the URL. The earlier retry's descendants are checked too. One of them may have
+    /// fetched the URL, and may still be open after the earlier retry has completed.
     pub(super) async fn check_callback_urls(
         &self,
         original: &Task,

@@ -223,7 +223,8 @@ impl StallDetector {
         Ok(())
     }
 
-    /// Ends the recorded stalls whose providers have returned or have sent more chunks.
+    /// Checks the stalls that are recorded in the store. A stall ends if the task's provider has
+    /// returned or has sent more chunks.
     async fn check_recorded_stalls(&self) -> StoreResult<()> {
         let after = self.scan_state.lock().stalled_cursor;
         let stalls = self.context.store.stalls(after, TASKS_PER_PAGE).await?;

@@ -29,9 +29,9 @@ pub struct StepQueries {
 }
 
 impl StepQueries {
-    /// Returns the selected steps, and the task's total number of steps. If the handler has
-    /// recovered from a step's error, the error counts as a step result. It is then shown only to
-    /// callers who may see results.
+    /// Returns the selected steps, and the task's total number of steps. A step's error is treated
+    /// like a step result if the handler recovered from it. Only callers who may see step results
+    /// get such an error.
     pub async fn list(
         &self,
         task: &Task,

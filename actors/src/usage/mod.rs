@@ -154,8 +154,9 @@ impl UsageService {
             return Ok(POLL_MS);
         }
 
-        // The budget's question has been answered or the root has ended in the meantime, so the
-        // task should try again at once.
+        // The task was not added to the list. In the meantime, someone has answered the request to
+        // raise the budget, or the root task has ended. The task should therefore try again at
+        // once.
         Ok(1)
     }
 

@@ -46,12 +46,12 @@ pub trait AdminStore: Send + Sync + 'static {
         stuck_before: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<QueueLoad>>;
-    /// Lists the load of each capability. The list has two parts, each with up to `limit` entries:
-    /// the capabilities that have queued tasks, and then the capabilities of active agents, with a
-    /// load of zero.
+    /// Lists how many tasks each capability has. The list has two parts, each with up to `limit`
+    /// entries. The first part contains the capabilities that have queued tasks. The second
+    /// contains the capabilities that active agents offer, with counts of zero.
     ///
-    /// Within each part, agents without an owner come last. A capability may appear in both parts,
-    /// and in several spellings.
+    /// Within each part, the entries of agents that have no owner come last. A capability may
+    /// appear in both parts, and in several spellings.
     async fn capability_loads(&self, limit: usize) -> StoreResult<Vec<(String, BacklogCounts)>>;
     /// Returns names only for agents that are public or belong to `user`.
     async fn agent_names(

@@ -19,7 +19,7 @@ pub struct ChannelSpan {
 }
 
 impl ChannelSpan {
-    /// Returns the number just before that of the oldest retained message.
+    /// Returns the number of the oldest retained message, minus one.
     #[must_use]
     pub const fn retained_after(self) -> u64 {
         self.last - self.retained_count
@@ -54,9 +54,9 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> StoreResult<Vec<(MessageStamp, Json)>>;
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()>;
-    /// Takes a saved position from which a subscription can resume. If several connections of the
-    /// same client have saved a position, this returns the lowest one. The lowest position also
-    /// remains available to the client's other connections, so that none of them misses a message.
+    /// Takes a saved position from which a subscription can resume. Several connections of one
+    /// client may each have saved a position. This returns the lowest one, so that no message is
+    /// missed. The client's other connections can still take that same position afterwards.
     async fn take_position(&self, key: SubscriptionKey, now: Timestamp)
     -> StoreResult<Option<u64>>;
     /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.

@@ -82,9 +82,9 @@ pub trait ConversationStore: Send + Sync + 'static {
         page: PageRequest,
     ) -> StoreResult<ResultPage<Conversation>>;
 
-    /// Works like [`Self::conversations`], but lists only the conversations whose title matches.
-    /// One call reads a limited number of titles, so a short page may still be followed by another.
-    /// `total` counts only this page.
+    /// Like [`Self::conversations`], but lists only the conversations whose title matches. One call
+    /// searches only a limited number of titles. A page that is not full may therefore still have a
+    /// next page. `total` counts only the matches on this page.
     async fn search_conversations(
         &self,
         owner: ConversationOwner,
@@ -109,14 +109,14 @@ pub trait ConversationStore: Send + Sync + 'static {
     /// Returns the turn that comes right after `turn` (or after a retry of `turn`) on the path to
     /// `head`.
     ///
-    /// Returns `None` unless at least one of the later turns cannot be sent again by a client. That
-    /// applies to an instruction, and to a turn that was created from steering messages
+    /// Returns `None` if a client could send all of the later turns again. A client cannot resend
+    /// two kinds of turns: instructions, and turns that were created from steering messages
     /// (corrections that a user sends to a running task).
     async fn first_follower(&self, turn: TaskId, head: TurnPosition)
     -> StoreResult<Option<TaskId>>;
-    /// Returns the state that was saved by the most recent completed turn before `key.task`. A
-    /// state can be stored as a delta against an older state, so the result is a chain with the
-    /// oldest state first.
+    /// Returns the state that the last completed turn before `key.task` saved. A state may be
+    /// stored as a delta against an older state. The result therefore lists all stored states that
+    /// are needed to rebuild it, oldest first.
     async fn state_chain_before(&self, key: TurnStateKey) -> StoreResult<Vec<StoredState>>;
     /// Saves a turn's state. The inner result is an error unless the saving agent is currently
     /// running this attempt of the turn.

@@ -35,8 +35,8 @@ pub struct DealWait {
     pub ends_at: Timestamp,
 }
 
-/// A wait that needs attention, because its deal or its task has changed, or because the deal
-/// should have ended by now.
+/// A task's wait for a deal that the server must now check. Either the deal or the task has
+/// changed, or the deal should have ended by now.
 #[derive(Clone, Debug)]
 pub struct DueDealWait {
     pub wait: DealWait,

@@ -90,8 +90,9 @@ pub struct ExpiredTasks {
 
 #[async_trait]
 pub trait ErasureStore: Send + Sync + 'static {
-    /// Deletes the next page of expired tasks, except conversation turns. PostgreSQL may delete
-    /// more than a small `limit`. Returns `None` if no task follows the cursor.
+    /// Deletes the next page of expired tasks, except conversation turns. If `limit` is small,
+    /// PostgreSQL may delete more tasks than that. Returns `None` if there are no expired tasks
+    /// after the cursor.
     async fn expire_tasks(
         &self,
         ended_before: Timestamp,

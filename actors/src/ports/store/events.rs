@@ -24,7 +24,8 @@ pub struct EventFilter {
 /// `client` nor `owner` is set, the tasks of all users match.
 #[derive(Clone, Debug)]
 pub struct EventRecipients {
-    /// Matches the tasks of this client. Their descendants match too, if they belong to `owner`.
+    /// Matches the tasks that this agent submitted. Their descendants match too, if the
+    /// descendant's client is owned by the user `owner`.
     pub client: Option<AgentId>,
     pub owner: Option<UserId>,
     pub tags: Tags,

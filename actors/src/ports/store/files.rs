@@ -17,8 +17,8 @@ use muster_protocol::files::file::StoredFile;
 
 use super::StoreResult;
 
-/// The due time that requests an immediate check. It is used when a file's task has been deleted,
-/// and when the file itself is to be deleted.
+/// A file with this due time is checked by the next run of the job that deletes unused files. A
+/// file gets this due time when its task is deleted, or when the file itself is to be deleted.
 pub const DUE_IMMEDIATELY: i64 = 0;
 
 /// A reader's identity. Readers may read their own files, and the files of the tasks in which they
@@ -36,17 +36,17 @@ pub struct FileReader {
     pub task: Option<TaskScope>,
 }
 
-/// Restricts a worker's file access to the task that it is running. Otherwise, a client could put
-/// someone else's file id into a task's input, and the worker could read that file because it had
-/// access through another task.
+/// Restricts a worker's file access to the task that it is running. A worker can often read a file
+/// because of some other task. Without this restriction, a client could put that file's id into its
+/// own task's input, and so make the worker read someone else's file.
 #[derive(Clone, Debug)]
 pub struct TaskScope {
     /// The worker may read the files of these tasks and of their children.
     pub tasks: Vec<TaskId>,
     /// The worker may also read the files of any task of this conversation.
     pub conversation: Option<ConversationId>,
-    /// The task's end user. The worker may not read the files of other end users, even those of its
-    /// own agent's end users.
+    /// The end user for whom the task runs. The worker may not read the files of any other end
+    /// user, even if that end user belongs to the worker's own agent.
     pub external_client: Option<String>,
 }
 
@@ -144,8 +144,9 @@ pub trait FileStore: Send + Sync + 'static {
 
     async fn due_files(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<FileId>>;
 
-    /// Lists these agents' files that are marked for an immediate check, or whose deletion has
-    /// begun.
+    /// Lists the files of these agents that may be ready for deletion. A file is listed if its due
+    /// time is `DUE_IMMEDIATELY`, for example because its task was deleted. It is also listed if
+    /// its deletion has begun but not finished.
     async fn released_files(
         &self,
         clients: Vec<AgentId>,

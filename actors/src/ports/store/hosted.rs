@@ -18,9 +18,9 @@ use super::StoreResult;
 /// rejects writes that have an older epoch.
 #[async_trait]
 pub trait HostedStore: Send + Sync + 'static {
-    /// Registers a class for a host. If the class has no owner, it is assigned to the first account
-    /// in `owners`, subject to a limit of `classes_max` classes. If the class already belongs to
-    /// one of `owners`, its `access` is updated.
+    /// Registers a class when a process starts to host it. A class without an owner is given to the
+    /// first account in `owners`, which may own at most `classes_max` classes. If one of `owners`
+    /// already owns the class, the class's `access` is updated.
     async fn claim_class(
         &self,
         name: SmolStr,
@@ -141,8 +141,9 @@ pub struct AgentClass {
     pub owner: ClassOwner,
     /// The access rule that was declared most recently by a process that runs the class.
     pub access: Access,
-    /// An upper bound on `access`. When a class changes owner, this keeps the former owner's
-    /// instances from becoming more accessible than they were when they were written.
+    /// The most permissive access that the class may have, whatever `access` says. It is set when
+    /// the class changes owner. The new owner then cannot expose the former owner's instances to
+    /// more callers than before.
     pub access_min: Access,
     /// The number of instances that are running or have stored data.
     pub instances: u64,

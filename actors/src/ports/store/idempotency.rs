@@ -21,8 +21,9 @@ pub struct KeyedRequest {
 
 #[async_trait]
 pub trait IdempotencyStore: Send + Sync + 'static {
-    /// Decides whether a request should run, with [`muster_protocol::base::idempotency::begin`].
-    /// Only one of several concurrent attempts runs.
+    /// Decides whether a request with an idempotency key should run. If several attempts of the
+    /// request arrive at once, only one runs. The decision is made by
+    /// [`muster_protocol::base::idempotency::begin`].
     async fn begin_request(
         &self,
         request: KeyedRequest,

@@ -17,9 +17,9 @@ pub enum Invitation {
 
 #[async_trait]
 pub trait InvitationStore: Send + Sync + 'static {
-    /// Returns an agent's invitations whose deadline is after `now`. The `limit` applies separately
-    /// to each kind of invitation, and to each role that the agent can have in it. If there are
-    /// more, the invitations with the latest deadlines are returned.
+    /// Returns an agent's invitations whose deadline is after `now`. Negotiations and payment
+    /// channels are limited separately, to `limit` for each role that the agent can have in them.
+    /// The invitations with the latest deadlines are preferred.
     async fn invitations(
         &self,
         agent: AgentId,

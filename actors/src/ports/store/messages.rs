@@ -50,7 +50,7 @@ pub fn queued_bytes(message: &AgentMessage) -> usize {
 pub struct QueuedMessage {
     /// Increases with each message to the same recipient.
     pub seq: u64,
-    /// The message's counters already include this delivery attempt.
+    /// The message. Its delivery counters already include the current attempt.
     pub message: AgentMessage,
     /// Whether the message waits for an acknowledgement.
     pub awaits_ack: bool,
@@ -80,8 +80,9 @@ pub struct MailboxSize {
 }
 
 impl MailboxSize {
-    /// Adds up the `(messages, bytes)` of all senders, and lists the senders that reach either
-    /// number in `heavy_threshold`.
+    /// Computes a queue's size from the `(messages, bytes)` of each sender. A sender is listed in
+    /// `heavy_senders` if its message count or its bytes reach the matching value in
+    /// `heavy_threshold`.
     #[must_use]
     pub fn from_senders(
         senders: impl Iterator<Item = (AgentId, (usize, usize))>,

@@ -19,13 +19,15 @@ pub struct RestoredTask {
 
 #[async_trait]
 pub trait RestoreStore: Send + Sync {
-    /// Records a restore that the store cannot detect by itself.
+    /// Records that the database was restored from a backup. This is for restores that the store
+    /// cannot detect by itself.
     async fn mark_restored(&self, now: Timestamp) -> StoreResult<()>;
     /// Looks for signs of a restore. Returns the time of the restore, unless a node has already
     /// finished recovering from it.
     async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>>;
-    /// Raises the version of the next page of conversations to `version`, so that clients do not
-    /// see old version numbers again. Returns the page's last id, or `None` after the last page.
+    /// Sets the versions of one page of conversations to at least `version`. After a restore,
+    /// clients would otherwise see version numbers that they have seen before. Returns the page's
+    /// last id, or `None` after the last page.
     async fn raise_conversation_versions(
         &self,
         version: u64,

@@ -26,7 +26,9 @@ pub trait RuleStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<()>;
 
-    /// Returns a rule with its current usage, either for one `value` of its `per` tag or in total.
+    /// Returns a rule with its current usage. A rule with a `per` tag has a separate limit for each
+    /// value of that tag, such as each customer. Pass `value` to get the usage for one value
+    /// instead of the total.
     async fn rule_view(
         &self,
         owner: UserId,

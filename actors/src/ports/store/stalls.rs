@@ -32,7 +32,7 @@ pub trait StallStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>>;
     /// Lists the recorded stalls, paged by task id. If a task has ended or been reassigned since it
-    /// stalled, this is signaled by setting `chunks` to its maximum value.
+    /// stalled, its entry has the maximum possible value in `chunks`.
     async fn stalls(&self, after: Option<TaskId>, limit: usize)
     -> StoreResult<Vec<UnattendedTask>>;
     /// Marks an open task as stalled, and returns the task. A task is marked at most once for each

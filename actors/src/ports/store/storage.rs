@@ -39,13 +39,15 @@ pub struct StorageUsage {
 /// The result of recounting an owner's bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct StorageRecount {
-    /// The usage when the recount began. Bytes that were added since then are added to the result.
+    /// The owner's running total when the recount began. Any bytes that were added to the total
+    /// during the recount are added to `bytes`.
     pub before: StorageUsage,
     pub bytes: u64,
     pub at: Timestamp,
-    /// When to count again if the owner's data changes.
+    /// The earliest time for the next recount, which applies if the owner's data changes.
     pub earliest_at: Timestamp,
-    /// When to count again even without a change, because rows expire.
+    /// The time of the next recount if the owner writes nothing. A recount is still needed then,
+    /// because rows expire.
     pub due_at: Timestamp,
 }
 

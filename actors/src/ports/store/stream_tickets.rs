@@ -40,8 +40,9 @@ pub trait StreamTicketStore: Send + Sync + 'static {
         tickets_max: usize,
         now: Timestamp,
     ) -> StoreResult<()>;
-    /// Redeems an unexpired ticket and extends it to `until`, but not far past the task's end.
-    /// Returns the ticket as it was before the update.
+    /// Uses a ticket that has not expired, and extends its expiry to `until`. If the task has
+    /// ended, the ticket expires soon after that end instead. Returns the ticket as it was before
+    /// the update.
     async fn use_stream_ticket(
         &self,
         hash: SecretHash,

@@ -28,8 +28,8 @@ pub const CREATED_EPOCH: u64 = 1;
 pub enum CommitUrgency {
     /// Nobody waits for the commit.
     Unawaited,
-    /// A writer is waiting for the commit, but writes at its own pace. A faster commit would not
-    /// make its next write arrive sooner.
+    /// A writer is waiting for the commit, but something else limits its speed, such as a model. A
+    /// faster commit would not make its next write arrive sooner.
     Paced,
     Urgent,
 }

@@ -77,8 +77,8 @@ pub enum ChunkRange {
         /// Chunks with a higher arrival number are excluded.
         arrival_number_max: u64,
     },
-    /// The chunks that were overtaken by the chunk `before_seq`. They have a lower sequence number
-    /// than that chunk, but arrived later. Only sequence numbers above `after` are included.
+    /// The chunks that arrived out of order: each has a sequence number below `before_seq`, but
+    /// arrived after the chunk `before_seq`. Only sequence numbers above `after` are included.
     Late {
         before_seq: u64,
         after: Option<u64>,

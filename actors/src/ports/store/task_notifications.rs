@@ -1,5 +1,5 @@
-//! Stores the position up to which each agent and user has received task notifications, and finds
-//! the notifications that they missed while offline.
+//! Stores a cursor for each agent and user, which records the task notifications that they have
+//! received. Also finds the notifications that they missed while offline.
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::CredentialOwner;

@@ -34,9 +34,9 @@ pub trait UsageStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<Vec<StoreResult<UsageVerdict>>>;
 
-    /// Checks the price of a new task against the budgets that apply to it, and returns the task
-    /// whose budget would be exceeded. If several budgets would be exceeded, prefers one that makes
-    /// its task fail over one that makes its task wait.
+    /// Checks the price of a new task against the budgets that apply to it. Returns the task whose
+    /// budget would be exceeded, if any. An exceeded budget makes its task either fail or wait. If
+    /// both kinds of budget are exceeded, a task that would fail is returned.
     async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>>;
 
     /// Reads a task's usage, without filling in `budget`. Descendants are included only if

@@ -118,9 +118,12 @@ pub trait WorkStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<OrphanedClaim>>;
 
-    /// For each of `lanes` that has waiting jobs, returns the lowest position. With
-    /// `include_addressed`, this also covers the lanes of tasks that are addressed to one agent.
-    /// Such a lane is reported with position 0 if the agent has pending tasks.
+    /// Returns the lowest position of a waiting job in each of `lanes`. Lanes without waiting jobs
+    /// are left out.
+    ///
+    /// Each agent also has its own lane, for the tasks that are addressed to it. Those lanes are
+    /// checked only if `include_addressed` is set. They are reported with position 0 if the agent
+    /// has pending tasks.
     async fn lowest_positions(
         &self,
         lanes: Vec<Lane>,

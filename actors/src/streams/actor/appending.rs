@@ -83,8 +83,8 @@ impl State {
         ack: ChunkAck,
         stored_seqs: &HashMap<SmolStr, u64>,
     ) {
-        // The stream still lacks data that it must load from the store before this chunk, because
-        // that read has failed.
+        // Some data must be loaded from the store before this chunk can be appended. If the data is
+        // still missing here, that read has failed, so reject the chunk.
         if self.needs_preparation_for(&chunk) {
             return ack.refuse(&ErrorCode::StoreUnavailable.into());
         }
@@ -196,7 +196,8 @@ impl State {
             }));
     }
 
-    /// Acknowledges now if `seq` is durable or durability is not required; otherwise after the
+    /// Acknowledges a chunk. This happens immediately if the chunk is already committed, or if the
+    /// settings allow acknowledging from memory. Otherwise, the acknowledgement waits for the
     /// commit.
     fn acknowledge(&mut self, ack: ChunkAck, seq: u64) {
         if seq <= self.log.durable_seq()
@@ -208,9 +209,9 @@ impl State {
         }
     }
 
-    /// Returns how urgent the commit of the chunks through `upto` is: `Unawaited` if nobody waits
-    /// for it, and `Paced` if a faster commit would not make the producer's next chunk arrive
-    /// sooner.
+    /// Returns how urgent it is to commit the chunks up to the seq `upto`. The result is
+    /// `Unawaited` if nobody waits for the commit. It is `Paced` if the producer sends chunks
+    /// slowly, so that a faster commit would not speed it up.
     fn urgency(&self, upto: u64) -> CommitUrgency {
         if !self.delivers_only_committed() && self.acks.iter().all(|(seq, _)| *seq > upto) {
             CommitUrgency::Unawaited
@@ -265,8 +266,9 @@ impl State {
         self.appended_at_ms = Some(self.active_at_ms);
 
         let first_seq = append.chunks.first().map_or(0, |chunk| chunk.seq);
-        // The commit's callback acknowledges only local producers. Another node must receive the
-        // chunks before their acknowledgements, so the actor acknowledges those later.
+        // Take the acknowledgements for producers on this node, which the commit's callback sends.
+        // The actor sends those for other nodes later, because another node must receive the chunks
+        // before their acknowledgements.
         let local_acks = self
             .acks
             .extract_if(.., |(seq, ack)| *seq >= first_seq && !ack.is_for_peer())

@@ -63,9 +63,9 @@ impl State {
         let (StreamCommand::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else {
             return false;
         };
-        // `CATCH_UP` is the server's own request to bring the stream up to date, so it always
-        // reloads the task. Any other chunk causes a reload if its claim looks invalid, except for
-        // a flush that cannot restart the stream.
+        // `CATCH_UP` is the server's own request to update the stream, and always reloads the task.
+        // Any other chunk reloads the task if its claim looks invalid. The exception is a flush
+        // with `resume` set, because such a flush never restarts the stream.
         chunk.claim.is_some_and(|claim| {
             claim == ChunkClaim::CATCH_UP
                 || !(claim.is_last && claim.resume) && self.check_claim(*by, claim).is_err()
@@ -82,14 +82,12 @@ impl State {
             let summary = self.log.summary();
 
             // Do not restart the stream if the worker may be continuing the earlier output. A
-            // worker signals that with a flag on its chunks. If this actor was started after the
-            // last chunk was appended, it cannot know whether the flag was set, and assumes that it
-            // was.
+            // worker says so by setting `resume` on its chunks. An actor that started after the
+            // last chunk has not seen that flag, so it assumes that the flag was set.
             let may_resume = self.resuming >= self.log.attempt() || self.appended_at_ms.is_none();
             let has_written_nothing = claim.attempt > self.log.attempt();
-            // `keep_seq` is the last chunk that would survive a restart, so there is unfinished
-            // output if chunks follow it. An empty `Step` part from the new attempt causes the
-            // restart.
+            // Any chunks after `keep_seq` are unfinished output of an earlier attempt. To discard
+            // them, append an empty `Step` part from the new attempt, which restarts the stream.
             if !claim.resume
                 && !may_resume
                 && has_written_nothing
@@ -125,9 +123,9 @@ impl State {
             && self.acks.is_empty()
     }
 
-    /// Applies a task record that this node has just committed. If the task has ended, the stream's
-    /// last chunks are reloaded from the store, unless the log in memory is known to match the
-    /// store.
+    /// Applies a task record that this node has just committed. If the task has ended, the log in
+    /// memory may differ from the store. In that case, the stream's last chunks are reloaded from
+    /// the store.
     pub(super) async fn on_task_updated(&mut self, task: Task, last_seq: Option<u64>) {
         let matches_store = self.is_flushed() && last_seq == Some(self.log.last_seq());
         if !matches!(self.role, Role::Owner(_)) || task.status.is_final() && !matches_store {
@@ -200,8 +198,9 @@ impl State {
                 .stream_head(task.id, chunks_max, bytes_max)
                 .await?;
 
-            // Drop the unconfirmed chunks from memory. Each of them either was stored in time and
-            // is included in `head`, or arrived after the task had ended and was rejected.
+            // Drop the chunks whose commit has not been confirmed. No data is lost. A chunk that
+            // was stored before the task ended is included in `head`, and the store has rejected
+            // any later chunk.
             self.log.truncate(self.log.durable_seq());
             let task_ended_error =
                 Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str());

@@ -36,8 +36,8 @@ impl State {
     /// a replaced owner could deliver a chunk that is never stored. The new owner would reuse that
     /// chunk's seq, and the reader would miss the new chunk.
     pub(super) fn delivers_only_committed(&self) -> bool {
-        // It is also needed for a queued task, because the queue may end the task before the chunks
-        // are committed.
+        // A queued task also delivers only committed chunks, even on a single node. The queue may
+        // end such a task before its chunks are committed.
         !self.registry.context.cluster.is_alone() || self.task.queue.is_some()
     }
 
@@ -139,9 +139,9 @@ impl State {
     }
 
     pub(super) fn attach(&mut self, pending_join: PendingStreamJoin, after: Option<u64>) {
-        // A socket's join request has no generation number, so the server cannot tell whether the
-        // position dates from before a database restore. If the task was affected by a restore,
-        // every reader that rejoins therefore starts from the beginning.
+        // A database restore invalidates the positions of readers. A socket's join request does not
+        // say whether its position is from before or after the restore. If the task was affected by
+        // a restore, every reader that rejoins therefore starts from the beginning.
         let starts_over = must_start_over(after, 0, self.task.stream_generation());
         let (cursor, truncated) = self.initial_cursor(if starts_over { Some(0) } else { after });
         #[derive(Serialize)]
@@ -193,9 +193,10 @@ impl State {
                     .min(self.shown_seq);
                 (cursor, cursor > 0)
             }
-            // The reader's position can be ahead of this node's log, and is accepted anyway. In a
-            // cluster, this node is just lagging. On a single node, the reader has seen chunks that
-            // were never acknowledged, and the producer will resend them with the same seqs.
+            // Accept the reader's position even if it is ahead of this node's log. In a cluster,
+            // this means that this node is lagging. On a single node, it means that the reader has
+            // seen chunks that were never acknowledged. The producer will resend those chunks with
+            // the same seqs.
             Some(after) => (after.max(oldest), after < oldest),
         }
     }
@@ -214,7 +215,8 @@ impl State {
         }
     }
 
-    /// Catches up every reader, and notifies watchers of the tail.
+    /// Sends each reader the chunks that it is missing, and notifies those who watch the end of the
+    /// stream.
     pub(super) fn catch_up_all_readers(&mut self) {
         let ids: Vec<SubscriberId> = self
             .readers

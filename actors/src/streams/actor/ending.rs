@@ -66,7 +66,8 @@ impl State {
         self.forward_reassign(provider, by, reply);
     }
 
-    /// Ends the task. A retry (`is_retry`) succeeds if the change was already applied.
+    /// Ends the task. `is_retry` marks a request that another node has resent. Such a request also
+    /// succeeds if the first one has already ended the task.
     pub(super) async fn finish(
         &mut self,
         myself: &ActorRef<Wake>,
@@ -115,7 +116,8 @@ impl State {
         Ok(self.task.clone())
     }
 
-    /// Changes the task's provider. For `is_retry`, see [`Self::finish`].
+    /// Changes the task's provider. `is_retry` marks a request that another node has resent. Such a
+    /// request also succeeds if the first one has already made the change.
     pub(super) async fn reassign(
         &mut self,
         myself: &ActorRef<Wake>,

@@ -141,8 +141,9 @@ impl State {
         self.settle_released(myself, self.epoch == 0);
     }
 
-    /// Like [`Self::settle`]. Set `is_released` if no other node can still own the stream. A claim
-    /// then skips asking the other nodes to release the stream.
+    /// Finds the stream's owner, like [`Self::settle`]. Set `is_released` if it is certain that no
+    /// other node owns the stream. This node can then claim the stream without first asking the
+    /// other nodes to release it.
     pub(super) fn settle_released(&mut self, myself: &ActorRef<Wake>, is_released: bool) {
         let now_ms = self.registry.context.environment.monotonic_ms();
         let wanted_owner = self.owner_wanted(now_ms);
@@ -185,8 +186,8 @@ impl State {
     /// Like [`Self::settle`], but stops the actor instead if nobody on this node uses the stream.
     /// Returns whether the actor stopped.
     ///
-    /// An unused node should not claim the stream. The owner may only be unreachable from this
-    /// node, and may still be serving its own clients.
+    /// A node should not take over a stream that it does not use. The owner may be unreachable only
+    /// from this node, and may still be serving its own clients.
     fn settle_if_used(&mut self, myself: &ActorRef<Wake>) -> bool {
         let idle_ms = self
             .registry
@@ -271,7 +272,8 @@ impl State {
     /// Handles a node's failure, or possible loss of messages to or from it.
     pub(super) fn gone(&mut self, myself: &ActorRef<Wake>, node: &NodeKey) {
         if self.ending.is_some() {
-            // The lost messages may have said that the task was erased, so check the store.
+            // Messages from that node may have been lost, including one that says that the task was
+            // erased. Check the store for an erasure.
             let has_conversation = self
                 .task
                 .queue
@@ -468,9 +470,9 @@ impl State {
                 updated_at,
             } => {
                 if epoch < self.epoch && epoch != 0 {
-                    // The sender's epoch is outdated, so it has been replaced as the owner. It will
-                    // learn that from the newer epoch in this node's follow request. Keep looking
-                    // for the real owner.
+                    // The sender's epoch is outdated, so the sender is no longer the owner. The
+                    // sender will notice that when it sees the newer epoch in this node's follow
+                    // request. Keep looking for the real owner.
                     self.look_again(myself, now_ms);
                     return;
                 }

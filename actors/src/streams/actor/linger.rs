@@ -26,7 +26,7 @@ pub(super) struct ChunkLinger {
     fan_out_us: u64,
     /// Chunks in the largest recent batch.
     window: usize,
-    /// Batches since that largest batch.
+    /// The number of batches since the batch that set `window`.
     batches_since_peak: u8,
 }
 
@@ -77,7 +77,8 @@ impl State {
         }
     }
 
-    /// Lingers for more chunks, stopping early if none arrives for half the linger time.
+    /// Waits briefly for more chunks, so that they can be sent together. The wait ends early if no
+    /// chunk arrives for half of the maximum wait time.
     pub(super) async fn linger(&self) {
         if !self.gathering.is_worthwhile(self.readers.len()) {
             return;

@@ -22,9 +22,9 @@ use crate::runtime::inbox::Wake;
 use crate::runtime::span;
 use crate::streams::command::StreamCommand;
 
-/// A stream first moves after this many consecutive chunks have come from the same other node. A
-/// move takes several commits. That is not worthwhile for a response of a single chunk, or if a
-/// load balancer spreads the chunks over several nodes.
+/// A stream is first moved to another node once that node has forwarded this many chunks in a row.
+/// A move costs several commits. The threshold avoids that cost for a response of a single chunk,
+/// and for chunks that a load balancer spreads over several nodes.
 const FIRST_MOVE_AFTER: u64 = 3;
 const MOVE_AGAIN_AFTER: u64 = 64;
 const READ_EVERY_MS: u64 = 500;
@@ -163,9 +163,10 @@ impl State {
         });
     }
 
-    /// Applies the result of [`Self::read_producer_node`]. `known` is this node's value when the
-    /// read began. If the value has changed since then, it may be newer than `stored` and is not
-    /// overwritten.
+    /// Applies the result of [`Self::read_producer_node`]. `stored` is the producer node according
+    /// to the store, and `known` is the one that this node had in memory when the read began. If
+    /// the value in memory has changed during the read, it is kept, because it may be newer than
+    /// `stored`.
     pub(super) fn producer_read(
         &mut self,
         myself: &ActorRef<Wake>,

@@ -240,8 +240,8 @@ impl State {
         }
     }
 
-    /// Runs a forwarded finish or reassignment. Forwarded chunks go through [`State::as_chunk`]
-    /// instead.
+    /// Handles another node's request to end or reassign the task. Chunks from other nodes are
+    /// handled by [`State::as_chunk`] instead.
     async fn do_request(
         &mut self,
         myself: &ActorRef<Wake>,

@@ -37,7 +37,7 @@ pub(in crate::streams) enum ParkedStream {
     #[default]
     Taken,
     Idle(Box<RunnableStream>),
-    /// An inline pass that has to wait, and that the actor will finish.
+    /// An inline pass that could not complete without waiting. The actor will finish it.
     Waiting(Pin<Box<dyn Future<Output = Box<RunnableStream>> + Send>>),
     /// The panic payload of an inline pass.
     Crashed(Box<dyn Any + Send>),
@@ -151,13 +151,14 @@ pub(in crate::streams) struct StreamActor;
 pub(in crate::streams) struct StreamGuard {
     handle: Arc<StreamHandle>,
     registry: Arc<StreamRegistry>,
-    /// The state until it is first parked.
+    /// Holds the stream's state while the actor starts. The state then moves to the stream's
+    /// handle.
     starting: Option<Box<RunnableStream>>,
 }
 
 impl StreamGuard {
-    /// Takes the state, after finishing an inline pass if one is waiting. Blocks while another
-    /// thread is polling a pass.
+    /// Takes the stream's state out of its handle. If a caller has left a pass over the commands
+    /// unfinished, this finishes that pass first. Blocks while another thread is running a pass.
     async fn take(&self) -> Option<Box<RunnableStream>> {
         let parked = std::mem::take(&mut *self.handle.parked.lock());
         match parked {
@@ -253,7 +254,8 @@ impl Actor for StreamActor {
         Ok(())
     }
 
-    /// If an inline pass stopped the actor and is still unfinished, runs that pass to completion.
+    /// Finishes any inline pass that is still waiting. Such a pass may have stopped the actor
+    /// before it was done.
     async fn post_stop(&self, _myself: ActorRef<Wake>, guard: &mut StreamGuard) -> ActorResult {
         drop(guard.take().await);
         Ok(())

@@ -66,7 +66,9 @@ impl State {
         }
     }
 
-    /// Completes the log's summary and appends the server's parts. Schedules a retry on failure.
+    /// Loads what must be known before the next chunk is appended. This completes the totals over
+    /// all of the stream's chunks, and appends any missing server parts. If that fails, a retry is
+    /// scheduled.
     pub(super) async fn prepare(&mut self) {
         if let Err(error) = self.try_prepare().await {
             tracing::warn!(%error, "cannot read the parts of a stream");

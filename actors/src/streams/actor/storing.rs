@@ -35,8 +35,9 @@ impl State {
                 result: result.clone(),
             };
 
-            // Queue the result before reading `awaits_store` below. If the actor sets that flag in
-            // between, it then finds the result in its inbox, so no wake-up is lost.
+            // Queue the commit's result before reading `awaits_store` below. The actor may set that
+            // flag just after it is read here. The actor then finds the result in its inbox, so it
+            // does not wait forever.
             let queued = if has_failed {
                 handle.inbox.push_always(stored)
             } else {
@@ -76,9 +77,9 @@ impl State {
         })
     }
 
-    /// Decides, after each batch of commands, whether a commit must wake the actor. It must if
-    /// readers, acknowledgements or a change of owner are waiting for the commit, or if the log is
-    /// over its memory limit.
+    /// Sets the flag that says whether the next commit must wake the actor. This runs after each
+    /// batch of commands. The flag is set if a reader, an acknowledgement or a change of owner is
+    /// waiting for the commit. It is also set if the chunks in memory exceed their limit.
     pub(super) fn update_awaits_store(&self, myself: &ActorRef<Wake>) {
         let awaits_commit = !self.acks.is_empty()
             || self.appends_pending > 0
@@ -104,8 +105,8 @@ impl State {
     ) {
         self.appends_pending -= 1;
         if let Err(error) = result {
-            // Ignore a failure with an older epoch. That write belongs to an earlier period of
-            // ownership, whose end has already been handled.
+            // Ignore the failure if the write had an older epoch. This node made that write when it
+            // owned the stream earlier, and has already handled losing that ownership.
             if epoch == self.epoch && self.ending.is_none() && matches!(self.role, Role::Owner(_)) {
                 self.fenced(myself, &error);
             }

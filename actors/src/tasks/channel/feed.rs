@@ -71,8 +71,7 @@ struct DeliveryCursor {
     last_known: u64,
     /// Whether the stream's completion was sent.
     is_complete: bool,
-    /// Whether the agent has yet to receive anything from this stream, on this subscription or an
-    /// earlier one.
+    /// True if the agent has never received anything from this stream, on any subscription.
     is_first_delivery: bool,
 }
 
@@ -139,9 +138,9 @@ struct ChunkReplay {
 }
 
 impl ChunkReplay {
-    /// Returns the ranges to replay to a client that has seen the chunk with the `seq` `after`.
-    /// They cover all chunks with a higher `seq`. They also cover chunks with a lower `seq` that
-    /// arrived later than that chunk.
+    /// Returns the chunk ranges to replay to a client. `after` is the `seq` of the last chunk that
+    /// the client has seen. The ranges cover every chunk with a higher `seq`. They also cover late
+    /// chunks, which have a lower `seq` but arrived after that chunk.
     ///
     /// The client may already have the late chunks. Resending them is safer, because the client can
     /// detect a duplicate but cannot detect an omission.
@@ -231,7 +230,8 @@ impl ChannelFeed {
                 cursor.is_first_delivery =
                     cursor.is_receiver && state.needs_notification(self.agent, direction);
 
-                // A side's own chunks are replayed only if the request has a `seq` to start after.
+                // By default, a subscriber is not sent the chunks that its own side wrote. To get
+                // them, it must give a `seq` to start after.
                 let may_replay = cursor.is_receiver || request.after_seq(direction).is_some();
                 let should_replay =
                     request.replay.unwrap_or(cursor.is_first_delivery) && may_replay;
@@ -257,7 +257,8 @@ impl ChannelFeed {
 
             if let Some(event) = end_event(state.task.status) {
                 let was_already_ended = std::mem::replace(&mut feed_state.is_ended, true);
-                // A client that asks for a replay also missed the task's end.
+                // The task has already ended. A client that asks for a replay is assumed to have
+                // missed that, so send it the end event too.
                 if request.replay == Some(true) && !was_already_ended {
                     let payload = self.end_payload(&state.task);
                     feed_state
@@ -503,9 +504,9 @@ impl ChannelFeed {
             .await
     }
 
-    /// Call this after sending an event of a stream. If this is the first such event for the agent,
-    /// the delivery is recorded in the store. The recording is delayed until the client shows
-    /// activity, which proves that the event has arrived.
+    /// Records in the store that the agent has received its first event of a stream. Call this
+    /// after sending any event of the stream. The write is delayed until the connection shows
+    /// activity, because that proves that the event has arrived.
     fn record_first_delivery(
         &self,
         feed_state: &mut ChannelFeedState,

@@ -168,9 +168,9 @@ struct TaskChannelsState {
 }
 
 impl TaskChannelsState {
-    /// Records in the store that an agent has received part of a stream. The first subscription of
-    /// an agent gets the stream's stored chunks automatically. After this call, later subscriptions
-    /// get them only on request.
+    /// Records in the store that an agent has received part of a stream. Until this is recorded,
+    /// each new subscription of the agent gets the stream's stored chunks automatically.
+    /// Afterwards, a subscription must ask for them.
     fn record_delivery(self: Arc<Self>, task: TaskId, agent: AgentId, direction: ChannelDirection) {
         if !self
             .deliveries_being_recorded
@@ -316,9 +316,9 @@ impl TaskChannels {
             _subscription: subscription,
         };
 
-        // Note which deliveries are still being written to the store, because the read below may
-        // miss them. This must happen before the read. Otherwise, a write that finished in between
-        // would be missed by both.
+        // The store read below can miss a delivery that is still being recorded, so look for such
+        // deliveries in memory. Look before the read. In the opposite order, a recording could
+        // finish between the two steps, and neither step would find it.
         let is_being_recorded = ChannelDirection::ALL.map(|direction| {
             shared
                 .deliveries_being_recorded

@@ -65,7 +65,7 @@ struct NotificationFeedState {
     replayed: HashSet<TaskNotification>,
     /// When the last notification was replayed.
     last_replayed_at: Timestamp,
-    /// The time up to which the replay is complete.
+    /// All missed notifications up to this time have been replayed.
     caught_up_until: Timestamp,
     /// The live notifications that were sent. They are added to the reader's cursor only after the
     /// replay is done.
@@ -248,8 +248,9 @@ impl NotificationFeed {
     /// Replays one missed change if it still applies, and returns whether the subscription is still
     /// open.
     ///
-    /// The cursor normally advances by time. If the change `is_recent`, earlier changes may not
-    /// have been committed yet, so the cursor records this one change individually instead.
+    /// The reader's cursor normally records a time, and everything before that time counts as
+    /// received. That is unsafe if `is_recent` is true, because older changes may not be committed
+    /// yet. The cursor then records only this one change.
     async fn replay_change(&self, change: &RecentTaskChange, is_recent: bool) -> bool {
         let store = &self.notifications.context.store;
         let Some(task) = self
@@ -369,7 +370,8 @@ impl NotificationFeed {
         self.request_confirmation(&mut state);
     }
 
-    /// Returns whether this notification was replayed just before its live publication arrived.
+    /// Returns whether the replay has already sent this live notification, which makes it a
+    /// duplicate.
     fn was_replayed(
         &self,
         state: &mut NotificationFeedState,

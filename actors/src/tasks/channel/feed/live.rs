@@ -30,8 +30,8 @@ impl ChannelFeed {
     fn handle_output_restart(&self, payload: &Json) {
         let mut feed_state = self.state.lock();
         let attempt = payload.parse::<FinishOptions>().unwrap_or_default().attempt;
-        // `has_begun` is false until the join has been answered. An event that arrives before then
-        // must be recovered from the store.
+        // `has_begun` is false until the server has replied to the join request. An event that
+        // arrives before then cannot be sent yet, so the feed must read it from the store later.
         feed_state.needs_reload |= !feed_state.has_begun;
         if !feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver
             || attempt <= feed_state.restart_attempt
@@ -176,8 +176,9 @@ impl TopicListener for ChannelFeed {
             let is_for_this_side = match channel_event.to {
                 ChannelAudience::Both => true,
                 // A subscriber is the client if it receives the output, and the provider if it
-                // receives the input. Both flags are false until the join has been answered. Chunks
-                // that are skipped for that reason are read from the store later.
+                // receives the input. Until the server has replied to the join request, the
+                // subscriber is neither, and its chunks are skipped. The feed reads those chunks
+                // from the store later.
                 ChannelAudience::Only(TaskSide::Client) => {
                     feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver
                 }
