@@ -19,7 +19,8 @@ pub struct CatalogTable {
     pub counted: StorageAccounting,
 }
 
-/// When a table's rows are deleted. Conditions take a list of ids as `?1`.
+/// Says when and how a table's rows are deleted. The SQL conditions in the variants receive the
+/// list of ids to erase as the parameter `?1`.
 pub enum ErasureRule {
     /// The rows are deleted together with their task. The first field is the SQL condition that
     /// selects the rows by task id. The second field applies if only the task's conversation is
@@ -51,7 +52,8 @@ pub enum OnConversationErasure {
 pub enum StorageAccounting {
     /// The size of these columns is charged to the task whose id is in the column `task`.
     PerTask(&'static [&'static str]),
-    /// Like [`PerTask`], for a table that has rows only while `tasks.has_chunks` is set.
+    /// Like [`PerTask`], but a task has rows in this table only while its `tasks.has_chunks` flag
+    /// is set.
     PerTaskWithChunks(&'static [&'static str]),
     /// The name of the column with an agent's id, and the columns whose size is charged to that
     /// agent.
@@ -120,8 +122,8 @@ pub const TABLES: &[CatalogTable] = &[
     table("task_tags", &[of_task(Keep)], NotCounted),
     table("retried_tasks", &[of_task(Keep)], NotCounted),
     table("retry_links", &[of_task(Keep)], NotCounted),
-    // The amounts and tags are retained when a conversation is erased. Otherwise, an end user could
-    // remove their cost from their organisation's totals.
+    // Erasing a conversation clears only `step`, and keeps the amounts and tags. Otherwise, an end
+    // user could lower their organisation's cost totals by erasing their conversations.
     table("task_usage", &[of_task(Clear("step"))], PerTask(&["step"])),
     table("budget_usage", &[of_task(Keep)], NotCounted),
     table("paid_budgets", &[of_task(Keep)], NotCounted),
@@ -191,8 +193,9 @@ pub const TABLES: &[CatalogTable] = &[
         WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status = 'closed'))")], ByOwnQuery),
     table("negotiations", &[WithAccount("id", OF_PARTY)], ByOwnQuery),
     table("agreements", &[WithAccount("id", OF_PARTY)], ByOwnQuery),
-    // Each row marks an agreement as used, and a cascade deletes the row together with that
-    // agreement. If the row were erased first, the agreement could briefly be used again.
+    // Each row marks an agreement as used. Erasure must not delete the row before the agreement, or
+    // the agreement could briefly be used again. The database deletes both together, through a
+    // cascade.
     table("used_agreements", &[Never], NotCounted),
 
     table("webhooks", &[WithAccount("id", "agent = ANY(?1) OR user_id = ANY(?1)")], NotCounted),
@@ -224,8 +227,8 @@ pub const TABLES: &[CatalogTable] = &[
     table("hosted_classes", &[ByOwnCode], NotCounted),
     table("hosted_pages", &[WithAccount("class, name, number", OF_CLASS)], ByOwnQuery),
     table("hosted_timers", &[WithAccount("class, name, id", OF_CLASS)], ByOwnQuery),
-    // Erasure runs in reverse order, so an instance is erased before its pages. Once the instance
-    // is gone, no node can write more pages for it.
+    // Erasure goes through this list in reverse, so a hosted instance is erased before its stored
+    // pages. That order matters: once the instance is gone, no node can write new pages for it.
     table("hosted_instances", &[WithAccount("class, name", OF_CLASS)], ByOwnQuery),
 
     table(ANALYTICS_TABLE, &[ByOwnCode], NotCounted),

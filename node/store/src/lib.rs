@@ -59,8 +59,8 @@ pub struct SqlStore {
     database: Backend,
     rules: Arc<RuleCache>,
     caller_lookups: CallerLookups,
-    /// These semaphores limit how many connections lists and scans may use, so that slow queries
-    /// cannot block all other reads.
+    /// Limits how many connections list queries may use, so that slow queries cannot block all
+    /// other reads. `scan_permits` does the same for scans.
     list_permits: Semaphore,
     scan_permits: Semaphore,
     permit_timeout: Duration,
@@ -287,9 +287,9 @@ impl Store for SqlStore {
             .await
     }
 
-    /// A feature is blocked while an older release may still use the store. That is so if the
-    /// upgrade can still be rolled back (it has not been finalized), or if an older node is running
-    /// in the cluster. A "format" is a version of the PostgreSQL schema.
+    /// Returns whether the feature must stay off because an older release may still use the store.
+    /// An older release may do so until the upgrade is finalized, or while an older node is running
+    /// in the cluster. In this function, a "format" is a version of the PostgreSQL schema.
     async fn is_feature_blocked(
         &self,
         feature: Feature,

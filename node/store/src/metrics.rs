@@ -13,8 +13,8 @@ use prometheus_client::metrics::histogram::Histogram;
 
 /// How long calls have waited for a connection, in seconds.
 pub static POOL_WAIT: LazyLock<Histogram> = LazyLock::new(|| histogram(0.001, 14));
-/// How long transactions have taken to lock and read the counters that enforce owners' limits on
-/// tasks (rules), in seconds.
+/// How long transactions have taken to lock and read the counters of rules, in seconds. A rule is a
+/// limit that an owner has set on tasks.
 pub static RULE_LOCK_WAIT: LazyLock<Histogram> = LazyLock::new(|| histogram(0.001, 14));
 /// How often a transaction has given up waiting for a lock.
 pub static LOCK_TIMEOUTS: LazyLock<Counter> = LazyLock::new(Counter::default);

@@ -6,9 +6,9 @@ use muster_actors::ports::store::StreamAppend;
 /// The end of a task's stream, and the epoch of the stream's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredStreamHead {
-    /// A number that increases whenever a node takes ownership of the stream. It lets the store
-    /// reject writes from a former owner. This is the highest epoch with which a node has opened or
-    /// written the stream.
+    /// The highest epoch with which a node has opened or written the stream. An epoch is a number
+    /// that increases whenever a node takes ownership of the stream, so that the store can reject
+    /// writes from a former owner.
     pub epoch: u64,
     /// The sequence number of the last chunk.
     pub last_seq: u64,

@@ -67,7 +67,8 @@ fn to_row(task: TaskId, record: &StepRecord) -> Vec<Value<'_>> {
     ])
 }
 
-/// Hashes a text that the store only has to compare, and never has to return.
+/// Hashes a text. The store can save the hash instead of the text if it only needs to check the
+/// text for equality.
 pub fn hash_of(text: &str) -> [u8; 16] {
     derive_id(&[text.as_bytes()])
 }

@@ -111,9 +111,9 @@ pub async fn copy(
             }))
             .await
         }
-        // The target is known to be empty. If the source is empty too, both may be the same
-        // database, and the target's connection would wait forever for the source's locks. Refuse
-        // to copy in that case.
+        // Refuse to copy an empty PostgreSQL store to PostgreSQL. The target is empty too, so the
+        // two may be the same database. The target's connection would then wait forever for the
+        // source's locks.
         StoreLocation::Postgres(_)
             if matches!(from, StoreLocation::Postgres(_)) && is_empty(&source.main).await? =>
         {
@@ -219,8 +219,9 @@ async fn adapt_to_dialect(target: &Sql<'_>) -> Result<(), SqlFailure> {
         .execute("SELECT setval('stream_epochs', ?1)", &values![epoch])
         .await?;
 
-    // Clear the row that detects restores. The first node would otherwise mistake the copy for a
-    // restored backup, although the copy has lost no data.
+    // Clear the recorded identity of the database. Otherwise, the first node on the copy would see
+    // that the identity has changed, and wrongly conclude that the store was restored from a
+    // backup.
     target
         .execute_batch("UPDATE meta SET value = '' WHERE key = 'origin'")
         .await?;

@@ -9,8 +9,8 @@ use crate::postgres::direct::with_connection;
 use crate::postgres::{self, PostgresSettings};
 use crate::sql::{Sql, SqlFailure};
 
-/// Returns whether the database has a store. A store whose first migrations were interrupted does
-/// not count.
+/// Returns whether the database contains Muster's tables. This is false if the first migrations
+/// were interrupted before they created `ledger_entries`.
 async fn has_store(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     sql.exists("SELECT 1 WHERE to_regclass('muster_schema') IS NOT NULL AND to_regclass('ledger_entries') IS NOT NULL", &[]).await
 }
@@ -90,8 +90,8 @@ pub async fn with_target(
 
     with_connection(settings, async |sql, schema| {
         postgres::migrate(&sql, schema, settings.trusted_roles).await?;
-        // Disable the triggers, because the source's rows already include their effects. The table
-        // locks also make this wait for any other copy.
+        // Disable the triggers, because the source's rows already include their effects. This also
+        // locks the tables, so two copies into the same target cannot run at once.
         sql.execute_batch(&format!(
             "BEGIN; {}",
             for_each_table("ALTER TABLE {} DISABLE TRIGGER USER;")

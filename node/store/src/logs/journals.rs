@@ -23,8 +23,9 @@ use super::segments::PackedChunks;
 use crate::damage::Damage;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 
-/// A journal with this many fenced streams is closed completely, because its node has evidently
-/// stopped or is handing its streams over.
+/// Fencing a stream forbids further writes for it in a journal. Once this many streams are fenced,
+/// the whole journal is closed, because its node has evidently stopped or is handing its streams
+/// over.
 const FENCED_STREAMS_MAX: usize = 100;
 /// The maximum number of streams that one transaction compacts.
 pub const COMPACTION_BATCH_MAX: usize = 256;
@@ -34,7 +35,8 @@ const DICTIONARY_BYTES_MAX: usize = 1024;
 /// The minimum size of a chunk's body.
 const CHUNK_BYTES_MIN: u64 = 88;
 
-/// A stream whose chunks after `last_seq` are in `journal`.
+/// A stream whose newest chunks, those after `last_seq`, are still in a journal (temporary
+/// storage).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AttachedStream {
     pub task: TaskId,
@@ -42,9 +44,10 @@ pub struct AttachedStream {
     pub last_seq: u64,
 }
 
-/// Encodes or decodes the records of one stream's tail, in order. A record consists of its first
-/// sequence number, its uncompressed length and an LZ4 block. The block's dictionary is the same
-/// stream's previous record, so one stream can be read without the others.
+/// Encodes or decodes one stream's journal records, which must be processed in order. A record
+/// consists of its first sequence number, its uncompressed length and an LZ4 block. The block is
+/// compressed with the stream's previous record as its dictionary. A stream can therefore be
+/// decoded without the records of other streams.
 ///
 /// The block contains the chunks, followed by a checksum. Older nodes neither write nor check the
 /// checksum.
@@ -136,9 +139,9 @@ fn has_checksum(plain: &[u8], first_seq: u64) -> bool {
         .is_some_and(|(chunks, sum)| *sum == checksum(first_seq, chunks))
 }
 
-/// Returns whether a record has already been compacted, which means that it starts at or before
-/// `compacted_seq`. A new record with a damaged sequence number could look the same. The checksum
-/// covers the true sequence number, so it tells the two cases apart.
+/// Returns whether a record's chunks have already been moved to permanent storage. Such a record
+/// starts at or before `compacted_seq`. A newer record may also seem to start there if its sequence
+/// number is damaged, so the checksum is used to rule that out.
 fn is_compacted(record: &[u8], compacted_seq: u64) -> bool {
     let mut rest = record;
     codec::read_varint(&mut rest).is_ok_and(|first_seq| first_seq <= compacted_seq)
@@ -148,7 +151,7 @@ fn is_compacted(record: &[u8], compacted_seq: u64) -> bool {
 }
 
 /// Decodes the chunks after `compacted_seq` from a stream's records. A damaged record also makes
-/// all later records unreadable, because each record is the dictionary of the next.
+/// all later records unreadable, because decompressing a record requires the previous one.
 fn read_tail(records: &[Vec<u8>], compacted_seq: u64) -> Vec<Chunk> {
     let mut codec = RecordCodec::default();
     let mut tail = Vec::new();
@@ -255,9 +258,9 @@ pub async fn read_tails_unlocked(
     Ok(streams.iter().map(read).collect())
 }
 
-/// Checks that these streams are fenced, so that their tails can no longer grow. If a fence is
-/// missing, this fails with a `RetryAfter` error that contains the statements to add the fence. The
-/// pool runs those statements, and then retries the transaction.
+/// Checks that these streams are fenced, which means that their journals accept no more chunks for
+/// them. If a stream is not fenced yet, this fails with a `RetryAfter` error that contains the SQL
+/// to fence it. The connection pool runs that SQL, and then retries the transaction.
 ///
 /// A fence is added in its own short transaction, because the update blocks all streams of the
 /// journal until it commits.

@@ -20,7 +20,7 @@ use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 
 /// An SQL condition that detects Citus by one of its catalog tables.
 const IS_CITUS: &str = "to_regclass('pg_dist_partition') IS NOT NULL";
-/// How long the insert of an empty segment waits for a pending segment. The wait is short, because
+/// How long to wait for a segment that is committed but not visible yet. The wait is short, because
 /// it occupies a connection.
 const WAIT_MS: u32 = 250;
 
@@ -140,9 +140,10 @@ pub async fn find_gaps(
     Ok(gaps)
 }
 
-/// Always fails with a request to retry the transaction. Before the retry, the pool inserts an
-/// empty segment at the end of each gap in these streams. The insert waits for a pending segment,
-/// or takes the place of a lost one.
+/// Always fails with a request to retry the transaction. Before the retry, the connection pool
+/// inserts an empty segment for each range of missing chunks in these streams. If the real segment
+/// is still being committed, the insert waits for it and then does nothing. If the real segment was
+/// lost, the empty one replaces it.
 pub async fn retry_after_filling_gaps<T>(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<T, SqlFailure> {
     let mut inserts = Vec::new();
     for task in tasks {
@@ -159,7 +160,8 @@ pub async fn retry_after_filling_gaps<T>(sql: &Sql<'_>, tasks: &[TaskId]) -> Res
     Err(SqlFailure::RetryAfter(inserts))
 }
 
-/// Fails with a request to retry if one of these ended tasks has a pending segment.
+/// Fails with a request to retry if one of these ended tasks has a segment that is not visible yet.
+/// A deletion would miss that segment.
 pub async fn require_deletable(
     sql: &Sql<'_>,
     tasks: &[TaskId],

@@ -89,8 +89,9 @@ impl StreamSnapshot {
         let tails = Box::pin(journals::read_tails_unlocked(sql, &attached)).await;
         let layout = StreamLayout::read(sql, task).await?;
 
-        // If the tail was compacted in the meantime, the segments and rows now contain every chunk
-        // that was acknowledged before this read began.
+        // The chunks that were read from the journal are used only if no compaction has happened in
+        // the meantime. After a compaction, they are not needed: permanent storage then has every
+        // chunk that was acknowledged before this read began.
         let is_same_tail =
             (layout.journal, layout.compacted_seq) == (before.journal, before.compacted_seq);
         let tail = if is_same_tail {
@@ -259,7 +260,8 @@ impl StreamSnapshot {
     }
 }
 
-/// Returns the leading chunks whose sequence numbers match `seqs`.
+/// Compares the chunks' sequence numbers with `seqs`, and returns the chunks before the first
+/// mismatch.
 fn take_consecutive(chunks: Vec<Chunk>, seqs: impl Iterator<Item = u64>) -> Vec<Chunk> {
     chunks
         .into_iter()

@@ -27,8 +27,8 @@ const WEIGHT_MAX: usize = 128 * 1024;
 const CHUNKS_MIN: usize = 8;
 /// An upper bound on the number of chunks in a segment.
 pub const CHUNKS_MAX: u64 = 32_768;
-/// A chunk with an idempotency key is put into a segment only up to this sequence number. This
-/// limits the number of hashes that a lookup has to read.
+/// Beyond this sequence number, chunks with an idempotency key are stored as individual rows
+/// instead of in segments. This limits how many key hashes a lookup has to read from segments.
 pub const KEYED_SEQ_MAX: u64 = 32_768;
 const DEFLATE_LEVEL: u8 = 1;
 

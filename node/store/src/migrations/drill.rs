@@ -24,9 +24,9 @@ pub(super) fn test_migration() -> Option<&'static Migration> {
     IS_ON.load(Ordering::Relaxed).then_some(&TEST_MIGRATION)
 }
 
-/// Marks the store if the test migration is enabled. Fails if an earlier release has marked the
-/// store. In that case, the test migration has used up a version number, so the real migration with
-/// that number would be skipped.
+/// If the test migration is enabled, marks the store as used for a rehearsal. Fails if the store
+/// has such a mark from an earlier release. That release's test migration has used up a version
+/// number, so the real migration with the same number would be skipped.
 pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     let schema = format!("{:04}", STORE_MIGRATIONS.len()).into_bytes();
     if test_migration().is_some() {

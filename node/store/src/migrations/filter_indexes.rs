@@ -56,8 +56,9 @@ pub async fn create_if_quick(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
 /// Creates the indexes without blocking writes. This needs a PostgreSQL session without timeouts,
 /// and does nothing while another session is building the indexes.
 pub async fn create_concurrently(sql: &Sql<'_>) -> Result<(), SqlFailure> {
-    // The key is `index` in ASCII. This must not wait for the lock, because a waiting statement
-    // would prevent the other session's concurrent build from finishing.
+    // Try to take an advisory lock, whose key is the word `index` in ASCII. Do not wait for the
+    // lock: the session that holds it cannot finish building an index while this statement is
+    // waiting.
     if !sql
         .exists("SELECT 1 WHERE pg_try_advisory_lock(452823836024)", &[])
         .await?

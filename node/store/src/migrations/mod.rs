@@ -146,8 +146,9 @@ const SHORT_LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '250ms'";
 /// The last schema version whose PostgreSQL migration uses the longer [`LOCK_TIMEOUT`]. The
 /// migrations up to this version lock many busy tables at once.
 const LAST_BLOCKING_VERSION: usize = 47;
-/// Begins a transaction without timeouts. With timeouts, a slow migration would restart forever,
-/// and so would a node that waits for another node's slow migration.
+/// Begins a transaction without timeouts. With a timeout, a slow migration would be cancelled and
+/// restarted forever. A node that waits for another node's slow migration would also keep timing
+/// out.
 const BEGIN_WITHOUT_TIMEOUTS: &str = "BEGIN; SET LOCAL statement_timeout = 0; SET LOCAL lock_timeout = 0;
     SELECT set_config('transaction_timeout', '0', true) WHERE current_setting('transaction_timeout', true) IS NOT NULL";
 /// The delay before a migration is retried after a lock timeout. It lets the queries that queued

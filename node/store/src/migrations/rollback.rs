@@ -17,7 +17,8 @@ pub(super) const READ_RECORD: &str = "SELECT value FROM meta WHERE key = 'oldest
 const INSERT_RECORD: &str =
     "INSERT INTO meta (key, value) VALUES ('oldest_release', ?1) ON CONFLICT (key)";
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// The lowest schema number that a record can contain. Earlier builds wrote no record.
+/// The schema number of the first release that recorded itself as the store's oldest allowed
+/// release. No valid record has a lower number.
 const FIRST_RECORDED: usize = 58;
 
 fn own_schema() -> usize {
@@ -39,7 +40,8 @@ fn schema_number_of_format(format: usize) -> usize {
         .map_or(STORE_MIGRATIONS.len() + 1, |(number, _)| number)
 }
 
-/// Returns the record's schema number. Fails unless the record allows this program to run.
+/// Parses the record that names the oldest release allowed on this store, and returns that
+/// release's schema number. Fails unless the record allows this program to run.
 pub(super) fn check_record(record: Option<&[u8]>) -> StoreResult<usize> {
     let text = String::from_utf8_lossy(record.unwrap_or_default());
     let (schema, release) = text.split_once(' ').unwrap_or_default();
@@ -56,7 +58,8 @@ pub(super) fn check_record(record: Option<&[u8]>) -> StoreResult<usize> {
     )))
 }
 
-/// Like [`check_record`], for the store's record.
+/// Reads the record of the oldest allowed release from the store, and passes it to
+/// [`check_record`].
 pub(super) async fn check(sql: &Sql<'_>) -> Result<usize, SqlFailure> {
     let record: Option<Vec<u8>> = sql.optional(READ_RECORD, &[], |row| row.take()).await?;
     Ok(check_record(record.as_deref())?)
@@ -65,8 +68,9 @@ pub(super) async fn check(sql: &Sql<'_>) -> Result<usize, SqlFailure> {
 /// Checks that a node may run on a migrated store, and returns whether the upgrade to this release
 /// is finalized.
 ///
-/// A store without a record is either new, or comes from a release that rejects newer schemas. No
-/// rollback is possible in either case, so the upgrade is finalized immediately.
+/// If the store has not recorded an oldest allowed release, the upgrade is finalized immediately,
+/// because no rollback is possible. Such a store is either new, or comes from a release that
+/// rejects newer schemas.
 pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     drill::check_store(sql).await?;
     sql.execute(
@@ -86,15 +90,16 @@ pub async fn admit_node(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     Ok(is_finalized)
 }
 
-/// Returns whether a rollback to a release from before this PostgreSQL format is still possible.
+/// Returns whether the store can still be rolled back to a release whose PostgreSQL schema version
+/// is lower than `format`.
 pub async fn can_roll_back_before(sql: &Sql<'_>, format: usize) -> Result<bool, SqlFailure> {
     let query = format!("{READ_RECORD} AND value < ?1");
     let schema = format!("{:04}", schema_number_of_format(format)).into_bytes();
     sql.exists(&query, &[schema.into()]).await
 }
 
-/// Extends an SQL condition for PostgreSQL, so that it is also true whenever
-/// [`can_roll_back_before`] is.
+/// Returns SQL for "`condition` is true, or the store can still be rolled back to a release older
+/// than `format`". The second part is the same check as [`can_roll_back_before`].
 pub fn or_can_roll_back_before(condition: String, format: usize) -> String {
     match schema_number_of_format(format) {
         ..=FIRST_RECORDED => condition,

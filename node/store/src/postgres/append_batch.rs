@@ -28,9 +28,11 @@ pub(super) type StreamSet = HashSet<TaskId, RandomState>;
 pub(super) struct AppendBatch {
     appends: Vec<StreamAppend>,
     replies: Vec<AppendReply>,
-    /// Callers that wait until all of a stream's appends in this batch are done.
+    /// Callers that append nothing themselves, but wait until this batch's appends to the given
+    /// task's stream are done.
     barriers: Vec<(TaskId, AppendReply)>,
-    /// The streams in this batch. A stream that has no append is only compacted.
+    /// The streams in this batch. A stream may be included without an append, just to move its
+    /// chunks from the journal to permanent storage.
     pub streams: StreamSet,
 }
 
@@ -159,7 +161,8 @@ impl AppendBatch {
             }
         }
 
-        // A caller that waits at a barrier needs the stream to be detached from the journal.
+        // A barrier is a caller that waits for a stream's appends to finish. That caller needs the
+        // stream's chunks in permanent storage, so do not attach the stream to the journal.
         for (task, _) in &self.barriers {
             to_attach.remove(task);
         }
@@ -202,9 +205,9 @@ impl AppendBatch {
     }
 }
 
-/// Returns whether this append should attach its stream to the journal. Attaching is expensive for
-/// a long stream, because it reads all of the stream's idempotency keys. The longer the stream, the
-/// fewer of its appends therefore try to attach it.
+/// Returns whether this append should attach its stream to the journal, so that later chunks are
+/// written there. Attaching reads all of the stream's idempotency keys, which is expensive for a
+/// long stream. Attempts therefore become rarer as the stream grows.
 fn is_time_to_attach(append: &StreamAppend) -> bool {
     const KEYS_READ_PER_CHUNK: u64 = 128;
     let Some(first) = append.chunks.first().filter(|first| first.seq > 1) else {

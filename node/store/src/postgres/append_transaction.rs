@@ -57,7 +57,8 @@ struct LockedStream {
     has_segments: bool,
     journal: Option<i64>,
     is_changed: bool,
-    /// The chunks after `head`: first the tail, and then the accepted appends.
+    /// The chunks that follow `head`. The chunks from the journal come first, followed by the
+    /// chunks of the accepted appends.
     chunks: Vec<Chunk>,
 }
 
@@ -75,9 +76,10 @@ pub(super) async fn append_all(
     request: &AppendRequest<'_>,
 ) -> Result<AppendOutcome, SqlFailure> {
     let appends = request.appends;
-    // These three queries are pipelined. The idempotency keys can safely be read before the lock is
-    // acquired, because the stream's previous owner could commit nothing after this node took over.
-    // The check for workers that have lost their tasks, however, must run under the lock.
+    // These three queries are sent together. The idempotency keys may be read before the streams
+    // are locked, because a stream's previous owner cannot have added keys since this node took
+    // over. The third query finds workers that have lost their tasks, and must run after the
+    // streams are locked.
     sql.prepare(lock_query(request.locked)).await?;
     let (mut streams, mut used_keys, with_ended_claims) = try_join3(
         lock_streams(sql, request),
@@ -250,8 +252,9 @@ async fn read_tails(
     Ok(())
 }
 
-/// Returns the streams whose idempotency keys are needed, but may be in a pending segment. On
-/// Citus, a segment can be committed some time before it becomes visible.
+/// Returns the streams whose idempotency keys cannot be checked yet, because the keys may be in a
+/// segment that is not visible. On Citus, a segment can be committed some time before it becomes
+/// visible.
 async fn with_pending_keys(
     sql: &Sql<'_>,
     request: &AppendRequest<'_>,
@@ -281,8 +284,8 @@ async fn keys_in_rows(
     let mut key_tasks = Vec::new();
     let mut keys = Vec::new();
 
-    // Appends that start at sequence number 1 need no check, because only an empty stream accepts
-    // them.
+    // An append that starts at sequence number 1 needs no check. It is accepted only if the stream
+    // is empty, and an empty stream has no keys.
     for append in appends
         .iter()
         .filter(|append| append.chunks.first().is_some_and(|first| first.seq > 1))

@@ -51,11 +51,11 @@ pub const APPENDERS: usize = 4;
 /// Bytes per transaction, measured by [`StreamAppend::weight`]; a single append may exceed it.
 const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// An entry in the queue.
+/// An append, or a request to wait for earlier appends, that is queued for the next commit.
 enum AppendQueueEntry {
     Append(StreamAppend, AppendReply),
-    /// A barrier, which is signalled when the task's earlier appends are done and its stream is
-    /// detached from the journal.
+    /// A caller that waits for a task. It gets its reply when the task's earlier appends are done,
+    /// and the task's chunks have been moved from the journal to permanent storage.
     Barrier(TaskId, AppendReply),
 }
 
@@ -130,8 +130,9 @@ impl AppendQueue {
         settled.await
     }
 
-    /// Compacts and detaches the streams among `tasks` that are attached to this node's journal. A
-    /// transaction can then end those streams without first having to block the journal's writer.
+    /// Moves the chunks of these tasks from this node's journal to permanent storage, and detaches
+    /// their streams from the journal. A transaction can then end the streams without first having
+    /// to stop journal writes for them.
     pub async fn detach(&self, mut tasks: Vec<TaskId>) -> StoreResult<()> {
         tasks.retain(|task| self.writer.tails.lock().is_attached(*task));
         try_join_all(tasks.into_iter().map(|task| self.flush_task(task)))
@@ -162,7 +163,7 @@ impl AppendQueue {
 enum CommitKind {
     /// A write to the journal, which locks no streams.
     Journal,
-    /// A commit that also compacts streams out of an earlier journal.
+    /// A commit that also moves chunks from an old journal to permanent storage.
     Rotation,
     /// A commit that locks its streams' rows.
     Locked(LockPolicy),
@@ -217,8 +218,9 @@ impl AppendDispatcher {
         self.busy.values().any(|(running, _)| *running == commit)
     }
 
-    /// Chooses how to retry streams that were skipped because they are locked. At most half of the
-    /// connections may wait for locks, so that other streams can still be written.
+    /// Chooses how to retry streams that were skipped because they are locked. The retry waits for
+    /// the locks only if few commits are already waiting. At most half of the connections may wait,
+    /// so that other streams can still be written.
     fn commit_for_locked(&self) -> CommitKind {
         let waiting = self
             .busy
@@ -232,9 +234,9 @@ impl AppendDispatcher {
         }
     }
 
-    /// Takes the queued entries whose streams are not in a running commit. While a journal write is
-    /// running, the entries of attached streams also stay queued. A second journal write would only
-    /// wait for the first one's lock.
+    /// Takes the queued entries that can be written now. An entry stays queued if a running commit
+    /// includes its stream. An entry for the journal also stays queued while another journal write
+    /// is running, because it would only wait for that write's lock.
     async fn next_entries(&mut self) -> Vec<AppendQueueEntry> {
         let is_journal_busy = self.is_running(CommitKind::Journal);
         let may_join = |entry: &AppendQueueEntry| {

@@ -20,8 +20,8 @@ const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
 /// Returns an SQL condition that is true if an active node does not support this format. It is also
 /// true while the cluster can still be rolled back to a release without the format.
 ///
-/// Formats count only PostgreSQL's migrations, so a format is lower than the number in its
-/// migration's file name.
+/// A format is the number of PostgreSQL migrations in a release. It is lower than the number in the
+/// last migration's file name, because some files apply only to SQLite.
 pub fn any_node_before(format: usize) -> String {
     or_can_roll_back_before(any_clock_before(format), format)
 }
@@ -67,7 +67,7 @@ pub fn any_node_without(feature: Feature) -> String {
     }
 }
 
-/// The first format whose nodes support the feature.
+/// Returns the first format (PostgreSQL schema version) that supports the feature.
 pub const fn first_format_with(feature: Feature) -> usize {
     match feature {
         Feature::Waits => 35,

@@ -67,8 +67,8 @@ impl LockContention {
 
     fn lock_mode(&self, now: Timestamp) -> LockPolicy {
         let left_ms = self.skip_until_ms.load(Ordering::Relaxed) - now.unix_ms();
-        // An end time far in the future means that the clock was set back. The upper bound prevents
-        // skipping from lasting until then.
+        // Skip locked rows only if the skipping period ends soon. An end far in the future means
+        // that the clock was set back, and skipping should not last that long.
         if (1..=4 * self.skip_for_ms).contains(&left_ms) {
             LockPolicy::Skip
         } else {
@@ -84,8 +84,9 @@ impl LockContention {
         now: Timestamp,
         statements: &(dyn Fn(LockPolicy) -> ErasedTransaction + Sync),
     ) -> StoreResult<ErasedOutput> {
-        // Use the lock timeout even when locked rows are skipped. The transaction still waits for
-        // rows that many tasks share, such as counters, if they were locked only a moment ago.
+        // Use the lock timeout even when skipping locked rows, because the transaction can still
+        // wait for some locks. It waits for rows that many tasks share, such as counters, unless
+        // they have been locked for a long time.
         match write(pool, Some(self.lock_wait), &statements(self.lock_mode(now))).await {
             Err(StoreError::Locked) => self.begin_skipping(now),
             result => return result,

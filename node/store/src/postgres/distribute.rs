@@ -30,8 +30,8 @@ pub async fn distribute(settings: &PostgresSettings<'_>) -> StoreResult<u64> {
         for (table, column, colocate_with) in TABLES {
             let is_distributed_query = "SELECT 1 FROM pg_dist_partition WHERE logicalrelid = to_regclass(?1) AND partmethod = 'h'";
             if !sql.exists(is_distributed_query, &values![table]).await? {
-                // Truncate the copy that stays on the coordinator, because later erasures would not
-                // reach it.
+                // Citus leaves a copy of the table's rows on its coordinator server. Delete that
+                // copy, because later erasures of user data would not affect it.
                 sql.execute_batch(&format!(
                     "SELECT create_distributed_table('{table}', '{column}', colocate_with => '{colocate_with}');
                     SELECT truncate_local_data_after_distributing_table('{table}')"

@@ -6,7 +6,8 @@ use tokio_postgres::config::{SslMode, SslNegotiation};
 use crate::sql::postgres::connect::ConnectionTarget;
 use crate::sql::postgres::session::quote_identifier;
 
-// SQLSTATEs, as `crate::sql::failure` appends them to a message.
+// PostgreSQL error codes (SQLSTATEs), in the form in which they appear at the end of the store's
+// error messages.
 const DENIED: &str = "(42501)";
 const NO_SCHEMA: &str = "(3F000)";
 const TOO_MANY_CONNECTIONS: &str = "(53300)";

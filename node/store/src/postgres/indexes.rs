@@ -29,8 +29,8 @@ pub async fn create(settings: &PostgresSettings<'_>) -> StoreResult<bool> {
     Ok(Box::pin(direct::with_connection(settings, run)).await?)
 }
 
-/// While the indexes are missing, a new build starts after this many checks. An earlier build may
-/// have been interrupted by a failover, or because its node stopped.
+/// As long as the indexes are missing, a new build is started once in this many periodic checks.
+/// Builds are repeated because a failover or a stopped node may have interrupted the previous one.
 const CHECKS_PER_BUILD: usize = 20;
 
 /// Tracks whether the indexes exist, and builds them if they do not.
@@ -79,7 +79,8 @@ impl FilterIndexes {
         const ADVICE: &str = "indexes are missing, so listing tasks by capability or end user scans all tasks. To add the \
             indexes, run `muster store index` as the tables' owner, without a pooler";
 
-        // Behind a pooler, a session cannot turn its timeouts off.
+        // The build needs a session without timeouts, which is impossible behind a connection
+        // pooler.
         if self.target.is_pooled {
             tracing::warn!("{ADVICE}");
             return Ok(());

@@ -30,7 +30,8 @@ pub struct Inspection {
     pub was_copied: bool,
     /// Whether the next start has to create or change tables.
     pub needs_migration: bool,
-    /// The roles whose privileges on the node's tables the next start revokes.
+    /// The database roles that will lose their privileges on Muster's tables when a node next
+    /// starts.
     pub foreign_roles: Vec<String>,
     /// How many connections the node's role may have.
     pub connections_max: usize,
@@ -41,8 +42,8 @@ pub struct Inspection {
 /// Connects as a node would and reads the server's settings.
 ///
 /// # Errors
-/// Fails for any problem that would prevent a node from starting and that the result cannot
-/// describe.
+/// Fails if a problem would prevent a node from starting, and `Inspection` has no field to report
+/// that problem.
 pub async fn inspect(
     settings: &PostgresSettings<'_>,
     limits: &Limits,

@@ -24,16 +24,17 @@ use crate::sql::{Sql, SqlFailure, Value, values};
 /// used after a failover, because the promoted standby may have missed some of its changes.
 const SERVER_START_TIME: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
 
-/// After a node of an older release has been seen, this many consecutive checks must find no older
-/// node before a journal is opened. One check is not enough, because after an outage, an older node
-/// seems to be gone until it reconnects.
+/// No journal is opened while a node of an older release is running. Once such a node has been
+/// seen, it must be absent in this many consecutive checks. One check is not enough, because an
+/// older node may only be reconnecting after an outage.
 const CHECKS_AFTER_OLDER_NODE: u8 = 3;
 
 pub struct JournalWriter {
     pub pool: Arc<PostgresPool>,
     pub tails: Mutex<TailCache>,
-    /// This mutex is locked while a journal is being opened. Its value counts down the checks of
-    /// [`CHECKS_AFTER_OLDER_NODE`] that remain.
+    /// This mutex is locked while a journal is being opened. Its value is the number of checks that
+    /// must still find no older node before a journal may be opened (see
+    /// [`CHECKS_AFTER_OLDER_NODE`]).
     opening: tokio::sync::Mutex<u8>,
     /// Whether the next check for older nodes is postponed until the journal's next rotation.
     is_postponed: AtomicBool,
@@ -41,8 +42,8 @@ pub struct JournalWriter {
 
 enum InsertOutcome {
     Inserted,
-    /// The row was not written. The value lists the fenced streams, or is `None` if the journal is
-    /// closed.
+    /// The row was not written. The value lists the streams that may no longer be written to the
+    /// journal. It is `None` if the whole journal is closed.
     Rejected(Option<Vec<TaskId>>),
 }
 
@@ -94,8 +95,8 @@ impl JournalWriter {
         Ok(Some(journal))
     }
 
-    /// Commits a row to the journal. Fenced streams are removed from `row`, and the chunks of the
-    /// other streams are written.
+    /// Commits a row of new chunks to the journal. If a stream may no longer be written to the
+    /// journal (it is fenced), its chunks are removed from `row`, and the rest is still written.
     pub async fn write(&self, row: &mut JournalRow) -> StoreResult<()> {
         while !row.tasks.is_empty() {
             let pending_row = &*row;

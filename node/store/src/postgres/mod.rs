@@ -80,8 +80,8 @@ pub struct PostgresDatabase {
 struct PoolSizes {
     calls: usize,
     appends: usize,
-    /// How many of the `appends` connections are used for chunks. The remaining connections are for
-    /// task queues and usage reports. Each of those two runs one transaction at a time.
+    /// How many of the `appends` connections are used for chunks. Task queues and usage reports use
+    /// the remaining connections, and run only one transaction each at a time.
     appenders: usize,
     analytics: usize,
 }
@@ -173,8 +173,9 @@ impl PostgresDatabase {
             );
         }
 
-        // Choose this process's writer id. Each write records a ticket (this id and a number), by
-        // which the node can tell after a lost connection whether the write was committed.
+        // Choose this process's writer id. Each write transaction also stores a ticket, which
+        // consists of this id and a serial number. After a lost connection, the node looks for the
+        // ticket to learn whether the write was committed.
         let writer_id_query = &format!(
             "SELECT {} | ({NEXT_ID})",
             first_writer_id_of_format(migrations::newest_version(Dialect::Postgres))
@@ -193,7 +194,8 @@ impl PostgresDatabase {
             PlanningMode::ByKey,
         )?);
 
-        // Open a connection now, before the main pool can use up all connections of a pooler.
+        // Open one of the append pool's connections now. If a pooler such as PgBouncer limits the
+        // connections, the main pool could otherwise take them all.
         let connectivity = append_pool
             .read(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await;
@@ -262,8 +264,8 @@ impl PostgresDatabase {
     pub(crate) async fn clean_up(&self) -> StoreResult<()> {
         self.shared.connections.close_idle();
         self.filter_indexes.check(&self.pool).await?;
-        // Record the database's current identity, by which a later restore from a backup is
-        // detected.
+        // Record the database's current identity. A node can later compare it to detect that the
+        // database was restored from a backup.
         Box::pin(origin::keep_current(&self.pool)).await?;
         let (writer_id, first_open_ticket) = self.shared.tickets.settled_boundary();
         let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day')

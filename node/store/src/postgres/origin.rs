@@ -63,8 +63,8 @@ pub async fn timeline(pool: &PostgresPool) -> Option<u64> {
 /// written. Logs a warning if the timeline has changed for a reason that the database does not
 /// reveal.
 pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, SqlFailure> {
-    // The lock is a separate statement, so that the next statement sees the update of any node that
-    // locked the row first.
+    // Lock the row in a separate statement. If this has to wait for another node, the next
+    // statement then sees that node's update.
     sql.execute("SELECT 1 FROM meta WHERE key = 'origin' FOR UPDATE", &[])
         .await?;
 
@@ -147,9 +147,9 @@ fn history_since(stored: &[u8], current: CurrentFacts, timeline: Option<u64>) ->
         return History::Unchanged;
     }
 
-    // It is a restore only if the server started after the row was written. A server that was
-    // already running then is a promoted standby. A standby can look recovered too, because it may
-    // inherit old recovery settings from its primary.
+    // Report a restore only if the server also started after the row was written. A server that was
+    // already running at that time is a promoted standby. Such a standby may have `shows_recovery`
+    // set too, because it can inherit old recovery settings from its primary.
     if current.shows_recovery && current.server_started_ms > written_ms {
         History::Restored
     } else {

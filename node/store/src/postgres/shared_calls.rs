@@ -108,8 +108,9 @@ async fn run(pool: Arc<PostgresPool>, kind: CallKind, mut batches: BatchReceiver
     running.detach_all();
 }
 
-/// Groups that take longer than this no longer delay the next group. During an outage, a call would
-/// otherwise wait for one timeout in the queue, and then for another in its own group.
+/// If a group of calls takes longer than this, the next group starts without waiting for it.
+/// Otherwise, a call could wait for two timeouts during an outage: the previous group's, and then
+/// its own.
 const SLOW_GROUP_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// Runs the calls and returns the result of each. Fails as a whole after a transient failure of the

@@ -16,8 +16,8 @@ use smol_str::SmolStr;
 use crate::logs::journals::{AttachedStream, COMPACTION_BATCH_MAX, RecordCodec, TAIL_BYTES_MAX};
 use crate::logs::segments::{self, KeyHash};
 
-/// The number of bytes after which a compaction takes no more streams. It is limited because
-/// appends to those streams wait for the compaction.
+/// Streams are added to a compaction until their chunks reach this size. Compactions are kept
+/// small, because appends to these streams must wait until the compaction is done.
 const COMPACTION_BYTES: usize = 512 * 1024;
 
 pub type KeyHashes = HashSet<KeyHash, RandomState>;
@@ -73,7 +73,8 @@ impl CachedTail {
     }
 }
 
-/// Returns whether an append contains only small chunks, and has no other effects.
+/// Returns whether an append may be written to a journal. It must contain only small chunks, and
+/// must not start a task or save step data.
 pub fn is_journalable(append: &StreamAppend) -> bool {
     !append.begins_task
         && append.step_data.is_none()
@@ -96,8 +97,8 @@ pub struct JournalRow {
     pub journal: i64,
     pub number: i64,
     pub server: String,
-    /// The number of fenced streams that this node knows of. The insert fails if the journal's
-    /// fence has a different length, which means that another stream has been fenced.
+    /// How many streams this node knows to be fenced, that is, barred from the journal. The insert
+    /// fails if the database has a different count, because another stream has then been fenced.
     pub fenced_count: usize,
     pub tasks: Vec<TaskId>,
     pub records: Vec<Vec<u8>>,
@@ -188,8 +189,8 @@ impl TailCache {
         })
     }
 
-    /// Stages an append, and returns whether it may be written to the journal. If not, its stream
-    /// must be compacted first.
+    /// Adds an append to the cache, and returns whether it may be written to the journal. If it may
+    /// not, the stream's chunks must first be moved from the journal to permanent storage.
     pub fn stage(&mut self, append: &StreamAppend) -> bool {
         let Some(journal_id) = self
             .tails
@@ -210,8 +211,8 @@ impl TailCache {
 
         if is_staged && let Some(journal) = self.journals.get_mut(&journal_id) {
             journal.bytes += append.weight();
-            // Rotate at half the limit, which leaves the other half for the next journal while this
-            // one is compacted.
+            // Switch to a new journal once this one has reached half of the memory limit. The new
+            // journal can use the other half while this one is being compacted.
             if self.current == Some(journal_id) && journal.bytes > self.bytes_max / 2 {
                 self.current = None;
             }
@@ -261,8 +262,9 @@ impl TailCache {
         }
     }
 
-    /// Records the journal's new list of fenced streams, where `None` means that the journal is
-    /// closed. Removes the streams that may no longer be written from `row`.
+    /// Updates the cache after the journal has rejected `row`. `fenced` lists the streams that may
+    /// no longer be written to the journal, or is `None` if the whole journal is closed. The
+    /// affected streams are removed from `row`.
     pub fn record_rejection(&mut self, row: &mut JournalRow, fenced: Option<Vec<TaskId>>) {
         if let Some(journal) = self.journals.get_mut(&row.journal) {
             journal.is_closed = fenced.is_none();

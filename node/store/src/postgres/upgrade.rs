@@ -25,9 +25,9 @@ pub(super) async fn admit_node(pool: &PostgresPool) -> StoreResult<bool> {
         // This node is older than the schema, so it announces itself with an empty write. Every
         // write adds a row to the table `writes`, where the other nodes look for older nodes.
         //
-        // The order matters if the upgrade is being finalized right now. Either the other nodes see
-        // the row before they enable a new feature, or the check below finds that this release is
-        // no longer allowed.
+        // The write must come before the check below, because the upgrade may be getting finalized
+        // right now. In this order, either the other nodes see this node before they enable a new
+        // feature, or the check stops this node from starting.
         pool.write(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await?;
     }

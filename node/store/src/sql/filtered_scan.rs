@@ -5,7 +5,8 @@
 
 use super::{Row, Sql, SqlFailure, Value};
 
-/// The smallest batch. It keeps a long run of rejected rows from costing one query for each row.
+/// The minimum number of rows that one query fetches. With smaller batches, many queries would be
+/// needed when the filter rejects many rows.
 const BATCH_ROWS_MIN: usize = 32;
 /// The largest batch. PostgreSQL sends a whole result at once, and rows may contain documents.
 const BATCH_ROWS_MAX: usize = 250;
@@ -14,8 +15,8 @@ const BATCH_ROWS_MAX: usize = 250;
 pub struct FilteredScan<'a> {
     pub query: &'a str,
     pub parameters: Vec<Value<'static>>,
-    /// The index in `parameters` of the id after which the rows start. The next parameter is the
-    /// query's `LIMIT`, which the scan overwrites.
+    /// The index of the cursor in `parameters`. The cursor is an id, and the query returns the rows
+    /// after it. The following parameter must be the query's `LIMIT`, which the scan sets.
     pub cursor_index: usize,
 }
 
@@ -50,7 +51,8 @@ impl FilteredScan<'_> {
                 break;
             }
 
-            // Larger batches cross a long run of rejected rows with fewer queries.
+            // Double the batch size, so that fewer queries are needed if the filter rejects many
+            // rows.
             batch_rows = (batch_rows * 2).min(BATCH_ROWS_MAX);
         }
 

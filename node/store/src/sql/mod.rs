@@ -45,7 +45,8 @@ pub use self::value::Value;
 pub(crate) use self::value::values;
 pub(crate) use self::writes::CombinedWrites;
 
-/// Selects the text of the few statements that differ between the databases.
+/// The kind of database. It is needed for the few statements that differ between SQLite and
+/// PostgreSQL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dialect {
     Sqlite,
@@ -108,8 +109,9 @@ impl Sql<'_> {
         }
     }
 
-    /// Prepares a query in advance, so that it is sent on its first poll. Otherwise, a later query
-    /// in the same pipeline could overtake it.
+    /// Prepares a query in advance, so that its future later sends it on the first poll. An
+    /// unprepared query needs an extra round trip first, and a later query in the same pipeline
+    /// could overtake it.
     pub async fn prepare(&self, sql: &str) -> Result<(), SqlFailure> {
         match self {
             Self::Sqlite(_) => Ok(()),
@@ -143,8 +145,8 @@ impl Sql<'_> {
             return futures_util::future::try_join_all(calls).await;
         }
 
-        // `try_join_all` may yield when it has many futures, but SQLite's futures are polled only
-        // once.
+        // On SQLite, run the calls one by one. The caller polls this future only once, so it must
+        // not yield, and `try_join_all` may yield when it has many futures.
         let mut results = Vec::new();
         for call in calls {
             results.push(call.await?);

@@ -44,10 +44,10 @@ pub fn for_postgres(sql: &str) -> Arc<str> {
 /// Rewrites a single-row statement into a PostgreSQL statement that handles many rows. Each
 /// parameter becomes an array of the corresponding type in `types`.
 ///
-/// Write `key IN (?1)` to have each row looked up by its key. That form is rewritten to a condition
-/// that rules out hash joins and merge joins, which leaves only index lookups under
-/// `PlanningMode::ByKey`. With `key = ?1`, the planner may instead scan an entire index if its
-/// statistics say that the table is empty.
+/// In such statements, write `key IN (?1)` rather than `key = ?1`. The `IN` form is rewritten so
+/// that PostgreSQL cannot use a hash join or merge join. Under `PlanningMode::ByKey`, it then has
+/// to look up each row by its key. With `=`, it may scan the entire index if its statistics say
+/// that the table is empty.
 pub fn for_many_rows(sql: &str, types: &[Type]) -> Arc<str> {
     translate_cached(&MULTI_ROW, sql, |sql| translate_to_multi_row(sql, types))
 }

@@ -290,8 +290,9 @@ pub(crate) fn install(
     let store = folder.join(STORE_FILE);
     let analytics = folder.join(ANALYTICS_FILE);
 
-    // `protect` creates empty database files if they are missing. It runs this late so that a
-    // failed restore does not leave an empty store behind.
+    // `protect` sets the files' permissions, but also creates empty database files if they are
+    // missing. It is called only now, so that a restore that fails earlier leaves no empty store
+    // behind.
     folder::protect(folder, true)?;
     for old in [&store, &analytics] {
         merge_sidecar_files(old)?;

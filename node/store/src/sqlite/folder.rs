@@ -109,7 +109,8 @@ pub fn protect(folder: &Path, allow_readable: bool) -> StoreResult<()> {
     Ok(())
 }
 
-/// Creates the empty database file first, because SQLite would make it world-readable.
+/// Creates an empty database file that only its owner can read. Call this before SQLite opens the
+/// file, because SQLite would create it readable by everyone.
 pub fn create_database_file(path: &Path) -> StoreResult<()> {
     let opened = private_files::open(path);
     opened.map(drop).map_err(|error| {

@@ -63,7 +63,8 @@ pub(crate) fn open_read_only(file: &Path) -> StoreResult<Connection> {
         .map_err(|error| StoreError::Unavailable(error.to_string()))?;
     let name = file.to_string_lossy();
 
-    // Without these options even a read-only connection creates or rewrites the sidecar files.
+    // Choose options that stop SQLite from changing its sidecar files (`-wal` and `-shm`). By
+    // default, even a read-only connection creates or rewrites them.
     let has_sidecar = |suffix| {
         Path::new(&format!("{name}{suffix}"))
             .metadata()

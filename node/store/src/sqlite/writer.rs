@@ -61,7 +61,8 @@ impl QueuedWrite {
     }
 }
 
-/// A transaction takes no more large appends once their total size has reached this.
+/// The limit on the total size of the large appends in one transaction. Further large appends wait
+/// for a later transaction.
 const LARGE_APPENDS_BYTES: usize = 256 * 1024;
 const SMALL_APPEND_BYTES_MAX: usize = 2 * 1024;
 
@@ -185,8 +186,8 @@ impl SqliteWriter {
 
 /// Interval between compactions while the journal is below its size limit.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
-/// The size of a compaction slice normally depends on the size of the transaction's appends. A
-/// transaction without any writes uses this value as that size.
+/// Each transaction also moves some chunks out of the journal, normally in proportion to the size
+/// of its appends. A transaction without any writes acts as if it had appended this many bytes.
 const IDLE_SLICE_BYTES: usize = 256 * 1024;
 
 /// The writer thread's state.
@@ -377,8 +378,8 @@ fn run_in_savepoint(
 ) -> StoreResult<Option<WriteReplyCallback>> {
     let connection = &*database.lock();
     execute(connection, "SAVEPOINT write")?;
-    // A write that panics is rolled back, and its caller sees the dropped reply channel. The batch
-    // continues.
+    // If the write panics, it is rolled back and the rest of the batch continues. The write's
+    // caller notices the failure because its reply channel is dropped.
     let outcome = catch_unwind(AssertUnwindSafe(|| run(database))).ok();
     if !outcome.as_ref().is_some_and(|(result, _)| result.is_ok()) {
         execute(connection, "ROLLBACK TO write")?;

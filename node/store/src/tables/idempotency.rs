@@ -92,9 +92,9 @@ pub async fn store_response(
 ) -> Result<(), SqlFailure> {
     let mut body = response.body.as_deref();
 
-    // If the task no longer exists, store a placeholder instead of the response. A client may erase
-    // its task just before the response to the worker's final request is stored, and that response
-    // contains the task's content.
+    // If the task has been erased, store a placeholder instead of the response, which contains the
+    // task's content. This can happen if a client erases its task right after the worker's final
+    // request.
     if let Some(task) = subjects.task
         && !sql
             .exists(

@@ -78,7 +78,8 @@ impl TaskMarker {
         Self::WakesParent,
     ];
 
-    /// The text that a record contains if the fact holds.
+    /// Returns the piece of JSON text that a task's record contains whenever this marker applies to
+    /// the task.
     pub const fn text(self) -> &'static str {
         match self {
             Self::AsksOwner => r#""to":"owner""#,
@@ -112,7 +113,8 @@ impl TaskMarker {
         }
     }
 
-    /// Returns the SQL condition that the fact may hold for the record in `column`.
+    /// Returns an SQL condition that searches the JSON record in `column` for this marker's text.
+    /// It can also match by accident, so the caller must check each match.
     pub fn preselect(self, column: &str) -> String {
         preselect(column, &format!("'{}'", self.text()))
     }
@@ -124,7 +126,8 @@ impl TaskMarker {
         format!("CASE WHEN {} THEN {column} END", self.preselect(column))
     }
 
-    /// Returns whether the fact holds for the record in a cell. No fact holds for a damaged record.
+    /// Parses the task record in a cell, and returns whether this marker really applies to it.
+    /// Returns `false` if the record is damaged.
     pub fn holds_in(self, cell: Cell<'_>) -> Result<bool, SqlFailure> {
         Ok(parse_record(cell)?.is_some_and(|record| self.holds_for(&record)))
     }
@@ -173,22 +176,22 @@ impl RecordFilter {
     }
 }
 
-/// The marker in `tasks.queue` of an open question with this id.
+/// Returns the text that `tasks.queue` contains if the task has an open question with this id.
 pub fn question_marker(question_id: &str) -> String {
     format!(r#""id":{}"#, Json::from_value(question_id).as_str())
 }
 
-/// The marker in `negotiations.offers` of an offer by this agent.
+/// Returns the text that `negotiations.offers` contains if this agent has made an offer.
 pub fn offer_marker(agent: AgentId) -> String {
     format!(r#""agent_id":"{agent}""#)
 }
 
-/// The marker in `teams.body` of a vote that this agent has opened.
+/// Returns the text that `teams.body` contains if this agent has opened a vote.
 pub fn vote_marker(agent: AgentId) -> String {
     format!(r#""opened_by":"{agent}""#)
 }
 
-/// The marker in `teams.body` of the idempotency key with which the team was created.
+/// Returns the text that `teams.body` contains if the team was created with this idempotency key.
 pub fn creation_key_marker(key_hash: u64) -> String {
     format!(r#""created_with":{key_hash}"#)
 }

@@ -306,9 +306,9 @@ pub async fn queue_delivery(
     Ok(())
 }
 
-/// Selects the webhooks that have a due delivery, whether or not they are leased. The recursion
-/// emulates an index skip scan, which visits only the webhooks with pending deliveries, and only
-/// one delivery of each.
+/// Selects the webhooks that have a due delivery, including those that a node is already sending
+/// to. The recursive query jumps from one webhook to the next in the index of deliveries, so it
+/// reads only one delivery for each webhook.
 pub const SELECT_DUE_WEBHOOKS: &str = "WITH RECURSIVE waited (webhook) AS (
         SELECT (SELECT webhook FROM deliveries ORDER BY webhook LIMIT 1)
         UNION ALL

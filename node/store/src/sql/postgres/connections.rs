@@ -23,8 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The connect timeout of a pool that already has connections. It is short because waiting for an
 /// existing connection is probably faster.
 const CONNECT_ANOTHER_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// After the server has rejected a connection, the pool's limit grows by one at this interval. Slow
-/// growth means that few calls run into the server's limit again.
+/// After the server has rejected a connection, the pool lowers its limit, and then raises it by one
+/// at this interval. The limit grows slowly, so that few further connections are rejected.
 const GROWTH_INTERVAL: Duration = Duration::from_secs(10);
 /// A connection that has been idle for this long is closed, so that another node can use its slot
 /// on the server.
@@ -156,8 +156,9 @@ impl PoolConnections {
         }
     }
 
-    /// Limits the pool to its current size, so that calls wait for existing connections. If the
-    /// pool has no connections, the store's largest pool shrinks to free a slot on the server.
+    /// Limits the pool to its current size, so that calls wait for existing connections. If this
+    /// pool has no connection at all, the store's largest pool gives one up, so that the server can
+    /// accept a new one.
     fn limit_to_open_connections(&self) {
         let size = self.pool.status().size;
         self.shrink(size.max(1));

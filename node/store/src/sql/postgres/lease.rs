@@ -27,8 +27,8 @@ use super::parameters::{EncodedParameter, Parameter};
 use super::pooler::{Pooler, PreparedStatement};
 use crate::sql::failure::SqlFailure;
 
-/// The future of a running statement. It is boxed to limit the size of the future of a transaction
-/// with many statements.
+/// The future of a running statement. It is boxed, because a transaction with many statements would
+/// otherwise have a very large future.
 type StatementFuture<'a, T> = BoxFuture<'a, Result<T, SqlFailure>>;
 
 /// A counter that advances whenever the database server fails or becomes read-only. Connections
@@ -41,8 +41,8 @@ impl ServerGeneration {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Ends `generation`. The counter advances only once, even if many connections report the same
-    /// failure.
+    /// Advances the counter if it still equals `generation`. It therefore advances only once, even
+    /// if many connections report the same server failure.
     fn end(&self, generation: u64) {
         let ended = self.0.compare_exchange(
             generation,
@@ -350,8 +350,8 @@ impl ConnectionLease {
         result
     }
 
-    /// If the failure shows that the server itself is unusable, ends the server generation. All
-    /// pools then discard their connections to that server.
+    /// If the failure shows that the server itself is unusable, makes all pools discard their
+    /// connections to that server. It does so by advancing the `server_generation` counter.
     pub(super) fn record_failure(&self, failure: &SqlFailure) {
         if failure.is_server_failure() {
             self.options.server_generation.end(self.options.generation);

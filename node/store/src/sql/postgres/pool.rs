@@ -45,7 +45,8 @@ pub struct PostgresPool {
     connections: Arc<PoolConnections>,
     pooler: Option<Arc<Pooler>>,
     shared: SharedPoolState,
-    /// The server generation of the pooled connections.
+    /// The value of `ServerGeneration` when the pooled connections were opened. If that counter has
+    /// advanced since, the server has failed and the connections must be discarded.
     generation: Mutex<u64>,
     call_timeout: Duration,
     reply_timeout: Duration,
@@ -104,7 +105,8 @@ impl PostgresPool {
         })
     }
 
-    /// Returns the current server generation, and closes the idle connections if it has changed.
+    /// Returns the current server generation, a counter that advances when the database server
+    /// fails. If it has advanced since the last call, this closes the idle connections.
     fn generation(&self) -> u64 {
         let mut pool_generation = self.generation.lock();
         let current = self.shared.server_generation.current();

@@ -160,9 +160,9 @@ async fn choose_schema(client: &Client) -> Result<Option<String>, SqlFailure> {
         return Ok(Some(first_schema));
     }
 
-    // Muster's role created its tables before a schema with the role's name existed. Later
-    // migrations may have put more tables into the role's schema, so both schemas must stay on the
-    // search path.
+    // In this case, Muster's role created its tables first, and a schema named after the role was
+    // added later. Migrations since then may have created tables in the new schema. Leave the
+    // search path unchanged, so that both schemas are searched.
     if is_user_schema && is_owner == "t" {
         return Ok(None);
     }

@@ -25,8 +25,9 @@ pub(super) async fn prepare_retry(
     let SqlFailure::RetryAfter(statements) = failure else {
         return Ok(());
     };
-    // `set_reusable` returns the previous value. If the connection was already unusable, skip the
-    // repairs.
+    // Mark the connection as not reusable while the repair statements run. `set_reusable` returns
+    // the previous value. If that was already `false`, the connection is in an unknown state, so
+    // skip the repairs.
     if !connection.set_reusable(false) {
         return Ok(());
     }

@@ -27,8 +27,9 @@ pub const BY_KEY_SETTINGS: [(&str, &str); 6] = [
     ("plan_cache_mode", "force_generic_plan"),
 ];
 
-/// Returns how long to wait for the reply to a statement. This is the server's statement timeout
-/// plus up to 50% for a busy machine, and it stays within the call timeout.
+/// Returns how long to wait for the reply to a statement. This is the server's statement timeout,
+/// plus a margin of up to 50% in case the machine is busy. The margin is reduced if necessary, to
+/// stay within the call timeout.
 pub(super) fn reply_timeout(limits: &Limits) -> Duration {
     let statement_ms = limits.store_statement_timeout_ms;
     let call_ms = limits.store_call_timeout_ms;

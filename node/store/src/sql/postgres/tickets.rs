@@ -59,8 +59,8 @@ impl TicketIssuer {
             .store(saturating_i64(writer), Ordering::Relaxed);
     }
 
-    /// Returns the writer id, and the lowest ticket number that may still be retried. Rows with
-    /// lower numbers can be deleted.
+    /// Returns this process's writer id, and the number of its oldest write that may still be
+    /// retried. The process's rows with lower numbers can be deleted from the table `writes`.
     #[must_use]
     pub fn settled_boundary(&self) -> (i64, i64) {
         let numbers = self.numbers.lock();

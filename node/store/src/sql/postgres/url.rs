@@ -120,8 +120,9 @@ pub(super) fn declares_pooler(url: &str) -> bool {
         .any(|pair| pair == "pgbouncer=true")
 }
 
-/// Splits a URL into the part before the query, and the query. A password may contain `?`, and a
-/// parameter may contain `@`.
+/// Splits a URL into the part before the query, and the query. Splitting at the first `?` would be
+/// wrong, because a password may contain `?`. Splitting after the last `@` would be wrong too,
+/// because a parameter may contain `@`.
 fn split_query(url: &str) -> (&str, &str) {
     let authority_start = url.find("://").map_or(0, |at| at + 3);
     let is_in_query = |at: &usize| {

@@ -95,8 +95,9 @@ impl OpenStreams {
         Self(halves)
     }
 
-    /// Returns the task whose id, or the second half of whose id, is at the start of `bytes`. The
-    /// first half alone is not enough, because tasks created in the same millisecond share it.
+    /// Looks for a task id at the start of `bytes`, and returns the task. The second half of an id
+    /// is enough for a match. The first half is not, because tasks created in the same millisecond
+    /// share it.
     fn find(&self, bytes: &[u8]) -> Option<TaskId> {
         let is_match = |task: &TaskId| {
             let id = task.as_bytes();

@@ -79,8 +79,8 @@ pub struct ChunkJournal {
 /// Changes to apply to the memtable when the transaction commits.
 #[derive(Default)]
 struct StagedChanges {
-    /// Each task's new chunks. They follow the task's chunks in the memtable, or in the permanent
-    /// tables if the task has been flushed.
+    /// The chunks that this transaction has appended, by task. They continue from the task's
+    /// earlier chunks, which are either in the memtable or in the permanent tables.
     tails: HashMap<TaskId, MemtableTail, RandomState>,
     /// Tasks whose earlier chunks have all been moved to the permanent tables.
     flushed: HashSet<TaskId, RandomState>,
@@ -98,7 +98,7 @@ struct StagedChanges {
 struct Compaction {
     /// The tasks whose chunks still have to be moved. The next task is at the end.
     tasks: Vec<TaskId>,
-    /// Exclusive end of the journal rows that can be deleted once the chunks are moved.
+    /// Once the chunks have been moved, the journal rows with ids below this one can be deleted.
     rows_end: i64,
     /// The number of journal rows that each transaction deletes.
     delete_batch_rows: i64,
@@ -377,8 +377,8 @@ impl ChunkJournal {
                 .and_then(|mut statement| statement.execute([end]))
                 .map_err(sql_error)?;
 
-            // This is safe before the commit, because the journal is reloaded if the transaction
-            // fails.
+            // `first_row` can be updated before the commit, because it is reloaded from the
+            // database if the transaction fails.
             self.first_row = end;
             if end == compaction.rows_end {
                 self.compaction = None;
@@ -484,8 +484,9 @@ fn begin_stream_and_task(
     result
 }
 
-/// Takes the next slice of a compaction. Each entry has a task, the end of its stored stream after
-/// the move, and the chunks to move. The slice may include only some chunks of its last task.
+/// Selects the next chunks that a compaction moves from the journal to the permanent tables. Each
+/// entry has a task, the new end of its stored stream, and its chunks. The last entry may have only
+/// some of its task's chunks.
 fn take_slice(
     compaction: &mut Compaction,
     memtable: &Memtable,

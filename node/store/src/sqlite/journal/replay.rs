@@ -42,8 +42,9 @@ struct ReplayedStream {
     /// The last sequence number in the permanent tables.
     stored_seq: u64,
     tail: MemtableTail,
-    /// The estimated last sequence number of the damaged records. The stream's next intact record,
-    /// if there is one, replaces the estimate.
+    /// An estimate of the last sequence number in the stream's damaged records. If an intact record
+    /// follows, its first sequence number shows exactly which chunks were lost, and the estimate is
+    /// not needed.
     lost_upto: u64,
     is_damaged: bool,
 }

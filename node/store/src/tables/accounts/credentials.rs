@@ -251,9 +251,9 @@ pub async fn rotate_credential(
     successor: StoredCredential,
     hash: SecretHash,
 ) -> Result<(StoredCredential, Vec<CredentialId>), SqlFailure> {
-    // Lock the credential's issuer first. A concurrent rotation of the issuer would otherwise miss
-    // the successor that is added here. If the issuer is rotated before it is locked, the
-    // credential gets a new issuer, so repeat until the current issuer is locked.
+    // Lock the issuer first, which is the credential that created this one. Otherwise, a concurrent
+    // rotation of the issuer would not see the new credential that is added here. This needs a
+    // loop, because the issuer may be replaced by a rotation just before it is locked.
     let mut made_by = issuer_of(sql, old_id).await?;
     let mut locked_issuer = None;
     while made_by != locked_issuer {

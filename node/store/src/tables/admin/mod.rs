@@ -59,8 +59,8 @@ async fn read_admin_page(
     }
 }
 
-/// The console's lists that depend on an optional feature. Each entry has a table, and the lists
-/// that are unused as long as that table is empty.
+/// The console's lists that belong to optional features. Each entry has a feature's table and the
+/// names of its lists. If the table is empty, those lists are reported as unused.
 const OPTIONAL_LISTS: [(&str, &[&str]); 8] = [
     ("schedules", &["schedules"]),
     ("hosted_classes", &["instances"]),

@@ -147,7 +147,8 @@ pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult 
         "l.entry = ANY(?)",
         Some(Value::ids(entries.iter().map(|entry| entry.id))),
     );
-    // `IS TRUE` keeps the planner from probing the index for every pair of entry and agent.
+    // `IS TRUE` does not change the result, only the query plan. Without it, the database would do
+    // an index lookup for every combination of ledger entry and agent.
     postings.and_if_some(&format!("({IS_USERS_ACCOUNT}) IS TRUE"), filter.user);
 
     let list = format!(

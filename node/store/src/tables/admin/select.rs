@@ -32,9 +32,10 @@ pub struct AdminSelect {
     /// The number of leading `values` that the conditions use. Later values belong to other parts
     /// of the query.
     condition_value_count: usize,
-    /// The branches of the `OR` condition that selects the rows of a user or agent, such as "is the
-    /// client" and "is the provider". Each branch has its own index. If the query is restricted to
-    /// both a user and an agent, this holds the agent's branches, which are more selective.
+    /// The alternatives of the `OR` condition that selects a user's or an agent's rows, such as "is
+    /// the client" and "is the provider". Each alternative can use its own index. If the query
+    /// filters by both a user and an agent, only the agent's alternatives are stored, because they
+    /// match fewer rows.
     owner_branches: Vec<String>,
 }
 
@@ -158,8 +159,8 @@ impl AdminSelect {
         }
     }
 
-    /// Adds a condition that compares the result of SQL's `lower` with `?`, for any capitalization
-    /// of `text`.
+    /// Adds a case-insensitive comparison with `text`. `condition` must compare `lower(...)` with
+    /// `?`. It is repeated for each spelling that `lower` may produce from the text.
     pub fn and_ignoring_case(&mut self, condition: &str, text: &str) {
         let condition = join_with_or(
             case_variants(text)

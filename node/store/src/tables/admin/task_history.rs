@@ -15,8 +15,8 @@ use crate::sql::{Dialect, RowDecoder, Sql, SqlFailure};
 use crate::tables::lists::{ListBuilder, ListQueries};
 use crate::tables::tasks::lists::TaskListBuilder;
 
-/// How many tasks are searched for one page of top-level tasks. The larger window is used only if
-/// the smaller window does not fill the page.
+/// How many of the newest tasks are searched to fill one page of top-level tasks. The larger number
+/// is tried only if the smaller one does not fill the page.
 const TOP_LEVEL_WINDOWS: [u32; 2] = [500, 25_000];
 
 /// Returns a list builder for the tasks that match a filter, ignoring the filter's status. Further
@@ -79,8 +79,9 @@ pub(super) async fn read_id_page(
     crate::tables::lists::read_page(sql, list, request, 0, read, |id| *id).await
 }
 
-/// Reads the ids of a page of top-level tasks. For a user, that includes the child tasks that other
-/// users submitted to the user's agents, because the user cannot see their parents.
+/// Reads the ids of a page of top-level tasks. In a user's list, a child task also counts as
+/// top-level if another user submitted it to one of this user's agents. The user cannot see the
+/// parent of such a task.
 ///
 /// No index contains only top-level tasks, so this searches a limited window of tasks and filters
 /// out the children. A page can therefore be short or empty and still have a next page. Its `total`

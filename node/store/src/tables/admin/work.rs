@@ -265,8 +265,8 @@ pub async fn queues(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     })
 }
 
-/// Returns the queues that have stuck tasks, or that have waiting tasks but no running task. The
-/// `limit` is divided equally among the owners.
+/// Returns the queues that have stuck tasks, or that have waiting tasks but no running task. Each
+/// owner gets an equal share of the `limit` results.
 pub async fn troubled_queues(
     sql: &Sql<'_>,
     stuck_before: Timestamp,

@@ -480,8 +480,9 @@ pub async fn find_agents(
     Ok(agents)
 }
 
-/// Returns the SQL condition for the agents that may claim the tasks of the searching client, and
-/// the value of the condition's parameter `?3`. The search's *audience* says who those agents are.
+/// Returns an SQL condition that selects the agents that are allowed to work on the searching
+/// client's tasks, as given by `search.audience`. Also returns the value for the condition's
+/// parameter `?3`.
 pub(super) fn audience_condition(search: &CapabilitySearch) -> (&'static str, Value<'static>) {
     match search.audience {
         QueueAudience::Owner(user) => ("owner = ?3", Value::from(user)),

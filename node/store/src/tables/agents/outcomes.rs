@@ -29,10 +29,10 @@ use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, Value, values};
 
 /// The first version of Muster's schema on PostgreSQL that has the table `pending_outcomes`.
 const PENDING_OUTCOMES_FORMAT: usize = 32;
-/// The pending counts are flushed once they exceed the counts in the agent's row divided by this
-/// number. This keeps the agent's row roughly current for nodes of the first release, which read
-/// only that row. Those nodes cannot be detected, because they do not record themselves in the
-/// store.
+/// New task outcomes are first counted in `pending_outcomes`, and are later added to the agent's
+/// row. With the value 4, they are added once they exceed a quarter of the counts in that row. The
+/// row must stay roughly current, because nodes of the first release read only that row, and there
+/// is no way to tell whether such a node is running.
 const FLUSHED_PER_PENDING_MIN: u64 = 4;
 
 /// Returns the SQL expressions for an agent's exact numbers of completed and failed tasks. `agents`
@@ -84,8 +84,8 @@ const fn sum(one: OutcomeCounts, other: OutcomeCounts) -> OutcomeCounts {
 }
 
 impl AgentOutcomeCounts {
-    /// Returns whether the pending counts must be flushed into the agent's row after adding
-    /// `added`.
+    /// Returns whether it is time to move the agent's pending counts into the agent's own row, once
+    /// the outcomes in `added` are included.
     fn is_flush_due(&self, added: OutcomeCounts) -> bool {
         let flushed = self.flushed;
         let pending = sum(self.pending, added);
@@ -104,8 +104,8 @@ impl AgentOutcomeCounts {
 #[derive(Default)]
 pub struct OutcomeSnapshot {
     counts: Vec<AgentOutcomeCounts>,
-    /// Whether to postpone a flush even if it is due. A flush has to lock the agent's row, and
-    /// another transaction may be holding that lock.
+    /// Whether to postpone moving the pending counts into the agent's row, even if that is due. The
+    /// move has to lock the agent's row, and another transaction may be holding that lock.
     defers_flush: bool,
 }
 
@@ -167,8 +167,9 @@ pub async fn record_outcomes(
         .map(|(agent, added)| snapshot.increment_values(*agent, *added))
         .collect();
     if let Some(rows) = increments {
-        // The lower bound on `version` keeps the lookup from visiting old row versions. It is not
-        // an equality, so that it still matches after a concurrent increment.
+        // The condition on `version` lets the index lookup skip old versions of the row. It uses
+        // `>=` instead of `=`, so that it still matches if another transaction has just incremented
+        // the version.
         let add = "UPDATE pending_outcomes SET version = version + 1, completed = completed + ?3, failed = failed + ?4
             WHERE agent IN (?1) AND version >= ?2";
         writes.add(add, rows);

@@ -42,7 +42,8 @@ async fn base_version(sql: &Sql<'_>, id: ConversationId) -> Result<u64, SqlFailu
         .unwrap_or(0))
 }
 
-/// Returns, for each new conversation, the number after which its versions start.
+/// Returns a base version for each new conversation. The conversation must use only higher version
+/// numbers, because a deleted conversation with the same id may have used the lower ones.
 pub async fn base_versions(
     sql: &Sql<'_>,
     ids: Vec<ConversationId>,

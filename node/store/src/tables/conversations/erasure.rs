@@ -222,7 +222,8 @@ async fn erase_tasks(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailu
     erase_related_rows(sql, &[Value::ids(ids)]).await?;
 
     for record in ended.iter_mut().filter_map(|task| task.queue.as_mut()) {
-        // The link is removed because a new conversation with the same name would get the same id.
+        // Unlink the task from its conversation. A later conversation with the same name would get
+        // the same id, and the task would then seem to belong to it.
         record.links.conversation = None;
         record.waits.answer_fingerprints.clear();
         record.schedule = None;

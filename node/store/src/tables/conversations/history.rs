@@ -148,8 +148,9 @@ async fn turn_depth(
         .depth)
 }
 
-/// Returns how many turns `earlier` lies before the requested turn. Fails with `NotFound` unless
-/// `earlier` is on that turn's path, so that a worker cannot use a cursor to read other branches.
+/// Returns the number of steps from the requested turn back to the turn `earlier`. Fails with
+/// `NotFound` if `earlier` is not among its predecessors. This prevents a worker from reading other
+/// branches of the conversation by passing one of their turns as a cursor.
 async fn distance_on_path(
     sql: &Sql<'_>,
     request: &HistoryRequest,
@@ -249,8 +250,8 @@ async fn read_turns(
             .zip(row.take()?)
             .map(|(parts, last_seq)| AssembledOutput { parts, last_seq });
 
-        // Take the previous turn from the table `turns`. The task's queue record has the same link,
-        // but a corrupt record is replaced by a placeholder without it.
+        // Take the id of the previous turn from the table `turns`. The task's queue record normally
+        // has that id too, but loses it if the record is corrupt.
         if let Some(record) = &mut task.queue {
             record.links.previous = row.take()?;
         }
@@ -329,19 +330,20 @@ async fn insert_fold(
 
 const CHILD_FOLD_BYTES_MAX: usize = 32 * 1024 * 1024;
 
-/// The maximum number of folds that are in memory at once.
+/// The maximum number of tasks whose combined output (fold) is held in memory at once.
 const FOLDED_AT_ONCE: usize = 64;
 
-/// Saves the folds that are still needed for ended tasks whose chunks are about to be deleted. A
-/// fold is needed in two cases:
+/// Saves the output of ended tasks whose chunks are about to be deleted, if the output is still
+/// needed. It is saved as a fold, in which the chunks are combined into complete parts. It is
+/// needed in two cases:
 ///
-/// * The task is a turn that has no fold yet.
-/// * The task is a completed child whose parent is still open or can be retried, and the parent
-///   uses the child's stream, either as its result or to relay it.
+/// * The task is a conversation turn that has no fold yet.
+/// * The task is a completed child whose parent may still read its stream. The parent must be open
+///   or retryable, and must either relay the stream or use it as the child's result.
 pub async fn save_needed_folds(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), SqlFailure> {
-    // The query only finds candidates, and `save_fold_if_needed` checks each candidate exactly. The
-    // test for four bytes finds the output `null`, which means that the child's stream is its
-    // result.
+    // The query only finds candidates, and `save_fold_if_needed` checks each of them exactly. The
+    // query looks for outputs of four bytes in order to find `null`. That output means that the
+    // child's result is in its stream.
     let may_wake_parent = TaskMarker::WakesParent.preselect("queue");
     let query = format!(
         "SELECT {} FROM tasks t WHERE id = ANY(?1) AND (SELECT 1 FROM turn_parts WHERE task = t.id) IS NULL
@@ -404,8 +406,8 @@ async fn save_fold_if_needed(sql: &Sql<'_>, task: &Task) -> Result<(), SqlFailur
     insert_fold(sql, id, &AssembledOutput::from_ended_task(fold, task)).await
 }
 
-/// The maximum number of turns to search for a user's turn. It allows for a year of daily scheduled
-/// instructions.
+/// The maximum number of turns that are searched for the last message from the user. It is enough
+/// for a conversation in which only a daily schedule has added turns for a year.
 const SEARCHED_TURNS_MAX: usize = 400;
 
 /// Returns the newest turn on this task's path that is not an instruction (a turn whose message
@@ -461,9 +463,10 @@ pub(super) async fn instructions_among(
     Ok(rows.into_iter().flatten().collect())
 }
 
-/// Returns the turn that must follow the retry of `turn`, so that the later turns stay in the
-/// conversation. This is the turn on the current branch that follows `turn` or an earlier retry of
-/// `turn`. `head` is the last turn of the current branch.
+/// When `turn` is retried, the turns after it may have to move behind the retry, so that they stay
+/// in the conversation. Returns the first of those turns. It is the turn on the current branch that
+/// follows `turn`, or follows an earlier retry of `turn`. `head` is the last turn of the current
+/// branch.
 ///
 /// Later turns are kept only if one of them is an instruction or an automatic follow-up, because a
 /// user cannot send those again. Otherwise, this returns `None`.

@@ -77,9 +77,10 @@ static UPDATE: LazyLock<String> = LazyLock::new(|| {
 /// Selects the open turns of the conversation `?1`. This is used to rebuild the conversation's list
 /// of open turns if that list is corrupt.
 ///
-/// `work` holds the queue entries. A turn in the phase `in_review` has ended, and only waits to be
-/// paid. A turn in the phase `held` waits for an earlier turn. Held turns are sorted last, unless
-/// they are being cancelled, so that no running turn ends up behind a turn that waits for it.
+/// `work` holds the queue entries. Turns in the phase `in_review` are left out, because they have
+/// ended and only wait to be paid. Turns in the phase `held` wait for an earlier turn, so they are
+/// sorted last, after any running turn. A held turn that is being cancelled is not moved to the
+/// end.
 const OPEN_TURNS: &str = "SELECT task FROM turns JOIN work w ON w.id = task
     WHERE conversation = ?1 AND w.phase <> 'in_review' ORDER BY w.phase = 'held' AND w.due_at IS NULL, depth, task";
 
@@ -216,8 +217,8 @@ async fn list(
     owner: [u8; 16],
     request: &PageRequest,
 ) -> Result<ResultPage<Conversation>, SqlFailure> {
-    // The condition uses `IS NOT TRUE`, because `= false` would let the planner choose the index
-    // that orders all conversations by age.
+    // Write `IS NOT TRUE` rather than `= false`. With `= false`, the planner might use the index of
+    // all conversations by age, instead of the index by owner.
     let condition =
         "owner = ?1 AND last_turn < ?2 AND is_deleted IS NOT TRUE ORDER BY last_turn DESC LIMIT ?3";
     let items = select(

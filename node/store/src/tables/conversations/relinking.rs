@@ -87,8 +87,8 @@ pub(super) async fn move_instructions(
     sql: &Sql<'_>,
     instructions: &[(TaskId, TurnPosition)],
 ) -> Result<(), SqlFailure> {
-    // Detach the instructions in reverse order. Each instruction is then detached after the
-    // instructions that follow it, so those need no relinking.
+    // Detach the last instruction first. If an earlier instruction were detached first, the
+    // instructions after it would have to be relinked to its predecessor.
     for (task, previous) in instructions.iter().rev() {
         let former_previous = sql
             .one(
@@ -118,14 +118,15 @@ pub(super) async fn move_instructions(
     .map(drop)
 }
 
-/// Makes `turn` follow `retry`, which has the same depth as the turn's current predecessor.
+/// Changes the predecessor of `turn` to `retry`. No depths change, because `retry` is at the same
+/// position in the conversation as the old predecessor.
 pub(super) async fn move_behind(
     sql: &Sql<'_>,
     turn: TaskId,
     retry: TaskId,
 ) -> Result<(), SqlFailure> {
-    // The saved states of this turn and later ones lack the changes that the retry will make.
-    // Deleting them lets the next turn start from the retry's state.
+    // Delete the states that this turn and later turns have saved, because they will not include
+    // the retry's changes. The next new turn then starts from the state that the retry saves.
     change_turn_and_successors(sql, turn, "DELETE FROM turn_states").await?;
     sql.execute(
         "UPDATE turns SET previous = ?2 WHERE task = ?1",

@@ -93,7 +93,8 @@ pub async fn create(
         .count(count_open, &values![opener, negotiation.created_at])
         .await?;
     if open_count >= open_max as u64 {
-        // A repeated request is reported as a duplicate, even at the limit.
+        // If this negotiation already exists, the request is a repeat. Report that, rather than the
+        // exceeded limit.
         let exists = sql
             .exists(
                 "SELECT 1 FROM negotiations WHERE id = ?1",

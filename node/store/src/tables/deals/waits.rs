@@ -34,9 +34,9 @@ fn team_key(deal: Deal) -> [u8; 16] {
     }
 }
 
-/// Locks the task that is about to wait for a deal, if there is one, and checks that the agent is
-/// the task's worker. Call this first in a transaction. If another transaction is about to end the
-/// task, the lock makes that transaction see the new wait.
+/// If a task is about to wait for a negotiation or a vote, locks that task and checks that the
+/// agent is its worker. Call this first in a transaction. A concurrent transaction that ends the
+/// task then has to wait for the lock, and will see the new wait.
 pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), SqlFailure> {
     let Some(wait) = &writes.wait else {
         return Ok(());

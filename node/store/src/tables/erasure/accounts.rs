@@ -15,8 +15,9 @@ use crate::tables::{idempotency, messages};
 /// The statements for rows that outlive an erased account. They replace the account's id with the
 /// placeholder [`NOBODY`], which is parameter `?3`.
 const ANONYMIZE_STATEMENTS: [&str; 4] = [
-    // The tasks that an agent ran for other clients belong to those clients. So do their requests
-    // to hire the agent (`hirings`) and their offers of a task (`handoffs`).
+    // Keep the tasks that the agent ran for other clients, because they belong to those clients.
+    // The same goes for requests to hire the agent (`hirings`), and for offers of a task to the
+    // agent (`handoffs`).
     "UPDATE tasks SET provider = ?3 WHERE id = ANY(ARRAY(
         SELECT id FROM tasks WHERE provider = ANY(?1) AND ended_at IS NOT NULL ORDER BY provider, id LIMIT ?2))",
     "UPDATE hirings SET agent = ?3, agent_did = '' WHERE id = ANY(ARRAY(SELECT id FROM hirings WHERE agent = ANY(?1) LIMIT ?2))",

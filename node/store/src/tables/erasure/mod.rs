@@ -98,8 +98,8 @@ impl ErasureStore for SqlStore {
         .await
     }
 
-    /// Adds the stored responses of older releases to the index by which an erasure finds them.
-    /// Responses are stored for requests with an idempotency key.
+    /// Indexes the responses that older releases stored for requests with an idempotency key. An
+    /// erasure needs this index to find the responses that mention the erased data.
     async fn index_responses(&self) -> StoreResult<()> {
         while self
             .read(transaction!(|sql| idempotency::has_unindexed(sql).await))

@@ -152,9 +152,9 @@ async fn find_selected_tasks(
             .await
         }
         TaskSelection::OfEndUser(client, name) => {
-            // Leave out the tasks whose root task has an end user. A child inherits the name of its
-            // root task's end user. That person is another client's end user, who merely has the
-            // same name.
+            // Leave out child tasks whose root task has an end user, because a child inherits the
+            // end user's name from its root. Such a child belongs to another client's end user, who
+            // only happens to have the same name.
             let condition = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
             find_tasks(sql, condition, &values![*client, name]).await
         }
@@ -211,10 +211,9 @@ pub async fn erase_next_tasks(
     Ok(Some(TaskErasureStep::Deleted(deleted)))
 }
 
-/// Gives ended child tasks to the client of their root task, so that they are not erased. This
-/// applies to children that one of `workers` created while it worked on another client's task,
-/// because those children are part of that client's work. Returns how many children were
-/// transferred.
+/// Saves some ended child tasks from erasure, by making the client of their root task their new
+/// client. This applies to children that one of `workers` created while working for another client,
+/// because they are part of that client's work. Returns how many children were transferred.
 async fn transfer_children(
     sql: &Sql<'_>,
     tasks: &[SelectedTask],
@@ -337,8 +336,8 @@ pub async fn erase_legacy_deliveries(
     .await
 }
 
-/// Locks tasks and their streams. This also waits for transactions that are storing an idempotent
-/// response about one of the tasks.
+/// Locks tasks and their streams. If another transaction is saving an API response about one of the
+/// tasks (for an idempotency key), this waits until that transaction ends.
 pub async fn lock(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
     sql.lock(
         "SELECT 1 FROM streams WHERE task = ANY(?1) ORDER BY task FOR UPDATE",
@@ -432,9 +431,9 @@ pub async fn delete(
     }
 
     let ids: Vec<TaskId> = deleted.iter().map(|task| task.id).collect();
-    // A stream's chunks may be stored in segments (packed blocks) and in a journal (a buffer that
-    // many streams share). This check fails, for a later retry, while a segment is still being
-    // written.
+    // Chunks may be stored in segments (compressed blocks), and deleting them would miss a segment
+    // that is still being written. In that case, this check fails and the transaction is retried
+    // later.
     pending_segments::require_deletable(sql, &ids, u64::MAX).await?;
     erase_copies(sql, &ids).await?;
     retries::remove(sql, &ids).await?;

@@ -35,8 +35,9 @@ pub async fn detach_from_tasks(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Sq
         return Ok(());
     }
 
-    // Reset `kept_until`, so that the file can be deleted at once, but only if `is_attached` is
-    // set. Otherwise, the file was uploaded again and is about to be attached to another task.
+    // Schedule an immediate check of whether each file is still needed. If `is_attached` is set,
+    // also reset `kept_until`, so that the file can be deleted at once. If it is not set, the file
+    // has just been uploaded again for another task, and must be kept.
     let mark_due = "UPDATE files SET due_at = ?2, kept_until = CASE WHEN is_attached THEN 0 ELSE kept_until END WHERE id = ANY(?1)";
     sql.execute(mark_due, &[Value::ids(files), DUE_IMMEDIATELY.into()])
         .await?;
@@ -86,17 +87,17 @@ pub async fn discard(sql: &Sql<'_>, selection: &FileSelection) -> Result<usize, 
     .await
 }
 
-/// Returns these clients' files that are marked for an immediate check, or whose deletion has
-/// begun.
+/// Returns the files of these clients that may be about to be deleted. Either the file is already
+/// marked as discarded, or the check of whether it is still needed is due immediately.
 pub async fn files_awaiting_deletion(
     sql: &Sql<'_>,
     clients: &[AgentId],
     now: Timestamp,
     limit: usize,
 ) -> Result<Vec<FileId>, SqlFailure> {
-    // A discarded file is due within one retry delay. The query allows twice that, because another
-    // node's clock may be ahead. `coalesce` keeps the planner from using the index by client, with
-    // which it would read all of a client's files.
+    // A discarded file's `due_at` is at most `RETRY_DELAY_MS` in the future. The query looks twice
+    // that far ahead, because another node's clock may be fast. `coalesce` only stops the planner
+    // from using the index by client, which would read all of a client's files.
     let query = format!(
         "SELECT id FROM files WHERE due_at IS NOT NULL AND due_at <= ?2 AND coalesce(client, id) = ANY(?1)
             AND (due_at = {DUE_IMMEDIATELY} OR state = 'discarded') ORDER BY due_at LIMIT ?3"
@@ -119,7 +120,8 @@ struct DueFile {
 /// The tasks to which a file is attached.
 struct FileAttachments {
     has_stored_task: bool,
-    /// The latest time by which a task that does not exist yet may still be stored.
+    /// A file can be attached to a task before the task is stored. This is the latest deadline for
+    /// storing such a task.
     pending_until: Option<Timestamp>,
 }
 

@@ -207,8 +207,9 @@ pub async fn extend_leases<'a>(
     Ok(())
 }
 
-/// Reschedules a timer that has fired as `next`, or deletes it. Does nothing if the timer was
-/// replaced in the meantime, which changes its `number`.
+/// Finishes a timer that has fired. The timer is replaced by `next`, or deleted if `next` is
+/// `None`. Does nothing if a new timer with the same id has been set in the meantime, which is
+/// detected by its different `number`.
 pub async fn finish_run(
     sql: &Sql<'_>,
     leased: &DueTimer,

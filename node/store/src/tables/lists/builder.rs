@@ -81,9 +81,9 @@ pub struct ListBuilder {
     range: String,
     /// A row must match one of these roles, if there are any.
     roles: Vec<RoleFilter>,
-    /// A second group of roles. A row must also match one of these, and their indexes are
-    /// intersected with the indexes of `roles`. A role in this group never has `is_through_agents`
-    /// set.
+    /// A second group of roles, for a list that is filtered twice, such as by a user and by an
+    /// agent. A row must match one of `roles` and also one of these. These roles compare their
+    /// column directly with an id, so `is_through_agents` is never set.
     second_roles: Vec<RoleFilter>,
     statuses: Option<Vec<&'static str>>,
     intersected_ranges: Vec<IndexRange>,
@@ -177,9 +177,9 @@ impl ListBuilder {
             });
         }
 
-        // Only `self.roles` can contain a role that goes through a user's agents. The new group
-        // therefore becomes `self.roles` if that is still empty, or if only the new group has such
-        // a role.
+        // A list can have two groups of roles, but only the group in `self.roles` may match through
+        // a user's agents. Put the new group there if `self.roles` is empty, or if only the new
+        // group needs that ability.
         let is_direct = |group: &[RoleFilter]| !group.iter().any(|role| role.is_through_agents);
         if self.roles.is_empty() || (!is_direct(&roles) && is_direct(&self.roles)) {
             std::mem::swap(&mut self.roles, &mut roles);
@@ -304,9 +304,10 @@ impl ListBuilder {
         (condition + &self.range, order)
     }
 
-    /// Returns the query for the newest rows of a branch. Its columns are `id` and the sort key,
-    /// which is named `place`. If the branch's role goes through a user's agents, the query covers
-    /// one agent. `cursor` is an exclusive upper bound on the sort key, and is `None` for a count.
+    /// Returns one subquery of the union, which selects its newest rows. Its columns are `id` and
+    /// the sort key, which is named `place`. If the list covers all of a user's agents, this
+    /// subquery covers only one agent. `cursor` is an exclusive upper bound on the sort key, and is
+    /// `None` for a count.
     fn branch_query(
         &self,
         branch: UnionBranch<'_>,

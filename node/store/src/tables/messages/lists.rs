@@ -94,9 +94,9 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     let cursor_parameter = values.len() + 1;
     let limit_parameter = values.len() + 2;
 
-    // A message can be both sent and received by the party. The count excludes such messages from
-    // the received ones. The page query does not, because it would have to skip over all of them,
-    // and lets `UNION` remove the duplicates instead.
+    // The same user or agent can be both the sender and the recipient of a message, which must be
+    // listed only once. The count query leaves such messages out of the received ones. In the page
+    // query, skipping them could be slow, so `UNION` removes the duplicates instead.
     let select_newest = |source: &String| {
         let source = source.replace(&not_sent, "");
         format!(
@@ -152,8 +152,9 @@ pub const BACKLOG_BY_SENDER: &str = "SELECT from_agent, count(*), sum(bytes)::bi
          UNION ALL SELECT from_agent, bytes FROM handled_messages WHERE to_agent = ?1) AS waiting
     GROUP BY from_agent";
 
-/// Measures a recipient's backlog, counting at most `limit` open messages. `heavy_threshold` is the
-/// number of messages and of bytes from which a sender is listed individually.
+/// Measures a recipient's backlog, counting at most `limit` open messages. `heavy_threshold` is a
+/// number of messages and a number of bytes. The result lists a sender individually only if its
+/// messages reach that threshold.
 pub async fn measure_backlog(
     sql: &Sql<'_>,
     recipient: AgentId,

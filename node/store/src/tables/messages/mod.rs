@@ -406,8 +406,9 @@ pub async fn fetch(
         )
         .await?;
 
-    // Marking an at-most-once message as delivered also closes it. The query therefore includes the
-    // messages that this call has just marked, and no later call returns them.
+    // An at-most-once message is no longer open once it is marked as delivered. The query therefore
+    // selects the open messages, and also the messages that this call has just marked. Later calls
+    // will not return those at-most-once messages again.
     let query = format!(
         "SELECT {COLUMNS} FROM messages WHERE seq = ANY(?1) AND (open = true OR seq = ANY(?2)) ORDER BY seq"
     );

@@ -150,7 +150,8 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&LedgerEntry]) -> Result<(), Sql
 struct AccountRow {
     holder: Option<AgentId>,
     balance: i64,
-    /// Whether money has been paid into the account, other than income from other agents.
+    /// Whether the account has ever received a credit or a transfer. Income that it earned from
+    /// other agents does not count.
     is_funded: bool,
 }
 
@@ -354,9 +355,9 @@ impl LedgerStore for SqlStore {
                     .read(transaction!(|sql| entry(sql, &operation).await))
                     .await;
 
-                // If the conflicting entry cannot be found, ask the caller to retry. That entry may
-                // have been in the same group commit as this one, and both may have been rolled
-                // back.
+                // If the entry that caused the conflict cannot be found, ask the caller to retry.
+                // The two entries may have been written in the same database transaction, which was
+                // then rolled back.
                 let to_retryable_error = |_| {
                     StoreError::Unavailable(
                         "the ledger entry was not stored, because another entry in the same database \

@@ -1,5 +1,5 @@
-//! The ledger and payment channels. Other subjects post ledger entries within their own
-//! transactions.
+//! The ledger and payment channels. Other modules, such as `tasks`, post ledger entries within
+//! their own transactions.
 
 pub(crate) mod ledger;
 pub(crate) mod payment_channels;

@@ -40,7 +40,8 @@ pub async fn create(
     )
     .await?;
     if live_count >= live_max {
-        // A repeated request is reported as a duplicate, even at the limit.
+        // If this channel already exists, the request is a repeat. Report that, rather than the
+        // exceeded limit.
         let exists = sql
             .exists(
                 "SELECT 1 FROM payment_channels WHERE id = ?1",

@@ -226,8 +226,8 @@ async fn decide(
             .request_due_counters(rules::batch::due_counters(sql, batch.now).await?);
     }
 
-    // The first scan runs before the limit counters are loaded, so that the counters for its jobs
-    // are locked together with the others.
+    // Read the first lane's jobs before loading the counters of the rules' limits. The counters
+    // that these jobs need can then be locked in one step with all the others.
     let mut scans = batch.scans.iter();
     let mut scanned = read_scan(sql, &mut assigner, scans.next()).await?;
     load_limit_counters(sql, &mut assigner, loader).await?;
@@ -272,8 +272,9 @@ async fn apply_events(
     open_limits: Vec<LimitCounterId>,
 ) -> Result<(), SqlFailure> {
     conversations::batch::lock_and_load(sql, batch, &jobs, &mut assigner.relations).await?;
-    // Count the open tasks only now that the conversations are locked. A new turn may replace open
-    // turns of its conversation, and the counts must agree with the turns that were just read.
+    // Count the owners' open tasks only after the conversations are locked. A new turn may replace
+    // open turns of its conversation, so the counts must include exactly the turns that were just
+    // read.
     assigner.relations.open_counts = Box::pin(rules::open_tasks::read_counts(
         sql,
         assigner.admission.rules(),
@@ -308,7 +309,7 @@ async fn apply_events(
     Ok(())
 }
 
-/// A scan together with the jobs that it has locked.
+/// The jobs that were found and locked by a scan, which reads the next jobs of one queue.
 struct ScannedJobs<'a> {
     scan: &'a LaneScan,
     cursor: ScanCursor<'a>,
@@ -354,9 +355,9 @@ async fn assign_scanned(
         mut rows,
     }: ScannedJobs<'_>,
 ) -> Result<(), SqlFailure> {
-    // Scan again soon for the jobs that were skipped because their limit counters were locked. Do
-    // not do so in `Skip` mode, which means that some lock is being held for a long time. The next
-    // regular poll then finds those jobs.
+    // Some jobs may be skipped because another transaction has locked the counter of a limit that
+    // applies to them. Normally, scan for those jobs again soon. In `Skip` mode, a lock is known to
+    // be held for a long time, so leave them to the next regular poll.
     if let Some(position) = assigner.skip_rows_with_locked_counters(&mut rows)
         && loader.locks == LockPolicy::Wait
     {

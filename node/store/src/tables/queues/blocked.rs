@@ -85,8 +85,8 @@ impl BlockedWork {
     /// Returns a copy of the batch that does not involve the blocked tasks and agents.
     pub fn remove_from(&self, batch: &Batch) -> Batch {
         let mut rest = batch.without(&self.tasks);
-        // A blocked agent is treated as having the maximum number of claims, so that it gets no
-        // task.
+        // Pretend that each blocked agent already has its maximum number of claimed tasks, so that
+        // the batch assigns no task to it.
         rest.claim_counts
             .extend(self.workers.iter().map(|agent| (*agent, batch.claims_max)));
         rest
@@ -148,8 +148,7 @@ impl NeededSharedRows {
             .extend(rows.into_iter().map(|row| (row, task)));
     }
 
-    /// Adds the counters of the rule limits that apply to `limited_task`, as rows that `task`
-    /// needs.
+    /// Records that `task` needs the counters of all rule limits that apply to `limited_task`.
     fn add_limit_counters(
         &mut self,
         limited_task: &Task,
@@ -157,7 +156,8 @@ impl NeededSharedRows {
         now: Timestamp,
         task: TaskId,
     ) {
-        // A claim does not lock the counter of a budget that fails tasks instead of delaying them.
+        // Leave out the limits that fail a task instead of delaying it. Their counters are not
+        // locked when a worker claims a task.
         let limits = rules.limits_for(limited_task, now).into_iter().flatten();
         let locked = limits.filter(|limit| !limit.bound.fails_tasks());
         self.add(

@@ -54,10 +54,9 @@ impl SqlStore {
         batch: Arc<Batch>,
         origin: Option<Arc<ChildOrigin>>,
     ) -> StoreResult<BatchResult> {
-        // A `Conflict` means that the cached rules or webhooks were out of date. The second attempt
-        // reloads both, and locks the rules against further changes. Webhooks are not locked, so
-        // the third attempt covers the case that the first webhook is added during the second
-        // attempt.
+        // Try up to three times. A `Conflict` means that the cached rules or webhooks were out of
+        // date. The second attempt reloads both, and locks the rules. It can still conflict if the
+        // store's first webhook is added at that moment, which is why there is a third attempt.
         for must_reload_rules in [false, true] {
             match self
                 .run_batch_once(batch.clone(), origin.clone(), must_reload_rules)
@@ -142,9 +141,10 @@ async fn write_to_postgres(
     let contention = &database.contention;
     let pool = &database.append_pool;
 
-    // A stream must be detached from its journal (a shared buffer for new chunks) before it can
-    // end. Two kinds of task are left out: those that only get housekeeping events, such as the
-    // renewal of a claim, and those that the previous batch deferred because they were locked.
+    // Collect the tasks that this batch may end. Their chunks must first be moved out of the
+    // journal (a shared buffer for new chunks). Housekeeping events, such as the renewal of a
+    // claim, do not count. Tasks that the previous batch postponed because they were locked are
+    // left out too.
     let tasks_that_may_end = batch
         .affected_tasks(|event| !event.is_housekeeping())
         .filter(|task| !batch.deferred.contains(task));
@@ -168,8 +168,8 @@ async fn write_to_postgres(
 #[async_trait]
 impl WorkStore for SqlStore {
     async fn queue_task(&self, mut job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
-        // A rule can name a tag by which the queue shares workers fairly, for example among
-        // customers.
+        // The queue can share workers fairly among groups of tasks, such as one group per customer.
+        // Apply the owner's rule that says which tag defines those groups, if there is one.
         self.rules.get().set_fair_tag(&mut job);
         let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
         self.write_submission(
@@ -261,9 +261,9 @@ impl WorkStore for SqlStore {
             .filter_map(|(lane, position)| Some((*lane, (*position)?)))
             .collect();
 
-        // Also report the empty lanes of providers (agents that do work) that have direct tasks. A
-        // direct task is addressed to one agent and is in no queue, but the agent's workers can
-        // still claim it. A provider's lane has the same id as the provider.
+        // Also report an agent's empty queue (lane) if the agent has direct tasks. Those tasks are
+        // addressed to the agent and are in no queue, but its workers can still claim them. An
+        // agent's lane has the same id as the agent.
         if includes_provider_lanes && found.len() < positions.len() {
             let empty_lanes: Vec<_> = positions
                 .iter()

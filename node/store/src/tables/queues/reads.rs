@@ -20,8 +20,8 @@ use crate::tables::tasks::columns::{LIST_COLUMNS, WITHOUT_INPUT, read_task};
 use crate::tables::tasks::jobs::locks::claimable_direct_sql;
 use crate::tables::tasks::reads;
 
-/// Returns the jobs whose timers are due by `before`, and the earliest time at which a rule's limit
-/// counter (a row of `allowances`) is due.
+/// Returns the jobs whose timers are due by `before`. Also returns the earliest time at which one
+/// of the rules' limits must be checked again, which is stored in the table `allowances`.
 pub async fn due_work(
     sql: &Sql<'_>,
     before: Timestamp,
@@ -104,8 +104,8 @@ pub async fn first_tasks(sql: &Sql<'_>, lane: Lane, limit: usize) -> Result<Vec<
     sql.many(&query, &values![lane, limit], read_task).await
 }
 
-/// Counts the jobs in each lane that contains a job of `owner`, or is listed in `lanes`. The lanes
-/// of specific providers are omitted.
+/// Counts the jobs in each queue (lane) that contains a job of `owner`, or that is listed in
+/// `lanes`. Queues that belong to a single agent are omitted.
 pub async fn lane_counts(
     sql: &Sql<'_>,
     owner: [u8; 16],

@@ -159,7 +159,8 @@ pub async fn count_claims(
     .await
 }
 
-/// Sums up the jobs that an agent has claimed with leases.
+/// Returns the combined load of the jobs that an agent has claimed with leases. A lease is a claim
+/// that is not tied to a socket, and that the worker must renew.
 pub async fn leased_load(sql: &Sql<'_>, agent: AgentId) -> Result<WorkerLoad, SqlFailure> {
     let query = format!(
         "SELECT id, state FROM work WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL"

@@ -356,8 +356,9 @@ pub async fn expire_app_history(sql: &Sql<'_>, app: AppId) -> Result<(), SqlFail
     Ok(())
 }
 
-/// Returns the copies to queue for consumer groups, in which only one subscriber processes each
-/// message. Duplicates get no copies, and each copy includes its message's sequence number.
+/// Returns a copy of each new message for each consumer group that must receive it. The copies are
+/// queued, so that only one subscriber in a group processes each. Every copy includes the message's
+/// sequence number. Duplicate publications get no copies.
 fn consumer_group_copies(
     publications: &[Publication],
     stored: &[Option<StoredPublication>],

@@ -39,9 +39,10 @@ pub async fn saved_positions(
     .await
 }
 
-/// Returns the lowest saved position of a subscription, and uses up one position by deleting the
-/// highest. It is unknown which of the client's connections is resuming. Every connection therefore
-/// resumes from the lowest position, so that none misses a message.
+/// Returns the position from which a reconnecting subscription resumes. A client may have saved
+/// several positions, one for each connection, and the server cannot tell which connection is back.
+/// This therefore returns the lowest position, so that no message is missed. It deletes the
+/// highest, so the lowest stays for the remaining connections.
 pub async fn take(
     sql: &Sql<'_>,
     key: SubscriptionKey,

@@ -227,8 +227,9 @@ pub async fn serve_wait_lanes(
     Ok(())
 }
 
-/// Returns the position after which a fairness group's next wait lane goes. It is the counter's
-/// lowest position or the group's highest, whichever is greater.
+/// Returns the position after which a group's next wait lane (a queue of blocked jobs) is placed. A
+/// group is, for example, one customer. The lane goes after the group's other lanes, and never
+/// before the first lane that waits for this counter.
 async fn base_position(
     sql: &Sql<'_>,
     (counter_id, group): (LimitCounterId, Option<[u8; 16]>),
@@ -240,7 +241,8 @@ async fn base_position(
         .await
 }
 
-/// Assigns new positions to the wait lanes that have received jobs or have been served.
+/// Assigns new positions to the wait lanes (queues of blocked jobs) that have received or released
+/// jobs. The positions decide which lane releases a job next.
 async fn reposition_wait_lanes(sql: &Sql<'_>, changes: &mut RuleChanges) -> Result<(), SqlFailure> {
     let lanes = changes
         .served_lanes

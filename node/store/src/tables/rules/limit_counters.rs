@@ -101,8 +101,9 @@ impl LimitCounterAccess {
         !self.locked.is_empty()
     }
 
-    /// Takes the two shared locks that must precede any counter's lock. One keeps out nodes of
-    /// older releases, and the other prevents the rules from changing.
+    /// Takes two shared locks that are required before any counter is locked. The first blocks
+    /// nodes of older releases, which use one exclusive lock for all counters. The second prevents
+    /// the rules from changing.
     async fn take_global_locks(&mut self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
         if !self.has_global_locks {
             self.has_global_locks = true;

@@ -61,9 +61,9 @@ const BLOCKING_COUNTERS_MAX: usize = 16_384;
 pub struct RuleCache {
     rules: Mutex<Arc<Rulebook>>,
     has_webhooks: AtomicBool,
-    /// The counters of usage limits that have recently blocked jobs (queued tasks). A batch
-    /// normally reads a usage counter without a lock. It locks the counters in this set, because
-    /// they are likely to block jobs again.
+    /// The counters of usage limits that have recently blocked jobs (queued tasks). A queue
+    /// transaction normally reads a usage counter without locking it. It does lock the counters in
+    /// this set, because they are likely to block jobs again.
     blocking_counters: Cache<LimitCounterId, ()>,
 }
 
@@ -233,9 +233,10 @@ async fn save_rule_change(
     ))
     .await?;
 
-    // Have all of the owner's blocked tasks checked against the new rules. To do so, attach the
-    // owner's wait lanes (the queues of blocked tasks) to a special counter that is due now. That
-    // counter uses the owner's id as its own id.
+    // All of the owner's blocked tasks must be checked against the new rules. They are in wait
+    // lanes (queues), and a lane is checked when its limit counter is due. So attach all the
+    // owner's lanes to a special counter that is due now. That counter has the same id as the
+    // owner.
     let attach_lanes = "UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1";
     if sql.execute(attach_lanes, &values![owner]).await? > 0 {
         let state = Json::from_value(&LimitCounterState::default());

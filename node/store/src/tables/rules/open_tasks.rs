@@ -33,8 +33,8 @@ use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::tasks::rules_version::{VERSION, check_version};
 use crate::tables::tasks::selection::has_tag;
 
-/// The maximum number of open tasks that may match a limit when the limit is added. Those tasks
-/// have to be counted, and all batches wait while a rule changes.
+/// A limit can be added only if it applies to at most this many existing open tasks. Adding the
+/// limit has to count those tasks, and all queue transactions wait until that is done.
 const RECOUNTED_MAX: usize = 10_000;
 const INSERT: &str = "INSERT INTO rule_open_tasks (allowance, task) VALUES (?1, ?2)";
 

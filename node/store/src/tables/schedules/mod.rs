@@ -297,8 +297,9 @@ async fn list_due(
     limit: usize,
 ) -> Result<Vec<(DueCursor, StoredSchedule)>, SqlFailure> {
     let (due_at, client) = after.unwrap_or((Timestamp::default(), AgentId::from_bytes([0; 16])));
-    // The query uses two ranges instead of comparing `(due_at, client)` as a pair. For a pair,
-    // SQLite would also step through the remaining rows that equal the cursor.
+    // Select the rows after the cursor with two separate ranges. A single comparison of the pair
+    // `(due_at, client)` would be slower, because SQLite would also read all the rows that equal
+    // the cursor.
     let range = |condition: &str| {
         format!(
             "SELECT * FROM (SELECT due_at, client, {} FROM schedules WHERE {condition} AND due_at <= ?1

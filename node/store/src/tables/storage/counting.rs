@@ -78,8 +78,8 @@ static CATALOG_SUMS: LazyLock<CatalogSums> = LazyLock::new(|| {
     sums
 });
 
-/// Returns the SQL expression for the bytes that belong to a row of `tasks`. A conversation is
-/// counted with its last task.
+/// Returns the SQL expression for the bytes that belong to a row of `tasks`. If the task is the
+/// last turn of a conversation, this includes the conversation's title and metadata.
 fn task_bytes() -> String {
     let chunks = CATALOG_SUMS.of_task_with_chunks.join(" + ");
     // `packed_bytes` is the size of the chunks that have been compressed into shared rows.

@@ -138,8 +138,9 @@ impl StorageStore for SqlStore {
     }
 
     async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<StorageUsage> {
-        // `due_at` is set just after `earliest_at`. A change during the recount makes the two
-        // equal, which is how `save_recount` detects the change.
+        // Set `due_at` to 1 ms after `earliest_at`. Any change to the owner's data sets `due_at`
+        // equal to `earliest_at`, so `save_recount` can tell whether the data changed during the
+        // recount.
         const BEGIN: &str = "UPDATE storage_usage SET earliest_at = ?2, due_at = ?2::bigint + 1 WHERE owner = ?1 RETURNING bytes, counted_at";
         let read = |row: &mut Row<'_>| {
             Ok(StorageUsage {

@@ -63,8 +63,9 @@ pub async fn claim(
             )
             .await?;
         }
-        // On a conflict, PostgreSQL locks the row before it takes the next epoch from the sequence,
-        // so the later claim gets the higher epoch.
+        // If the stream's row already exists, PostgreSQL locks it before it takes the next epoch
+        // from the sequence. Of two concurrent claims, the later one therefore gets the higher
+        // epoch.
         Dialect::Postgres => {
             let next_epoch = "nextval('stream_epochs')";
             let claim_unless_in_journal = format!(
@@ -78,8 +79,9 @@ pub async fn claim(
             }
 
             // Wait for any concurrent transaction that is ending the task, so that the result shows
-            // that the task has ended. That transaction cannot see a stream row that was just
-            // inserted here, and so cannot mark the row as closed.
+            // that the task has ended. The stream's `closed` flag is not enough for that. If the
+            // stream's row was inserted just now, the other transaction cannot see the row, and
+            // does not close it.
             sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id])
                 .await?;
         }
@@ -89,9 +91,9 @@ pub async fn claim(
 }
 
 /// Records the node to which the stream's producer (the worker that writes it) is connected, so
-/// that the stream can move to that node. Returns `false` if the epoch is outdated, if the stream
-/// is closed, or if a node of an older release is running, because that node would ignore the
-/// column.
+/// that the stream can move to that node. Returns `false` if the epoch is outdated or the stream is
+/// closed. Also returns `false` while a node of an older release is running, because such a node
+/// would ignore this record.
 async fn set_producer_node(
     sql: &Sql<'_>,
     task: TaskId,

@@ -25,8 +25,9 @@ const COLUMNS: &str =
 /// The maximum number of expired tickets that are deleted whenever a ticket is created, so that
 /// expired tickets cannot accumulate.
 const EXPIRED_DELETIONS_MAX: i64 = 100;
-/// How long a ticket remains valid if it is first used after its task has ended. For a ticket that
-/// was used earlier, the migrations' SQL applies the same lifetime when the task ends.
+/// How long a ticket remains valid if it is first used after its task has ended. A ticket that is
+/// already in use gets the same lifetime when its task ends. That is done by SQL in the migrations,
+/// which has its own copy of this value.
 const LIFETIME_AFTER_END_MS: i64 = 3_600_000;
 
 fn read_ticket(row: &mut Row<'_>) -> Result<StreamTicket, SqlFailure> {

@@ -327,7 +327,8 @@ pub async fn read_chunks(
         ChunkRange::ByArrival { after } => ("nth", saturating_i64(after), i64::MAX, None),
     };
 
-    // A late chunk has a lower sequence number than the reference chunk, but arrived after it.
+    // If `reference_seq` is given, select only the chunks that arrived out of order. These have a
+    // lower sequence number than that chunk, but arrived after it.
     let late_condition = match reference_seq {
         Some(_) => {
             "AND seq < ?5 AND nth > (SELECT nth FROM task_channel_chunks WHERE task = ?1 AND direction = ?2 AND seq = ?5)"
@@ -442,7 +443,7 @@ pub async fn close_stream(
     Ok(Ok(()))
 }
 
-/// Records that an agent was notified of a stream.
+/// Records which agent was last notified of a stream in a task's channel.
 pub async fn record_last_seen(
     sql: &Sql<'_>,
     task: TaskId,

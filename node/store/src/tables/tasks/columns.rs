@@ -284,8 +284,9 @@ pub static UPDATE: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Returns the parameters of [`UPDATE`]. If a task ends with an empty stream, `has_chunks` is
-/// cleared, unless the task's channel has chunks.
+/// Returns the parameters of [`UPDATE`]. The second parameter says whether the task has ended
+/// without any output in its stream. In that case, the statement rechecks the flag `has_chunks`,
+/// which then stays set only if the task's channel (its binary input and output) has chunks.
 pub fn update_values(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
     let mut row = Vec::from(values![task.id, task.status.is_final() && is_stream_empty]);
     row.extend(column_values(task).changing());

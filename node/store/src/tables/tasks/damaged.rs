@@ -92,7 +92,8 @@ pub fn read_queue_record(
     ))
 }
 
-/// If the job contains a placeholder, marks it for cancellation, so that its next event ends it.
+/// Marks the job for cancellation if some of its stored data was corrupt and has been replaced by a
+/// placeholder. The next event that is applied to the job then ends it.
 pub fn cancel_if_damaged(mut job: Job) -> Job {
     let policy = job.record().map(|record| record.options.policy);
     let has_lost_state = job.state.policy.tries_max == NO_TRIES;

@@ -27,15 +27,17 @@ use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::json_markers::TaskMarker;
 
 const PAGE_EVENTS_MAX: usize = 100;
-/// The event that takes a page over this size is the last one on the page.
+/// A page ends as soon as its events exceed this total size. The event that exceeds it is still
+/// included.
 const PAGE_BYTES: usize = 1024 * 1024;
 const PREVIEW_BYTES: usize = 200;
 
 /// An SQL condition: a step of the task `?1` has received the event `e`.
 const IS_RECEIVED: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = ?1 AND s.event = e.number)";
 
-/// An SQL condition: the event `e` is visible to the task `?1`. An event that is withheld only from
-/// a later retry is still visible. Task ids are ordered by time, so a later retry has a greater id.
+/// An SQL condition: the event `e` is visible to the task `?1`. An event can be hidden from a retry
+/// of the task and all later retries, and `withheld_from` then names that retry. The event stays
+/// visible to earlier tasks. Those have lower ids, because task ids are ordered by time.
 const IS_VISIBLE: &str =
     "body IS NOT NULL AND (withheld_from IS NULL OR e.task <> ?1 AND withheld_from > ?1)";
 
@@ -57,9 +59,9 @@ fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, SqlFailure> {
     })
 }
 
-/// Returns the task under which this task's events are stored, and the highest event number that
-/// belongs to this task. When a task is retried, its events move to the retry. An open task has no
-/// retry, so it always has its own events.
+/// Returns where this task's events are stored, because they move to the retry when a task is
+/// retried. The result is the task that now has the events, and the number of the last event that
+/// belongs to the original task. An open task has not been retried, so it still has all its events.
 async fn event_location(
     sql: &Sql<'_>,
     task: TaskId,

@@ -26,8 +26,8 @@ pub async fn create_task(
     task: &Task,
     hiring: Option<&Hiring>,
 ) -> Result<(), SqlFailure> {
-    // `LANE_START.0` is the lowest possible queue position. It is passed because no better lower
-    // bound is known for the positions in the task's queue.
+    // `create_job` needs a lower bound on the positions in the task's queue. None is known here, so
+    // pass the lowest possible position, `LANE_START.0`.
     Box::pin(create_job(
         sql,
         Job::new_task(Arc::new(task.clone())),

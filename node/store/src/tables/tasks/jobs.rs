@@ -46,8 +46,9 @@ pub struct QueueWriteContext<'a> {
     pub positions: HashMap<TaskId, i64>,
     /// This node's heartbeat, which keeps the claims of its connected workers valid.
     pub heartbeat: Option<&'a ClaimHeartbeat>,
-    /// The cached facts that the write must verify. If this is `None`, the write queries those
-    /// facts instead, which costs an extra round trip.
+    /// What the caller has assumed about the rules and webhooks, based on its cache. The write
+    /// verifies these assumptions. If this is `None`, the write reads the facts instead, which
+    /// costs an extra round trip.
     pub assumptions: Option<CachedAssumptions>,
     pub outcomes: OutcomeSnapshot,
 }
@@ -57,8 +58,8 @@ pub struct QueueWriteContext<'a> {
 #[derive(Clone, Copy)]
 pub struct CachedAssumptions {
     pub rules_version: i64,
-    /// Whether any webhook exists. The transaction verifies this only if it is `false`, because
-    /// wrongly assuming that webhooks exist is harmless.
+    /// Whether any webhook exists, according to the cache. Only `false` has to be verified, because
+    /// it would cause webhook events to be lost if it were wrong.
     pub has_webhooks: bool,
 }
 
@@ -134,9 +135,9 @@ async fn write_common_rows(
         has_webhooks,
     }) = queue.assumptions
     else {
-        // If a task has ended, read the version of the rules just for the lock that this takes. The
-        // lock waits for any concurrent rule change, which might otherwise count the ended task as
-        // open.
+        // If a task has ended, read the version of the rules. The value is not needed, but reading
+        // it takes a lock that waits for any concurrent rule change. Without the lock, that change
+        // might count the ended task as still open.
         let version = if jobs.iter().any(Job::has_just_ended) {
             rules_version::VERSION
         } else {

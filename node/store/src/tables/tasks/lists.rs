@@ -35,8 +35,9 @@ impl TaskListBuilder {
         }
     }
 
-    /// Lets the query use the index by capability, which ignores case. This does not filter the
-    /// list. The caller must add the condition on the capability, with or without regard to case.
+    /// Lets the query use the case-insensitive index on the capability. This only speeds up the
+    /// query. The caller must still add the condition that filters by capability, which may be
+    /// case-sensitive.
     pub fn use_capability_index(&mut self, capability: &str) {
         // Use the index only for an ASCII name, because the databases and Rust convert other
         // letters to lower case in different ways.

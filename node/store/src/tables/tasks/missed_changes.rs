@@ -52,9 +52,10 @@ fn missed_changes_query(reader: CredentialOwner) -> String {
     let last_agent =
         "(SELECT agent FROM timeline WHERE task = tasks.id ORDER BY entry DESC LIMIT 1)";
 
-    // A cancellation is reported only to a provider that started the task or was notified of it.
-    // This expression is null if the task was started. Otherwise, it is the time at which the task
-    // was assigned to the provider.
+    // A cancellation is reported only if the provider (the agent that does the work) knew about the
+    // task. It did if it started the task, and this expression is then null. Otherwise, the
+    // expression is the time at which the task was assigned, which shows whether the provider was
+    // notified.
     let known_since = "CASE WHEN EXISTS (SELECT 1 FROM timeline WHERE task = tasks.id AND event = 'task_started') THEN NULL ELSE
         (SELECT max(at) FROM timeline WHERE task = tasks.id AND event IN ('task_created', 'task_reassigned')) END";
 
@@ -114,9 +115,9 @@ fn read_change(row: &mut Row<'_>) -> Result<RecentTaskChange, SqlFailure> {
     })
 }
 
-/// Returns a reader's cursor, merged from all nodes, and the changes to its tasks after that
-/// cursor. Without a cursor, the changes start at `default_start`. They never start before
-/// `oldest`.
+/// Returns the task changes that a reader (an agent or user) has missed, together with the reader's
+/// cursor. The cursor records which notifications the nodes have already delivered. Without a
+/// cursor, the changes start at `default_start`. They never start before `oldest`.
 pub async fn missed_changes(
     sql: &Sql<'_>,
     reader: CredentialOwner,

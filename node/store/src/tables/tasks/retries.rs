@@ -71,9 +71,10 @@ pub async fn event_location(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32)
     }
 }
 
-/// Locks the last task of the chain, and tries again if the chain has grown in the meantime. The
-/// lock ensures that a concurrent event is not lost. The event is either stored first and then
-/// moved to the new retry, or is sent to the new retry directly.
+/// Locks the latest retry of `old`, or `old` itself if it has none. If another retry is added in
+/// the meantime, this locks that one too. The lock ensures that an external event which arrives
+/// concurrently is not lost. The event is either stored before the events move to the new retry, or
+/// is sent to the new retry directly.
 async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<RetryTransfer, SqlFailure> {
     let mut locked = old;
     loop {
@@ -146,9 +147,9 @@ pub async fn remove(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), SqlFailure> {
 }
 
 async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
-    // Lock the task that `retry` continues. This function may move rows to that task, and must not
-    // do so while another transaction erases it.
-    // The last column is used to check whether the content of that task has been erased.
+    // Lock the earlier task that `retry` continues. This function may move rows to that task, and
+    // must not do so while another transaction erases it. The query's last column shows whether
+    // that task's content has already been erased.
     let query = format!(
         "SELECT id, (SELECT is_fork FROM retry_links WHERE retry = ?1), {}
         FROM tasks WHERE id = (SELECT task FROM retry_links WHERE retry = ?1) FOR NO KEY UPDATE",
@@ -184,10 +185,10 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
         )
         .await?;
     } else if !is_fork && !is_erased {
-        // The deleted retry is the last task of its chain, so move its events and callbacks back to
-        // the previous task. Keep the row in `retry_links` as evidence that the previous task was
-        // already retried. Another retry could repeat steps that the deleted retry ran, so it must
-        // name its starting step with `from`.
+        // No later retry exists, so move the deleted retry's events and callbacks back to the
+        // previous task. Keep the row in `retry_links`, to remember that the previous task was
+        // already retried. Retrying it again could repeat steps that the deleted retry ran, so that
+        // request must explicitly name its starting step (`from`).
         let restore = "UPDATE task_events SET task = ?1, withheld_from = nullif(withheld_from, ?2)
             WHERE task = ?2 AND number <= (SELECT last_event FROM retry_links WHERE retry = ?2)";
         sql.execute(restore, &params).await?;

@@ -23,8 +23,9 @@ fn first_id_at(at: Timestamp) -> Value<'static> {
     TaskId::from_bytes((u128::from(at.unix_ms_unsigned()) << 80).to_be_bytes()).into()
 }
 
-/// Returns the condition that a task in `table` has a tag. The tag is looked up for each task,
-/// because there may be far too many tasks with that tag to read them all.
+/// Returns the SQL condition that a task in `table` has a tag. The condition checks the candidate
+/// tasks one by one. It does not start from the list of all tasks with the tag, because that list
+/// may be huge.
 pub fn has_tag(table: &str, name: &str, value: &str, bind: Bind<'_>) -> String {
     match name {
         tags::CAPABILITY => {
@@ -113,7 +114,8 @@ pub fn is_eligible_for(table: &str, action: &BulkOperation) -> String {
     }
 }
 
-/// Returns what a bulk action requires of the records of the selected tasks.
+/// Returns the extra filter that a bulk action needs, if any. The filter is checked in Rust,
+/// against each selected task's JSON record (the column `queue`).
 pub fn record_filter(
     action: &BulkOperation,
     selection: &CommonTaskFilters,

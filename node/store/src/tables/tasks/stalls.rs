@@ -19,8 +19,9 @@ fn read_stall(row: &mut Row<'_>) -> Result<UnattendedTask, SqlFailure> {
     let task = row.take()?;
     let provider = row.take()?;
     let since = row.take()?;
-    // The query returns -1 chunks if the task has ended or has another provider. That becomes
-    // `u64::MAX`, which means that the stall is over.
+    // The next column is the task's number of chunks. The query returns -1 instead if the task has
+    // ended or was reassigned. That is converted to `u64::MAX`, which tells the caller that the
+    // task is no longer stalled.
     Ok(UnattendedTask {
         task,
         provider,

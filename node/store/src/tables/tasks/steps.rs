@@ -32,7 +32,8 @@ use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::tables::json_markers::{self, TaskMarker};
 
 const PAGE_RECORDS_MAX: usize = 1_000;
-/// The record that takes a page over this size is the last one on the page.
+/// A page ends as soon as its records exceed this total size. The record that exceeds it is still
+/// included.
 const PAGE_BYTES: usize = 2 * 1024 * 1024;
 
 /// Reads the columns [`SUMMARY_COLUMNS`], which make up a record without its JSON documents.
@@ -148,8 +149,8 @@ async fn list(
             .await?
         }
         StepSelection::Notable { limit } => {
-            // Take the newest records. If there may be more, add the newest failed or skipped
-            // ones.
+            // Take the newest `limit` records. If the task may have more records than that, also
+            // add its newest failed or skipped records.
             let params = values![task, 1_u32, limit];
             let mut records = sql
                 .many(&select("", "DESC"), &params, read_with_error)

@@ -202,8 +202,9 @@ pub async fn last_seq_with_server_parts(
     task: TaskId,
     part_count: u32,
 ) -> Result<u64, SqlFailure> {
-    /// A task can have any number of server parts, but only the newest can be missing from its
-    /// stream.
+    /// How many of the task's newest server parts (output items that the server writes) are looked
+    /// up in its stream. Parts are appended in order, so older parts are assumed to be there
+    /// already.
     const MISSING_MAX: usize = 4_096;
     let keys: Vec<_> = (1..=part_count)
         .rev()
@@ -250,8 +251,9 @@ async fn children_among(
 /// below a running task, because that task's worker makes the same check for its own children.
 async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren, SqlFailure> {
     // The phase `queued` means that a task waits for a worker, and `parked` that its handler is
-    // waiting. A `limited` task is blocked by a rule (a limit that its owner has set). A limited
-    // task is reported only if the parent itself is counted by a rule, in `rule_claims`.
+    // waiting. A `limited` task is blocked by a rule (a limit that its owner has set). Such a task
+    // is reported only if the parent also counts against a rule's limit, which the table
+    // `rule_claims` records.
     let query = "WITH RECURSIVE tree (child, id, phase) AS (
             SELECT id, id, (SELECT phase FROM work WHERE work.id = tasks.id) FROM tasks WHERE parent = ?1 AND ended_at IS NULL
             UNION ALL SELECT tree.child, c.id, (SELECT phase FROM work WHERE work.id = c.id)

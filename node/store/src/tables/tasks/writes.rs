@@ -97,9 +97,9 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &FinishTask) -> Result<Task, Sql
     let head = stream_output::lock(sql, finish.task).await?;
     let task = locks::lock_direct_task(sql, finish.task).await?;
 
-    // Fail if the task has children, cleanups (work to run after it ends) or questions (which
-    // `server_part_count` counts). Such a task has been queued in the meantime, and only a batch
-    // can end its children and questions, or submit its cleanups.
+    // Fail if the task has children, questions (counted by `server_part_count`) or cleanups (work
+    // to run after it ends). This function cannot end children and questions, or start cleanups.
+    // Such a task has been queued in the meantime, so a queue transaction must end it.
     let needs_batch = task.queue.as_ref().is_some_and(|record| {
         record.links.has_children || record.has_cleanups || record.waits.server_part_count > 0
     });

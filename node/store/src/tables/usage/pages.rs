@@ -119,8 +119,9 @@ impl UsageScope {
         .await
     }
 
-    /// Returns all tasks that have one of the selected tags, if that tag is rare. Returns `None` if
-    /// it is cheaper to read the scope's rows by time.
+    /// If one of the selected tags is rare, returns all tasks that have it, so that only their
+    /// usage rows have to be read. Returns `None` if it is cheaper to read all usage rows in the
+    /// time range.
     async fn tasks_with_rare_tag(
         self,
         sql: &Sql<'_>,
@@ -172,8 +173,8 @@ impl UsageScope {
         }
 
         let mut pages = Vec::new();
-        // A query for all owners starts at the all-zero id. Earlier releases used that id for the
-        // usage that another owner's workers reported.
+        // A query for all owners starts at the all-zero id, which can have rows too. Earlier
+        // releases stored usage under that id if the worker and the task had different owners.
         let mut next_owner = Some(self.owner.unwrap_or_default());
         while let Some(owner) = next_owner.take() {
             let mut remaining = self;
@@ -229,7 +230,8 @@ fn tagged_tasks_query((name, value): (&str, &str)) -> Option<(&'static str, Valu
     })
 }
 
-/// Returns the first owner whose rows do not all fit on a page that starts after the owner `after`.
+/// Finds the end of a page that contains the usage rows of the owners after `after`. Returns the
+/// first owner whose rows no longer fit completely.
 async fn owner_after_page(
     sql: &Sql<'_>,
     after: UsageOwnerId,

@@ -437,8 +437,9 @@ async fn write(
         ON CONFLICT DO NOTHING";
     writes.add(insert, rows);
 
-    // The due time stays as it is, because a later queue transaction recomputes it. A usage
-    // counter never counts running tasks, so its number of claims is zero.
+    // Save the limit counters that have changed. Keep their due times, which a later queue
+    // transaction recomputes. Their number of claims (running tasks) is zero, because these
+    // counters track usage instead.
     let changed_counters: Vec<_> = totals
         .limit_counters
         .into_iter()

@@ -127,9 +127,9 @@ async fn sum_page(
 
     let mut conditions = selection::conditions("t", &selection, &mut bind);
 
-    // In a query for one owner, use a task's tags only if that owner submitted the task. The buyer
-    // chooses the tags, so applying them to a seller's usage would mix up the buyer's customers
-    // with the seller's. A query for all owners always uses the tags.
+    // In a query for one owner, ignore the tags of tasks that another owner submitted. Those tags
+    // were chosen by the buyer. A tag such as `customer` would otherwise mix the buyer's customers
+    // into the seller's totals. A query for all owners always uses the tags.
     let tags_apply = if scope.has_one_owner() {
         "u.owner = coalesce(t.client_owner, t.client)"
     } else {

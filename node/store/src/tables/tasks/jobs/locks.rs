@@ -242,8 +242,8 @@ pub async fn lock_next_in_lane(
     scan: &LaneScan,
     limit: usize,
 ) -> Result<Vec<(LaneCursor, Option<Job>)>, SqlFailure> {
-    // If the scan reads more rows than it can claim, leave out the inputs. They are read later, and
-    // only for the claimed tasks.
+    // If the scan reads more tasks than its workers can claim, do not load the tasks' inputs. The
+    // inputs of the tasks that are actually claimed are read later.
     let columns = if scan.extra_rows > 0 {
         &WITHOUT_INPUT
     } else {
@@ -322,8 +322,8 @@ async fn try_lock_tasks(
 pub fn claimable_direct_sql(sql: &Sql<'_>, provider: &str) -> String {
     let provider = match sql.dialect() {
         Dialect::Sqlite => provider.to_owned(),
-        // With a plain `=`, the planner would drop the ordering by provider. `IN_PROGRESS`
-        // explains why that ordering is needed.
+        // Use `ANY` instead of a plain `=`, with which the planner would ignore the
+        // `ORDER BY provider`. That ordering makes PostgreSQL choose the index by provider.
         Dialect::Postgres => format!("ANY(ARRAY[{provider}])"),
     };
     format!(

@@ -53,7 +53,8 @@ async fn read_budgets(
     Ok(budgets)
 }
 
-/// Adds a new task's price to the totals. Returns a payer whose budget is then exceeded, if any.
+/// Adds a new task's price to the totals of the budgets that cover it. If a budget is then
+/// exceeded, returns the task that has that budget.
 async fn add_and_check(
     sql: &Sql<'_>,
     budgets: &mut PaymentBudgets,
@@ -84,16 +85,17 @@ async fn add_and_check(
     Ok(budgets.first_exceeded(payers))
 }
 
-/// Returns a payer whose budget this task's price would exceed. Takes no locks.
+/// Checks whether this task's price would exceed a payment budget, and returns the task that has
+/// that budget. Takes no locks.
 pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, SqlFailure> {
     let mut budgets = read_budgets(sql, &[task], "").await?;
     let Some(payer) = add_and_check(sql, &mut budgets, task).await? else {
         return Ok(None);
     };
 
-    // Read the totals again, and repeat the check. If a refund was made between reading the totals
-    // and reading the payer, the first totals are too high. The task could then wait for a refund
-    // that has already happened.
+    // Read the totals again and repeat the check, because a refund may have lowered them since the
+    // first read. Without this, the task could end up waiting for a refund that has already
+    // happened.
     let mut budgets = read_budgets(sql, &[task], "").await?;
     budgets.add(task);
     Ok(budgets.first_exceeded(vec![payer]))
@@ -133,7 +135,8 @@ pub async fn update(
     )
     .await?;
 
-    // Update by family rather than by task. That also covers a retry whose row was added while this
+    // A task and its retries form a family, and all their rows hold the same total. Update the rows
+    // by family rather than by task. That also covers a retry whose row was added while this
     // transaction waited for its locks.
     let sums: Vec<_> = budgets
         .family_totals

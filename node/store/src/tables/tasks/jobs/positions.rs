@@ -17,8 +17,8 @@ use muster_protocol::tasks::record::queue_record::{Lane, Priority};
 use crate::sql::postgres::session::BY_KEY_SETTINGS;
 use crate::sql::{Row, Sql, SqlFailure, values};
 
-/// The maximum number of a client's lower-priority tasks that are moved behind a new task.
-/// Lower-priority tasks beyond this number keep their positions, and so alternate with the more
+/// When a client submits an urgent task, at most this many of its lower-priority tasks are moved
+/// behind the new task. Any others keep their queue positions, so they may still run before some
 /// urgent tasks.
 const OVERTAKEN_MAX: usize = 32;
 
@@ -104,8 +104,8 @@ async fn assign_in_group(
         .map(|job| (job.id, positions.front(now)))
         .collect();
 
-    // Assign positions to the most urgent jobs first. An urgent job overtakes other jobs by
-    // updating their rows, and the new jobs have no rows yet.
+    // Assign positions in order of priority, most urgent first. An urgent job can move a less
+    // urgent job back only by updating that job's row, and the jobs in this list have no rows yet.
     for priority in [Priority::Urgent, Priority::Normal, Priority::Idle] {
         let mut last = None;
         for job in other_jobs.iter().filter(|job| job.priority() == priority) {

@@ -13,12 +13,13 @@ use muster_protocol::tasks::record::Task;
 use super::locks;
 use crate::sql::{Sql, SqlFailure, values};
 
-/// A task that is marked as cancelled gets the current time as its due time, according to the node
-/// that marked it. This margin allows for that node's clock being ahead.
+/// The allowed difference between the clocks of two nodes. A node that marks a task as cancelled
+/// sets the task's due time to its own current time, which may be ahead of this node's time.
 const CLOCK_MARGIN_MS: i64 = 5_000;
 
-/// Returns `refusal`, or the temporary error `overloaded` while a task under the same root task is
-/// being cancelled. The caller must have locked the root task.
+/// Returns the error for a task whose price was rejected. This is normally `refusal`. If another
+/// task under the same root task is being cancelled, its refund may soon make the price affordable,
+/// so this returns the temporary error `overloaded`. The caller must have locked the root task.
 pub async fn for_rejected_price(
     sql: &Sql<'_>,
     task: &Task,

@@ -113,8 +113,9 @@ pub fn write<'a>(
                 deletions.push(Vec::from(values![job.id]))
             }
             (QueuePlacement::Stored(entry), _) => {
-                // If the stored due time is earlier than the new one and is still in the future,
-                // keep it. Renewing a claim then does not have to update the index on `due_at`.
+                // Do not postpone a stored due time that is still in the future. The job is then
+                // merely checked too early. In return, renewing a claim does not have to update the
+                // index on `due_at`.
                 let future_due_at = entry.due_at.filter(|at| *at > now);
                 let due_at = job
                     .state

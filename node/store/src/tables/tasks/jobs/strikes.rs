@@ -36,9 +36,9 @@ pub async fn record_strikes(
 
     for (agent, StrikeChange { added, .. }) in strikes {
         for _ in 0..*added {
-            // Do not count a strike while the agent is banned. A claim that is lost during a ban
-            // was made before the ban. If a worker with many tasks crashes, its agent is therefore
-            // not penalised again for each task.
+            // Do not count a strike while the agent is barred from claiming tasks. Any claim that
+            // it loses now was made before it was barred. For example, one crash of a worker with
+            // many tasks must not extend the penalty once for each task.
             let upsert = "INSERT INTO work_strikes (agent, in_a_row, barred_until) VALUES (?1, 1, 0) ON CONFLICT (agent)
                 DO UPDATE SET in_a_row = work_strikes.in_a_row + 1 WHERE work_strikes.barred_until <= ?2 RETURNING in_a_row";
             let Some(in_a_row) = sql

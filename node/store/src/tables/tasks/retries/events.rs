@@ -92,8 +92,9 @@ impl RetryTransfer {
             &step_outlines(sql, self.retried_task).await?,
             &inherited_steps,
         );
-        // Also check the events that arrived after `retried_task` was first retried, against the
-        // steps of the chain's last task.
+        // If `retried_task` has been retried before, some events may have arrived only after that
+        // retry began. Decide whether to withhold those events by looking at the steps of the most
+        // recent earlier retry.
         if !self.later_retries.is_empty() {
             let query = "SELECT coalesce(max(last_event), 0) FROM retry_links WHERE task = ?1";
             let last_event_before_retry: u32 = sql

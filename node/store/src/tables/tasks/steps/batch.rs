@@ -30,8 +30,9 @@ pub async fn load_step_data(
             continue;
         };
 
-        // An attempt count of 0 does not prove that the task has never run. The agent to which a
-        // task is addressed can work on the task and start a wait without claiming it.
+        // A task may have run even if its attempt count is 0. If a task is addressed to one agent,
+        // that agent can work on it without claiming it. A request to wait shows that this has
+        // happened.
         let has_run = job.state.attempt > 0
             || matches!(event, JobEvent::WorkerCall(_, _, WorkerAction::Wait(_)));
         if !job.state.status().is_final() && has_run && job.state.may_end_attempt(event, batch.now)

@@ -33,10 +33,11 @@ const PARTS_AT_ONCE: usize = 16;
 /// The SQL text after `FROM` that finds the ended tasks among `?2` that are children of the task
 /// `?1`.
 ///
-/// A worker can write any task id into a step record, so the query checks each child's parent. The
-/// parent must be in `?3`, which lists the task itself and the earlier tasks that it retries. A
-/// `former_child`, which a step had started before a retry reset the step, was already checked. The
-/// `coalesce` stops the planner from reading all children through the index on `parent`.
+/// A worker can write any task id into a step record, so the query checks that each task really is
+/// a child. Its parent must be in `?3`, which lists the task `?1` and the earlier tasks that it
+/// retries. Ids in `steps.former_child` are accepted too, because they were checked when they were
+/// stored. The `coalesce` stops the planner from reading all children through the index on
+/// `parent`.
 const ENDED_CHILDREN: &str =
     "tasks WHERE id = ANY(?2) AND ended_at IS NOT NULL AND (coalesce(parent, id) = ANY(?3)
     OR id IN (SELECT former_child FROM steps WHERE task = ?1 AND former_child IS NOT NULL))";
@@ -231,8 +232,9 @@ impl<'a> AnswerSearch<'a> {
     }
 }
 
-/// Completes the waiting records of an ending task with the answers that its worker has not seen
-/// yet, so that a retry does not ask the same questions again.
+/// Saves answers in the step records that are still waiting for them when the task ends. The task's
+/// worker has not seen these answers. Saving them lets a retry use them, instead of asking the same
+/// questions again.
 pub async fn save_unseen_answers(sql: &Sql<'_>, job: &Job) -> Result<(), SqlFailure> {
     let query = "SELECT number, question FROM steps WHERE task = ?1 AND status = 'waiting' AND question IS NOT NULL";
     let waiting_questions: Vec<(u32, String)> = sql
