@@ -9,14 +9,14 @@ use crate::error::{Error, Result};
 const FRACTION_DIGITS: usize = 6;
 const MICROS_PER_UNIT: i128 = 1_000_000;
 
-/// An amount in millionths of a unit. A parsed amount fits in 64 bits, so adding or doubling
-/// amounts cannot overflow.
+/// An amount in millionths of a currency unit. A parsed amount fits in 64 bits and this type has
+/// 128, so adding or doubling amounts cannot overflow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Amount(pub i128);
 
 impl Amount {
-    /// `what` names the amount in the error.
+    /// Parses a decimal string such as `1.50`. `what` describes the amount in the error message.
     pub fn parse(what: &str, text: &str) -> Result<Self> {
         let (integer, fraction) = text.split_once('.').unwrap_or((text, "0"));
         let is_digits =

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 
 use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 
-/// The encoding that a media type names. ASCII is ignored, because many programs declare it for any
-/// content.
+/// Returns the encoding in a media type's `charset` parameter. A declaration of ASCII is ignored,
+/// because many programs declare ASCII even for text in another encoding.
 pub fn declared(media_type: &str) -> Option<&'static Encoding> {
     let media_type = media_type.to_ascii_lowercase();
     let mut parameters = media_type

@@ -1,5 +1,5 @@
-//! Sends HTTP/1.1 requests to any server with hyper-util's pooled client, and decides which of them
-//! are repeated.
+//! Sends HTTP/1.1 requests to any server with hyper-util's pooled client, and decides which failed
+//! requests are retried.
 
 use std::collections::HashMap;
 use std::error::Error as _;
@@ -29,7 +29,8 @@ const RETRIES_WHILE_STARTING: u32 = 20;
 /// moment fails, and cannot safely be retried. The pool therefore drops idle connections sooner.
 const IDLE_MAX: Duration = Duration::from_secs(4);
 const IDLE_CONNECTIONS_MAX: usize = 64;
-/// Bounds the memory of a program that starts a new runtime for each call.
+/// The maximum number of Tokio runtimes that keep a connection pool. This limits memory use in a
+/// program that starts a new runtime for each call.
 const RUNTIMES_MAX: usize = 64;
 
 pub type ResponseBody = Incoming;
@@ -53,8 +54,9 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
 #[derive(Clone)]
 pub struct Connector {
     dialer: Dialer,
-    /// Each Tokio runtime has its own pool, because a connection is driven by the runtime that
-    /// opened it, and a handler may block that runtime.
+    /// Each Tokio runtime has its own pool. A connection makes progress only on the runtime that
+    /// opened it. With a shared pool, a handler that blocks one runtime would also stall requests
+    /// from other runtimes.
     clients: Arc<Mutex<HashMap<Id, Client<Dialer, Body>>>>,
 }
 
@@ -84,7 +86,8 @@ impl Connector {
         self.reconfigured(|dialer| dialer.connect_within = connect_within)
     }
 
-    /// The result shares no connections with `self`, because each pool keeps a copy of its dialer.
+    /// Returns a connector with a changed dialer. It starts with empty pools, because the existing
+    /// pools keep a copy of the old dialer.
     fn reconfigured(mut self, change: impl FnOnce(&mut Dialer)) -> Self {
         change(&mut self.dialer);
         Self {
@@ -136,8 +139,8 @@ impl Connector {
         mut request: Request<()>,
         body: &(dyn Fn() -> Body + Sync),
     ) -> io::Result<Response<Incoming>> {
-        // Set the `Host` header here, because hyper-util would omit a default port that the URL
-        // names.
+        // Set the `Host` header here, so that it keeps an explicit default port such as `:80`.
+        // hyper-util would omit that port.
         let authority = request.uri().authority().ok_or(ErrorKind::InvalidInput)?;
         let host = HeaderValue::from_str(authority.as_str()).map_err(io::Error::other)?;
         request.headers_mut().entry(HOST).or_insert(host);
@@ -151,8 +154,8 @@ impl Connector {
                 .map_err(to_io_error);
         }
 
-        // With TLS the request goes through a tunnel, and the server must not see the proxy's
-        // credentials.
+        // Add the proxy's credentials only to plain HTTP requests. A TLS request passes through the
+        // proxy unchanged, so the target server would see them.
         if !is_tls(request.uri())
             && let Some(proxy) = self.dialer.proxy(request.uri())?
         {

@@ -36,11 +36,12 @@ const PROBE_EVERY: Duration = Duration::from_secs(10);
 /// only once.
 pub type Body = UnsyncBoxBody<Bytes, io::Error>;
 type BoxError = Box<dyn std::error::Error + Send + Sync>;
-/// A TLS configuration. An error in it fails only the connections that need TLS.
+/// A TLS configuration, or the error from building it. The error is reported only when a connection
+/// needs TLS.
 type Tls = Result<Arc<ClientConfig>, rustls::Error>;
 
-/// The TLS configuration for an `https` proxy. Certificates that the caller supplies apply only to
-/// the target server.
+/// The TLS configuration for an `https` proxy. It trusts only the system's certificates. Any
+/// certificates that the caller supplies are used for the target server, not for the proxy.
 static PROXY_TLS: LazyLock<Tls> = LazyLock::new(|| tls_config(system_roots()));
 
 /// A TCP stream, a TLS stream or a tunnel. Using one trait object for all three means that hyper's
@@ -71,8 +72,9 @@ pub struct Dialer {
     pub retries: u32,
     pub connect_within: Duration,
     pub uses_proxy: bool,
-    /// Whether plain HTTP also goes through a proxy tunnel. Only WebSockets set this, because many
-    /// proxies allow tunnels only to port 443.
+    /// Whether unencrypted connections also use a `CONNECT` tunnel through the proxy. WebSockets
+    /// need this. Ordinary HTTP requests avoid a tunnel, because many proxies allow tunnels only to
+    /// port 443.
     pub always_tunnels: bool,
 }
 

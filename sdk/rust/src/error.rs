@@ -27,7 +27,7 @@ pub(crate) struct ErrorDetails<'a> {
     /// The request field that was invalid.
     #[serde(deserialize_with = "or_default")]
     pub field: Option<&'a str>,
-    /// The status of a task that was not active.
+    /// In a `task_not_active` error, the current status of the task.
     #[serde(deserialize_with = "or_default")]
     pub status: Option<&'a str>,
     /// The name of the server setting whose limit was reached.
@@ -345,15 +345,16 @@ impl fmt::Display for Error {
     }
 }
 
-// A program prints the `Debug` form when `main` returns an error, so this form is the plain message
-// too.
+// When `main` returns an error, Rust prints its `Debug` form. `Debug` therefore shows the plain
+// message, like `Display`.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-// This impl is why `Error` cannot implement `std::error::Error` itself.
+// `Error` cannot implement `std::error::Error`, because this impl would then conflict with the
+// standard `From<T> for T`.
 impl<E: std::error::Error> From<E> for Error {
     #[track_caller]
     fn from(error: E) -> Self {

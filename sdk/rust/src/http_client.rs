@@ -41,7 +41,7 @@ pub enum RequestError {
     Address(String),
     /// The token cannot be sent in a header.
     Token,
-    /// The server cannot be reached, or hung up.
+    /// The server cannot be reached, or it closed the connection.
     Unreachable { url: String, why: String },
     /// The server rejected the request with this `message`.
     Refused { status: u16, message: String },
@@ -196,7 +196,8 @@ impl HttpClient {
         }
     }
 
-    /// Returns a client with the current result of the key function, if there is one.
+    /// Calls the key function, and returns a client that uses the resulting key. Without a key
+    /// function, this returns an unchanged copy of the client.
     pub(crate) async fn with_current_key(&self) -> Result<Self, Error> {
         match &self.key_fn {
             Some(key_fn) => Ok(self.with_token(&key_fn.call().await?)),
@@ -332,7 +333,8 @@ impl HttpClient {
             .map(HeaderValue::as_bytes)
             .unwrap_or_default();
 
-        // Muster's errors are always JSON, so any other error may come from the proxy.
+        // Muster's error responses are always JSON. If a proxy is in use, an error in another
+        // format probably comes from the proxy, so report Muster as unreachable.
         let is_foreign_error =
             response.status().as_u16() >= 400 && !content_type.starts_with(b"application/json");
         if is_foreign_error && !self.route().is_empty() {

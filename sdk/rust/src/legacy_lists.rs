@@ -1,4 +1,5 @@
-//! Selects the legacy format of the message lists that a history produces for model providers.
+//! Decides whether a conversation history is converted to model messages in the legacy format,
+//! which older versions of this library produced.
 //!
 //! A replay identifies steps and calls by their arguments, which may contain such a list. A task
 //! that an older library started must therefore keep getting that library's format. The legacy
@@ -11,7 +12,8 @@ tokio::task_local! {
     pub static LEGACY_LISTS: bool;
 }
 
-/// Returns false outside a handler, and in a Tokio task that a handler has spawned.
+/// Returns whether the current handler uses the legacy format. The result is false outside a
+/// handler, which includes any Tokio task that a handler has spawned.
 pub fn uses_legacy_lists() -> bool {
     LEGACY_LISTS
         .try_with(|is_legacy| *is_legacy)

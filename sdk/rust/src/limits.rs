@@ -4,7 +4,8 @@ use crate::error::{Error, Result};
 
 pub const MIB: usize = 1024 * 1024;
 
-/// This is larger than any frame that Muster's settings allow in practice.
+/// The maximum size of an incoming WebSocket message. It is larger than any message that Muster
+/// sends with realistic settings.
 pub const INCOMING_BYTES_MAX: usize = 1024 * MIB;
 
 /// Fails if `bytes` exceeds `max`. `what` names the value in the error.

@@ -25,7 +25,8 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const UNREAD_EVENTS_MAX: usize = 1_024;
 const CLOSED_MESSAGE: &str = "the WebSocket connection to Muster has closed. Connect again";
 
-/// The pushes of one connection. Their number is bounded, because each caller waits for its reply.
+/// The requests (pushes) of one connection that are unsent or have no reply yet. No size limit is
+/// needed, because each caller waits for its reply before sending more.
 #[derive(Default)]
 struct PendingPushes {
     count: u64,
@@ -77,8 +78,8 @@ impl Topic {
         *self.pushes.lock() = None;
     }
 
-    /// Queues a push at once, so pushes leave in the order of the calls. The receiver gets the
-    /// reply's payload.
+    /// Queues a push before returning, so that pushes are sent in the order of the calls. The
+    /// returned receiver gets the reply's payload.
     pub fn push(&self, event: &str, payload: &str) -> oneshot::Receiver<PushReply> {
         let (sender, reply) = oneshot::channel();
         if let Some(PendingPushes {
@@ -99,7 +100,8 @@ impl Topic {
         reply
     }
 
-    /// Returns when the connection or the join has ended, or the server was silent for too long.
+    /// Sends pushes and receives messages on one connection. Returns when the connection closes,
+    /// the server closes the topic, or the server has been silent for `silence_max`.
     pub async fn serve(
         &self,
         (reader, writer): (SocketReader, SocketWriter),

@@ -1,8 +1,9 @@
 //! Chooses the proxy for a URL from `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`. All
 //! three libraries are tested against `sdk/tests/proxies.json`.
 //!
-//! hyper-util only matches hosts against `NO_PROXY`. This module reads the variables itself,
-//! because hyper-util prefers their upper-case names and silently ignores a malformed proxy.
+//! This module uses hyper-util only to match hosts against `NO_PROXY`. It reads the variables
+//! itself, because hyper-util prefers their upper-case names and silently ignores a malformed
+//! proxy.
 
 #[cfg(test)]
 mod tests;
@@ -16,7 +17,8 @@ use http::header::{HeaderMap, HeaderValue, PROXY_AUTHORIZATION};
 use hyper_util::client::proxy::matcher::Matcher;
 use percent_encoding::percent_decode_str;
 
-/// These addresses never use a proxy, which would resolve them to its own machine.
+/// These local addresses never use a proxy, because the proxy would connect to its own machine
+/// instead of this one.
 const LOCAL: &str = "localhost,127.0.0.0/8,0.0.0.0,::1,::";
 
 pub struct Proxy {

@@ -40,8 +40,9 @@ pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
         _ => value.split('#').next()?,
     };
 
-    // A URL, a key or a port ends at the first space. Names may contain spaces, and a duration such
-    // as `5 min` must not be misread as five seconds.
+    // Most values, such as a URL, a key or a port, are cut at the first space. Names and durations
+    // are exceptions. A name may contain spaces, and cutting `5 min` would silently turn it into
+    // five seconds.
     let is_word = !name.ends_with("_NAME") && !name.ends_with("_SECONDS");
     let value = if is_word {
         unquoted(value).split([' ', '\t', '"', '\'', '#']).next()?
@@ -91,8 +92,8 @@ pub(crate) fn is_key(value: &str) -> bool {
     !value.is_empty() && value.bytes().all(|byte| byte.is_ascii_graphic())
 }
 
-/// Trims the URL and adds a missing scheme. To protect the token, the added scheme is `http` only
-/// for local and private addresses.
+/// Trims the URL, and adds a scheme if it has none. Local and private addresses get `http`. All
+/// others get `https`, so that the token is not sent unencrypted.
 #[must_use]
 pub fn base_url(base: &str) -> String {
     let base = base.trim().trim_end_matches('/');

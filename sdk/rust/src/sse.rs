@@ -47,8 +47,9 @@ impl Events {
         }
     }
 
-    /// Returns the next complete event, or `None` once the connection has ended. An incomplete
-    /// event is dropped together with its id, so a resumed stream sends it again.
+    /// Returns the next complete event, or `None` once the connection has ended. If the connection
+    /// ends in the middle of an event, the event and its id are discarded. The server then sends
+    /// that event again when the stream is resumed.
     pub async fn next(&mut self) -> Option<Event> {
         let mut event = Event::default();
         loop {

@@ -116,8 +116,9 @@ pub fn as_message(input: Value) -> Value {
     json!({ "parts": [{ "type": "data", "name": "input", "data": input }] })
 }
 
-/// Encodes a typed input for a task. It is wrapped in a message if the worker would mistake it for
-/// another format, or if the task's options would be mixed into its fields.
+/// Encodes a typed input for a task. The input is wrapped in a chat message in two cases. The first
+/// is an input that looks like another format, which the worker would misread. The second is a task
+/// with options, which would otherwise be mixed into the input's fields.
 pub fn as_task_input(input: Value, has_options: bool) -> Value {
     let is_ambiguous =
         is_message(&input) || (is_text(&input) && json_in(input_text(&input)).is_some());
@@ -128,8 +129,9 @@ pub fn as_task_input(input: Value, has_options: bool) -> Value {
     }
 }
 
-/// Encodes the input of a schedule, whose runs may be plain tasks or conversation turns. A turn
-/// keeps its options only if the input is text, so a typed input may be sent as JSON text.
+/// Encodes the input of a schedule, whose runs may be plain tasks or conversation turns. A typed
+/// object or array is sent as a string of JSON if it looks like a message or a text. The same
+/// applies if the schedule has options, because a turn keeps its options only if its input is text.
 pub fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool) -> Result<Value> {
     let is_document = input.is_object() || input.is_array();
     if is_typed && is_document && (has_options || is_message(&input) || is_text(&input)) {
@@ -144,8 +146,8 @@ pub fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool) -> Re
     Ok(input)
 }
 
-/// Deserializes a task's input. In a chat message, the value is in the first `data` part, or a
-/// person may have entered it as text.
+/// Deserializes a task's input. If the input is a chat message, the value is read from its first
+/// `data` part. Without such a part, the value is read from the message's text.
 pub fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<T> {
     let decode = |value: &Value| decode::<T>("invalid_input", "the input", value);
     let is_message = is_message(input);
@@ -159,8 +161,8 @@ pub fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<T> {
         return decode(input);
     }
 
-    // Try three readings of the text: as JSON for the type, as the type's `text` field, and as the
-    // value itself.
+    // The text can supply the value in three ways. It may be JSON for `T`, it may be the value of a
+    // `text` field in `T`, or `T` may itself be a string.
     let entered_text = input_text(input);
     let as_field = if is_message {
         json!({ "text": entered_text })

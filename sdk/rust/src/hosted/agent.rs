@@ -439,8 +439,8 @@ impl<A: Agent> Context<A> {
             .map(drop)
     }
 
-    /// Creates the root context of an instance from its `start` frame. `load_state` is called after
-    /// the database has been read.
+    /// Creates an instance's first context from its `start` frame. The contexts for events are
+    /// derived from this one. `load_state` is called after the database has been read.
     pub(crate) fn new(
         agent: &Arc<A>,
         sender: Arc<InstanceSender>,

@@ -141,9 +141,10 @@ struct ConnectionStatus {
 }
 
 impl ConnectionStatus {
-    /// Returns whether changes to the connection may be sent to Muster. They may not before the
-    /// client is admitted, because the first `connection` frame makes Muster send the instance's
-    /// state to the client. An admitted connection always has at least one tag, its own id.
+    /// Returns whether changes to the connection may be sent to Muster. Nothing may be sent until
+    /// the `admit` hook has accepted the client, because the first change makes Muster send the
+    /// instance's state to that client. Accepting a client adds its id as a tag, so a connection
+    /// with no tags has not been accepted yet.
     fn sends_changes(&self) -> bool {
         self.open && !self.admission.tags.is_empty()
     }

@@ -21,7 +21,7 @@ const PAGE_BYTES: usize = 4_096;
 const PAGES_PER_FRAME: usize = 512;
 
 pub struct Database {
-    /// The database file as Muster will have it once all sent pages have arrived.
+    /// A copy of the database file, including every change that has been sent to Muster.
     image: Vec<u8>,
     /// The connection is opened on first use, because most instances do not use SQL.
     connection: Option<Connection>,
@@ -49,8 +49,9 @@ impl Database {
         let mut connection = Connection::open_in_memory()?;
         let empty;
 
-        // SQLite can expose an in-memory file without copying it only if the database was
-        // deserialized. A new database is therefore serialized and loaded again.
+        // This module reads the in-memory database file without copying it. SQLite allows that only
+        // for a database that was loaded with `deserialize`. A new, empty database is therefore
+        // serialized and loaded again.
         let image = if self.image.is_empty() {
             connection.pragma_update(None, "page_size", PAGE_BYTES)?;
             connection.pragma_update(None, "user_version", 0)?;

@@ -65,7 +65,8 @@ pub fn connection_of<A: Agent>(context: &Context<A>, frame: &IncomingFrame) -> O
         }]);
     }
 
-    // Events that a client sent before the agent closed its connection are not delivered.
+    // If the agent has closed the connection, it is not found here. The client's remaining events
+    // are then not delivered.
     context
         .shared
         .connections
@@ -87,8 +88,8 @@ pub async fn handle<A: Agent>(
         return;
     };
 
-    // Choose the message for the caller, and whether to pass the error to `on_error`. A timer's
-    // error is passed only after its last try.
+    // Choose the error message for the caller, and decide whether to call the `on_error` hook. For
+    // a timer, `on_error` is called only after the last try.
     let (public_message, is_reported) = match frame.t.as_str() {
         "call" | "task" => (error.public_text(), false),
         "write" if context.connection().is_some_and(Connection::is_readonly) => (READONLY, false),

@@ -1,8 +1,8 @@
 //! The host, which runs hosted agents either as a whole program or in the background of one.
 //!
 //! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. To *drain* is to shut down gracefully: the
-//! worker takes no new tasks, and finishes or returns its current ones.
+//! and each named object of the class is an *instance*. To *drain* is to shut down gracefully:
+//! running hooks finish, and the instances move to other hosts.
 
 use std::collections::HashSet;
 use std::io::Write;
@@ -24,7 +24,8 @@ use crate::http_client::HttpClient;
 use crate::key::KeyFn;
 use crate::signals::Signals;
 
-/// This is longer than Muster takes to stop even the busiest instance.
+/// The time limit for a graceful shutdown. It is longer than the time that Muster needs to stop
+/// even the busiest instance.
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
 /// Connects to Muster and runs the instances that Muster assigns to this process.

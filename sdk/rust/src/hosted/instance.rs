@@ -81,7 +81,8 @@ pub async fn run<A: Agent>(
     }
 }
 
-/// A running hook. It returns its event's number, if an event caused it.
+/// The future of a running hook. It resolves to the number of the event that it handles, or to
+/// `None` for background work.
 type Handler = BoxFuture<'static, Option<u64>>;
 
 struct Instance<A: Agent> {
@@ -103,8 +104,9 @@ impl<A: Agent> Instance<A> {
         )
         .await;
 
-        // The alarm fires when the instance may have been idle long enough to sleep. While the
-        // instance is stopping, it fires when the hooks' grace period ends.
+        // The alarm has two uses. Normally, it triggers a check of whether the instance has been
+        // idle long enough to sleep. While the instance is stopping, it marks the deadline for
+        // running hooks to finish.
         let mut alarm = pin!(sleep(sleep_after));
         let mut stopping = false;
         while !(sender.ended.is_cancelled()

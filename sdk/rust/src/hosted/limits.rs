@@ -17,7 +17,8 @@ pub const WINDOW_BYTES: usize = 8 * MIB;
 /// The maximum total size of all unacknowledged frames, including those not yet written. Above this
 /// limit, methods that send without waiting return an error.
 pub const BACKLOG_BYTES_MAX: usize = 64 * MIB;
-/// The maximum number of bytes of a response that may be sent before the client has read them.
+/// The maximum number of bytes of a response that have been sent but that the client has not read
+/// yet.
 pub const BODY_AHEAD_BYTES: u64 = 2 * MIB as u64;
 /// The maximum size of the piece of a body that one frame carries.
 pub const PART_BYTES: usize = 256 * 1024;
@@ -32,8 +33,8 @@ pub struct ServerLimits {
 }
 
 impl ServerLimits {
-    /// Reads the limits from a `welcome` frame. An older server omits some of them, and enforces
-    /// the default values.
+    /// Reads the limits from a `welcome` frame. An older server omits some limits. Their default
+    /// values are used then, because those are the values that such a server enforces.
     pub fn from_welcome(welcome: &IncomingFrame) -> Self {
         let defaults = Self::default();
         Self {

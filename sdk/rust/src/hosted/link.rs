@@ -138,7 +138,8 @@ impl Link {
         self.queue.lock().ack_due = true;
     }
 
-    /// Drops the frames that Muster has received. `got` counts all frames of the session.
+    /// Drops the buffered frames that Muster has received. `got` is the total number of frames that
+    /// Muster has received since the session began.
     pub fn acknowledge(&self, got: u64) -> Result {
         let mut queue = self.queue.lock();
         let count = got
@@ -166,8 +167,8 @@ impl Link {
         self.queue.lock().sizes
     }
 
-    /// Prepares for a new socket, on which writing continues after the `got` frames that Muster has
-    /// received.
+    /// Prepares to continue the session on a new socket. Muster has received the first `got`
+    /// frames, so all later frames will be written again.
     pub fn rewind(&self, got: u64, sizes: ServerLimits) -> Result {
         self.acknowledge(got)?;
         let mut queue = self.queue.lock();

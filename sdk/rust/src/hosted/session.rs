@@ -34,11 +34,12 @@ use crate::error::{Error, Result};
 use crate::http_client::HttpClient;
 use crate::socket::{self, SocketEnd, SocketMessage, SocketReader, SocketWriter};
 
-/// How long the host tries to resume a session. Muster waits 2 s, so the instances stop here before
-/// Muster starts them on another host.
+/// How long the host tries to resume a session before it stops its instances. Muster starts the
+/// instances on another host after 2 s. This time is shorter, so that no instance runs on two hosts
+/// at once.
 const RESUME_WITHIN: Duration = Duration::from_millis(1_500);
-/// The host ends its session after this much silence. Muster waits 8 s, so the instances stop here
-/// first.
+/// The host ends its session if it receives nothing for this long. Muster gives up on a silent host
+/// after 8 s. This time is shorter, so that no instance runs on two hosts at once.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 const ACK_EVERY: Duration = Duration::from_secs(2);
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
@@ -85,8 +86,8 @@ impl SessionRunner {
                 }
             };
 
-            // The link is also renewed after a failed connection attempt, so that requests fail
-            // instead of piling up during an outage.
+            // Renewing the link fails all pending requests. Do this even after a failed connection
+            // attempt, so that requests do not pile up during an outage.
             self.agents.renew_link();
             let error = match ended {
                 Err(SocketEnd::Refused(error)) => return Err(error),
@@ -124,8 +125,8 @@ impl SessionRunner {
         }
     }
 
-    /// Runs one session. If Muster responds to an attempt to resume by starting a new session, this
-    /// returns the new session's socket.
+    /// Runs one session. After a disconnect, the host tries to resume the session, but Muster may
+    /// start a new one instead. This function then returns the new session's socket.
     async fn session(&self, socket: Socket) -> Result<Socket, SocketEnd> {
         let names: Vec<&str> = self
             .classes

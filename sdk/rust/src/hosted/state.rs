@@ -80,9 +80,9 @@ impl<A: Agent> Context<A> {
         self.sender()
             .send(frame().maybe("from", writer.map(Connection::number)))?;
 
-        // Muster does not echo a state change to the client that made it. If deserializing has
-        // dropped or added fields, send the state again without `from`, so that this client gets it
-        // too.
+        // Muster does not send a state change back to the client that made it (`from`). But
+        // deserializing may have dropped or added fields, so that this client's copy is now wrong.
+        // In that case, send the state again without `from`, so that all clients receive it.
         if written.is_some_and(|written| !is_same_json(written, &json)) {
             self.sender().notify(frame());
         }

@@ -122,8 +122,9 @@ fn parse_signed_url(text: &str) -> Option<(&str, &str)> {
     ))
 }
 
-/// Replaces each signed file URL in a text with a stable `muster:file:` reference. Step arguments
-/// are hashed in this form, because a handler gets a different signature each time it runs.
+/// Replaces each signed file URL in a text with a stable `muster:file:` reference. A handler gets a
+/// different signature each time it runs. Step arguments are therefore hashed without signatures,
+/// so that every run computes the same hash.
 pub fn without_signatures(original: String) -> String {
     if !original.contains(SIGNED_QUERY) {
         return original;

@@ -1,5 +1,5 @@
-//! Guesses a media type from a file name. All three libraries have this same table, so the result
-//! does not depend on the machine.
+//! Guesses a media type from a file name. The table is built in, so the result does not depend on
+//! the machine. The Python and TypeScript libraries have the same table.
 
 pub const UNKNOWN_TYPE: &str = "application/octet-stream";
 

@@ -72,7 +72,8 @@ fn none_if_deleted<T>(result: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// Loads the files in the turns' incoming messages. Files that a handler wrote remain references.
+/// Loads the files in the messages that clients sent. Files in a handler's output are not loaded,
+/// and remain references.
 pub async fn load_turns(
     transfers: Transfers<'_>,
     turns: &mut [Turn],

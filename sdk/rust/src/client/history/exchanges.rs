@@ -32,8 +32,8 @@ const NO_RESULT: &str = "[No result]";
 /// OpenAI's limits on the length of a tool call's id and of a tool's name.
 const CALL_ID_CHARS_MAX: usize = 40;
 const NAME_CHARS_MAX: usize = 64;
-/// Text longer than this may be the reason why its turn failed. The unit is characters, or bytes
-/// for a file.
+/// In a turn that may have made a model fail, content longer than this is shortened or left out.
+/// The unit is characters for text, and bytes for a file.
 const SUSPECT_LENGTH_MAX: usize = 32 * 1024;
 
 /// The outcome of a tool call, from a `tool_result` part or from a client's answer.
@@ -98,7 +98,7 @@ pub(super) struct ToolCall {
     pub part: Value,
     /// An id that is unique in the history and valid for every provider.
     pub id: String,
-    /// The id that the call has in the history.
+    /// The id that the call had in the stored history, before it was made unique and valid.
     original_id: Option<String>,
     pub result: String,
     pub is_error: bool,
@@ -324,8 +324,9 @@ impl ExchangeBuilder {
             self.add_result("", result);
         }
 
-        // Forget the calls that have a result. A later message may supply a missing result, but
-        // must not replace an existing one.
+        // Stop tracking the calls that already have a result, so that a later message cannot
+        // replace that result. The other calls stay tracked, because a later message may supply
+        // their results.
         let exchanges = &self.exchanges;
         self.call_exchanges
             .retain(|id, index| exchanges[*index].calls.iter().any(|call| call.is_open(id)));
@@ -362,7 +363,7 @@ impl ExchangeBuilder {
                 }
             }
             "reasoning" if role == "assistant" => self.exchange(role).reasoning.add(part),
-            // These protocol endpoints store an attachment that has no URL as a raw part.
+            // The OpenAI and AG-UI endpoints store an attachment as a `raw` part if it has no URL.
             "raw" if role == "user" && matches!(fields.protocol, "openai" | "ag-ui") => {
                 self.add_paragraph(role, "[Attachment, not shown]".to_owned());
             }
@@ -436,8 +437,8 @@ impl ExchangeBuilder {
         self.is_in_text = false;
     }
 
-    /// Returns the exchange to which content is added. Providers require content to precede tool
-    /// calls, so content after a call starts a new exchange.
+    /// Returns the exchange that receives the next text or file. Providers require such content to
+    /// come before tool calls, so a new exchange is started if the last one already has a call.
     fn exchange(&mut self, role: &'static str) -> &mut Exchange {
         if self.last(role).is_none_or(Exchange::has_calls) {
             self.begin(role);
@@ -446,8 +447,9 @@ impl ExchangeBuilder {
         &mut self.exchanges[index]
     }
 
-    /// Returns the index of the exchange to which a tool call is added. A call that follows a
-    /// result belongs to a new reply of the model.
+    /// Returns the index of the exchange that receives the next tool call. If a call in the last
+    /// exchange already has a result, the model has begun a new reply, so a new exchange is
+    /// started.
     fn reply_index(&mut self) -> usize {
         if self
             .last("assistant")
@@ -535,7 +537,8 @@ fn truncate_if_suspect(content: String, is_suspect: bool) -> String {
         .collect()
 }
 
-/// Returns whether Anthropic allows the character in a call's id, and OpenAI in a tool's name.
+/// Returns whether the character is allowed in an Anthropic tool call id. OpenAI allows the same
+/// characters in a tool's name.
 fn is_name_character(character: char) -> bool {
     character.is_ascii_alphanumeric() || matches!(character, '_' | '-')
 }

@@ -187,9 +187,9 @@ impl HistoryFile {
         self.is_image_or_pdf() && self.is_inline_or_https() && !self.is_large_image()
     }
 
-    /// Returns whether the file can be passed to the AI SDK, whose model provider is unknown. A
-    /// file that only some providers accept is included only while it is in the last message. If
-    /// the provider rejects it, later turns still work.
+    /// Returns whether the file can be passed to the AI SDK, which may use any model provider. A
+    /// file that only some providers accept is passed only if it is in the last message. A rejected
+    /// file then fails one turn, and not every later turn too.
     pub fn is_supported_by_ai_sdk(&self) -> bool {
         if !self.is_in_last_message {
             return self.is_supported_by_anthropic();

@@ -34,8 +34,8 @@ impl std::ops::Deref for History {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct OpenAiMessageExtra {
-    /// True if the request did not end with a user message. The turn's message then only repeats
-    /// the end of its context.
+    /// True if the OpenAI request did not end with a user message. The turn's `message` is then
+    /// only a copy of the end of `turn.context`, and must not be added to the history twice.
     #[serde(deserialize_with = "or_default")]
     in_context: bool,
 }
@@ -58,8 +58,9 @@ impl History {
                 .iter_mut()
                 .flat_map(|message| &mut message.parts)
             {
-                // Mark the parts of a turn that may have made a model fail. Also clear an outdated
-                // mark, which a part may have if the client copied it from an earlier turn.
+                // Mark the parts as `suspect` if this turn may have made a model fail. Otherwise,
+                // clear any existing mark. A part can have an outdated mark if the client copied it
+                // from an earlier turn.
                 if part.is_object() && (is_suspect || PartView::new(part).suspect) {
                     part["suspect"] = Value::Bool(is_suspect);
                 }
@@ -110,8 +111,9 @@ impl History {
     }
 }
 
-/// Returns whether the first turn may contain something that a model rejects. That is the case if
-/// the turn failed, or if a later turn failed and no turn in between completed.
+/// Returns whether `turns[0]` may contain something that a model rejects. This is true if that turn
+/// failed. It is also true if a later turn failed before any turn completed, because later turns
+/// send the same content to the model.
 fn may_have_caused_failure(turns: &[Turn]) -> bool {
     let mut statuses = turns.iter().map(|turn| turn.status.as_str());
     statuses.find(|status| matches!(*status, "failed" | "completed")) == Some("failed")
@@ -125,9 +127,9 @@ fn new_message(role: &str, parts: &[Value]) -> HistoryMessage {
     }
 }
 
-/// Converts one of the earlier messages that a client has sent with a turn (the turn's context).
-/// Muster's OpenAI endpoint stores an assistant's reasoning in `extra`, so the reasoning is
-/// converted to the `raw` part that a streamed answer would have.
+/// Converts one message of a turn's context, which is the earlier messages that the client sent
+/// with the turn. Muster's OpenAI endpoint stores an assistant's reasoning in `extra`. This
+/// function turns that reasoning into a `raw` part, the form that it has in a streamed answer.
 fn in_context(context_message: &TurnMessage) -> HistoryMessage {
     let mut message = new_message(&context_message.role, &context_message.parts);
     let delta = &context_message.extra.openai;

@@ -112,9 +112,9 @@ impl Reasoning {
         }
     }
 
-    /// Adds the reasoning to an OpenAI message. Unsigned reasoning is added only if the message has
-    /// tool calls. Some models require it in such messages, and some reject it in any other
-    /// message.
+    /// Adds the reasoning to an OpenAI message. Reasoning without a signature is added only if the
+    /// message has tool calls. Some models require it together with tool calls, and some reject it
+    /// without them.
     pub fn add_to_openai(&self, message: &mut Value, has_calls: bool) {
         for name in BLOCK_FIELDS {
             let blocks = self.blocks(name);
@@ -172,7 +172,8 @@ impl Reasoning {
                 continue;
             };
 
-            // Some servers repeat the whole text beside its signature.
+            // Some servers send the block's whole text again with the signature. Do not append that
+            // copy.
             let is_repeat = is_signed(piece) && piece[field] == block[field];
             let joined = [
                 text(&block[field]),

@@ -22,7 +22,8 @@ use crate::parts::{PartView, StreamEventData};
 use crate::sse::Event;
 use crate::typed_values::decode_output;
 
-/// A sequence number beyond any chunk. A stream that resumes here delivers only its final event.
+/// A sequence number that is higher than that of any chunk. A reader that resumes from this number
+/// skips all chunks, and receives only the task's final event.
 const AFTER_ALL_CHUNKS: u64 = (1 << 53) - 1;
 
 /// A handle for reading and controlling a submitted task.
@@ -219,7 +220,8 @@ struct PartReader {
     /// The sequence number of the last chunk that was already stored when the stream was opened.
     stored_seq: u64,
     yielded_seq: u64,
-    /// The sequence number of the first answer text that no restart has discarded.
+    /// The sequence number of the first part that contains answer text. It is reset to `None` if a
+    /// restart of the stream discards that part.
     first_text_seq: Option<u64>,
     /// The parts that were stored before the stream was opened. They are buffered until all have
     /// arrived, because a later restart may discard some of them.

@@ -242,8 +242,8 @@ impl Submission {
 
         let is_turn = self.conversation.is_some() || self.is_instruction;
         let mut body = self.fields;
-        // A typed input is wrapped in a chat message where the worker could otherwise misread it. A
-        // plain string becomes `{"text": ...}`.
+        // A typed input is wrapped in a chat message if the worker could mistake it for another
+        // format. An untyped string becomes `{"text": ...}`.
         let mut input = match self.input? {
             typed if self.is_typed && is_turn => as_message(typed),
             typed if self.is_typed && !self.files.is_empty() => {
@@ -294,7 +294,8 @@ impl<Output: 'static> IntoFuture for Submission<Output> {
 
     fn into_future(self) -> Self::IntoFuture {
         let api = self.api.clone();
-        // With a random key, `existed` can only mean that the library retried this same request.
+        // Report `existed` only if the caller chose the idempotency key. With a generated key, the
+        // task can only exist already because the library retried this same request.
         let has_custom_key = self.has_custom_key();
         Box::pin(async move {
             let response = self.with_output().create().await?;

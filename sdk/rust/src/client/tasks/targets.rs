@@ -66,9 +66,9 @@ impl Target {
         }
     }
 
-    /// Returns the text by which a replayed handler recognises an earlier call to this target. For
-    /// a plain name, the text must remain just the name, because earlier releases stored it that
-    /// way.
+    /// Returns the text that identifies this target in a step record, so that a replay can find an
+    /// earlier call. If the target has no capability or agreement, the text must be just the name.
+    /// Earlier releases stored it that way.
     pub(crate) fn key(&self) -> String {
         let mut key = self.name.clone();
         for qualifier in self.capability.iter().chain(&self.agreement) {
@@ -147,8 +147,9 @@ pub(crate) async fn agent_id(api: &Api, name: &str) -> Result<String> {
     }
 }
 
-/// Replaces a DID in a task request with the agent's id. Call this just before sending. A replayed
-/// handler must be able to recognise the request without repeating the lookup.
+/// Replaces a DID in a task request with the agent's id. Call this just before sending, so that the
+/// request is recorded with the DID. A replay can then match the record without looking up the DID
+/// again.
 pub(crate) async fn resolve_provider(api: &Api, request: &mut Value) -> Result {
     let provider = view::<TaskRequestView<'_>>(request).provider_agent_id;
     if is_did(provider) {

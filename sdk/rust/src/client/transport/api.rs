@@ -103,8 +103,8 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Sleeps before the next try. The delay stays well below ten seconds, after which a
-    /// disconnected worker loses its tasks.
+    /// Sleeps before the next try. The delay stays well below ten seconds, because a worker that is
+    /// disconnected for ten seconds loses its tasks.
     pub async fn pause(&mut self, error: &Error) {
         let backoff_ms = 125 << self.failures.min(4);
         self.failures = self.failures.saturating_add(1);
@@ -136,8 +136,9 @@ impl Backoff {
 #[derive(Default)]
 pub struct RetryState {
     backoff: Backoff,
-    /// The client with the current key. It is reused until Muster rejects the key, because the
-    /// application's key function may itself fail during an outage.
+    /// The HTTP client with the current key. Later tries reuse it until Muster rejects the key.
+    /// Fetching a new key for each try would be risky, because the application's key function may
+    /// also fail during an outage.
     client: Option<HttpClient>,
     /// Whether the key was renewed after the last failure.
     has_renewed: bool,
@@ -411,8 +412,8 @@ impl Api {
     }
 }
 
-/// The event stream of a task. It reconnects after every interruption, so the caller must detect
-/// the last event.
+/// The event stream of a task. The stream reconnects whenever its connection closes, so it never
+/// ends by itself. The caller must stop reading after the task's final event.
 pub struct EventStream {
     api: Arc<Api>,
     path: String,

@@ -33,12 +33,13 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The channel reconnects after this much silence. A worker must notice a dead node within 20
 /// seconds, because the cluster then gives the worker's tasks to other workers.
 const SILENCE_MAX: Duration = Duration::from_secs(13);
-/// A message larger than this is sent over REST. If the server finds a WebSocket message too large,
-/// it closes the socket for all tasks, whereas over REST it rejects only that request.
+/// A message larger than this is sent over REST. An oversized WebSocket message would make the
+/// server close the socket that all tasks share. An oversized REST request fails without affecting
+/// other tasks.
 const FRAME_BYTES_MAX: usize = 256 * 1024;
-/// If the socket closes this many times while a message is being sent, the message is sent over
-/// REST, which returns a proper error. The message itself may be closing the socket, for example
-/// because its JSON nests too deeply.
+/// After this many disconnects during the sending of one message, the message is sent over REST
+/// instead. The message itself may be the cause, for example if its JSON nests too deeply. Over
+/// REST, the server explains the problem in an error response.
 const DISCONNECTS_MAX: u32 = 2;
 
 #[derive(Default, Deserialize)]
@@ -146,8 +147,8 @@ impl Channel {
         self.push_within(event, payload, u32::MAX).await.map(drop)
     }
 
-    /// Pushes with retries. Returns false if the connection was lost `disconnects` times before a
-    /// reply arrived.
+    /// Sends a message on the channel, with retries. Returns false if the connection was lost
+    /// `disconnects` times before a reply arrived.
     async fn push_within(&self, event: &str, payload: &str, mut disconnects: u32) -> Result<bool> {
         let mut backoff = Backoff::default();
         loop {

@@ -38,14 +38,15 @@ pub struct Negotiate {
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum NegotiationProgress {
-    /// The negotiation with this id is open. `opener` is the id of the task that opened it, which
-    /// differs from the current task in a retry.
+    /// The negotiation with this id is open. `opener` is the id of the task that opened the
+    /// negotiation. If the current task retries a failed task, `opener` may be the failed task.
     Open {
         id: String,
         opener: String,
     },
-    /// The negotiation with this id expired, or was cancelled when the original task ended. This
-    /// task is a retry, and opens a new negotiation.
+    /// An earlier task opened the negotiation with this id, and the negotiation has since expired
+    /// or been cancelled. The current task is a retry of that task, and must open a new
+    /// negotiation.
     Withdrawn(String),
     Deal(Deal),
     NoDeal(String),
@@ -159,7 +160,8 @@ impl Negotiate {
 
         match opening.await {
             Err(error) if error.code() == Some("not_found") => {
-                // The step fails, so that a retry looks for the agent again.
+                // Return an error instead of a recorded result, so that a retry of the task looks
+                // for the agent again.
                 Err(self.no_deal("the agent was not found"))
             }
             opened => Ok(Self::to_progress(

@@ -23,8 +23,9 @@ impl Task {
     /// and is not retried. No money moves if this agent is also the client.
     pub async fn charge(&self, amount: &str) -> Result {
         let amount = Amount::parse("a charge", amount)?;
-        // The record's key omits the amount. Otherwise a replay that computes a different amount
-        // would charge again.
+        // The amount is not part of the key that identifies this charge's record. Otherwise, a
+        // replay that computes a different amount would not find the record, and would charge
+        // again.
         let identity = OperationIdentity {
             match_by: MatchBy::Effect,
             ..OperationIdentity::new(

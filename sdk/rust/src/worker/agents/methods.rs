@@ -1,9 +1,9 @@
 //! The task's methods for finding and messaging other agents, and for reading who submitted the
 //! task and what they pay.
 //!
-//! Each request runs as a step. `with_arguments` and `with_effect` give the step a hash of its
-//! arguments, by which a replay finds the step's record. The second is for requests that must never
-//! be repeated.
+//! Each request runs as a step. `with_arguments` gives the step a hash of its arguments, which a
+//! replay uses to find the step's record. `with_effect` does the same for a request that must never
+//! be repeated, such as sending a message.
 
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -50,7 +50,8 @@ impl Negotiation {
         self.status == "open" && self.round == round
     }
 
-    /// Returns the negotiation from the viewpoint of the side that did not make the last offer.
+    /// Returns the state of the negotiation as seen by the side that moves next. Returns `None` if
+    /// there is no offer yet.
     pub fn position(&self) -> Option<NegotiationState> {
         let last = self.offers.last()?;
         let own = || {

@@ -14,7 +14,8 @@ const SELLER_OFFERS_MAX: usize = 4;
 pub enum NegotiationMove {
     Accept,
     Counter(Amount),
-    /// The other side sees this reason, so it must not reveal the maximum or minimum.
+    /// Rejects the offer with a reason. The other side sees the reason, so the text must not reveal
+    /// this side's price limit.
     Reject(String),
 }
 
@@ -32,7 +33,8 @@ pub struct NegotiationState {
 }
 
 impl NegotiationState {
-    /// The amount that an acceptance would sign.
+    /// Returns the price that results if this side accepts now. It is the mean of both sides'
+    /// latest offers, or the other side's offer if this side has made none.
     pub fn price(&self) -> Amount {
         self.own
             .map_or(self.theirs, |own| Amount((own.0 + self.theirs.0) / 2))
@@ -56,8 +58,9 @@ impl NegotiationState {
             return NegotiationMove::Accept;
         }
 
-        // Amounts are in millionths. The seller's first counteroffer is its list price, but at most
-        // twice the buyer's offer or twice the floor, whichever is higher.
+        // The seller's first counteroffer is its list price, with a cap. The cap is twice the
+        // buyer's offer or twice the seller's minimum (`floor`), whichever is higher. Amounts are
+        // in millionths.
         let opening_micros = if is_first {
             price.0.min(2 * self.theirs.max(floor).0)
         } else {

@@ -15,7 +15,7 @@ use crate::worker::operations::steps::Step;
 use crate::worker::task::handle::{Handler, Task};
 use crate::worker::task::request_step::request_step;
 
-/// The input of an offer's task.
+/// The input of the task that answers one offer from a buyer.
 #[derive(Deserialize)]
 struct OfferInput {
     negotiation_id: String,
@@ -31,7 +31,8 @@ fn offer_input(task: &Task) -> Result<OfferInput> {
     parse_response("an offer", task.input().clone())
 }
 
-/// Returns the task's negotiation, unless it has ended or moved to a later round.
+/// Returns the negotiation if the task's offer still needs an answer. Returns `None` if the
+/// negotiation has ended or moved to a later round.
 async fn unanswered(task: &Task) -> Result<Option<Negotiation>> {
     let offer = offer_input(task)?;
     let negotiation = Negotiation::read(&task.0, &offer.negotiation_id).await?;
@@ -51,7 +52,7 @@ async fn answer(
     request_step(task, Step::new("answer the offer"), answering).await
 }
 
-/// The built-in handler for a capability that has a floor.
+/// The built-in handler that answers offers for a capability with a minimum price (`floor`).
 pub async fn bargain(
     task: Task,
     capability: String,
@@ -99,7 +100,8 @@ pub async fn decide(task: Task, handler: Handler) -> Result<Value> {
     };
 
     let choose = |position: &NegotiationState| match chosen {
-        // An unsigned offer cannot be accepted, so this asks the buyer to sign for the same amount.
+        // An unsigned offer cannot be accepted. Make a counteroffer at the resulting price instead,
+        // which the buyer can accept with a signature.
         NegotiationMove::Accept if !position.is_signed => {
             NegotiationMove::Counter(position.price())
         }

@@ -29,7 +29,7 @@ struct OpenedVote {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct VoteEnd {
-    /// True if the vote ended because the task that opened it ended.
+    /// True if the vote was cancelled because the task that opened it has ended.
     #[serde(deserialize_with = "or_default")]
     withdrawn: bool,
 }
@@ -87,8 +87,9 @@ impl Vote {
             opening().with_arguments(digest(json!([self.team, self.question, self.options])));
         loop {
             let vote = request_step(&self.task, step, self.open()).await?;
-            // The server closes the vote when its period ends. This longer timeout only serves to
-            // extend the task's deadline past that time.
+            // The server closes the vote on time, so this wait does not need a timeout. It has one
+            // only because a timeout extends the task's deadline. The extra day keeps that deadline
+            // after the end of the vote.
             let closing = self
                 .task
                 .receive(&deal_event(&vote))
@@ -115,7 +116,8 @@ impl Vote {
                     .map(str::to_owned));
             }
 
-            // The vote ended with the original task, so this retry opens a new vote.
+            // This task is a retry of a failed task, whose vote was cancelled when it failed. Open
+            // a new vote.
             step = opening().id(vote);
         }
     }

@@ -60,7 +60,7 @@ pub struct AttemptOptions {
     /// True if a budget applies to the task.
     #[serde(deserialize_with = "or_default")]
     pub check_budget: bool,
-    /// True if no budget was used up at the time of the assignment.
+    /// True if every budget of the task still allowed more usage when the task was assigned.
     #[serde(rename = "has_room", deserialize_with = "or_default")]
     pub is_within_budget: bool,
     /// True if the previous attempt or turn ran on another worker.
@@ -171,8 +171,8 @@ pub struct OriginalOutcome {
 /// One page of a task's step records.
 #[derive(Deserialize)]
 pub struct RecordPage {
-    /// The records stay JSON until [`check_language`](super::language::check_language) has accepted
-    /// them.
+    /// The records are not parsed yet, because `check_language` must first confirm that the Rust
+    /// library can read them.
     pub records: Vec<Value>,
     /// The number at which the next page starts.
     pub next: Option<u64>,

@@ -62,8 +62,8 @@ pub struct ChildRequest {
 /// A child that is still to be created.
 pub struct PendingChild {
     pub request: ChildRequest,
-    /// The key of the call or map that waits for the child. If that operation no longer has an
-    /// inbox, the child is no longer needed.
+    /// The key of the call or map that waits for the child. If `Outcomes::inboxes` has no entry for
+    /// this key, that operation has been dropped and the child is no longer needed.
     pub listener: String,
     /// The index of the child's input in a map.
     pub index: usize,
@@ -72,14 +72,14 @@ pub struct PendingChild {
 #[derive(Default)]
 pub struct ChildTracker {
     pub queue: VecDeque<PendingChild>,
-    /// The ids of the children that could not start at the last check, but might start if this task
-    /// were parked.
+    /// The ids of the children that could not start at the last check. They might start if this
+    /// task were parked, because parking frees its worker slot.
     pub blocked: HashSet<String>,
     /// The children whose price exceeded the budget, each with the milliseconds to wait.
     pub over_budget: Vec<(PendingChild, u64)>,
     pub is_sending: bool,
-    /// How many more open children the server accepts. It is unknown until the server rejects a
-    /// child.
+    /// How many more children the server will accept before this task reaches its limit of
+    /// unfinished children. It is `None` until the server first rejects a child for that reason.
     pub capacity: Option<usize>,
     /// The number of children that have ended.
     pub ended_count: usize,

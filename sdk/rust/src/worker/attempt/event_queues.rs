@@ -1,9 +1,9 @@
 //! Assigns the external events that an attempt has fetched to the operations that wait for them.
 //! This module does no I/O.
 //!
-//! The operations that wait for one event name form a queue. The nth operation gets the nth event
-//! that no record has taken. If an operation's timeout passed before that event was stored, the
-//! event goes to the next operation.
+//! The operations that wait for one event name form a queue. The first operation gets the oldest
+//! available event, the second gets the next event, and so on. If an event was stored after its
+//! operation timed out, the event goes to the next operation instead.
 //!
 //! Terms used here:
 //!
@@ -87,7 +87,7 @@ pub struct EventInbox {
     pub current_at: Option<u64>,
     /// The events that were fetched but not taken, by number.
     events: BTreeMap<u64, StoredEvent>,
-    /// The highest event number that a record has taken.
+    /// The highest number of any event that has been delivered to an operation.
     taken_to: u64,
     /// The numbers of the events that were taken and then put back.
     given_back: HashSet<u64>,
@@ -139,11 +139,11 @@ impl EventInbox {
         self.read_to = self.read_to.max(number);
     }
 
-    /// Puts an event back into the queue, and withdraws the record of the operation that had taken
-    /// the event.
+    /// Makes a delivered event available again. This also withdraws the record of the operation
+    /// (`key`) that had received the event.
     pub fn give_back(&mut self, key: &str, event: StoredEvent, records: &mut Records) {
-        // Once the withdrawal is stored, the server lists this event again. It must not be added
-        // twice.
+        // After the server has stored the withdrawal, a fetch returns this event again. Remember
+        // its number, so that the event is not added to the queue twice.
         self.given_back.insert(event.number);
         self.events.insert(event.number, event);
 
@@ -194,28 +194,29 @@ impl EventInboxes {
         }
     }
 
-    /// Returns the highest event number that this attempt has consumed for a name. When the task is
-    /// parked, the server wakes it at once if a later event exists.
+    /// Returns the highest number of any event with this name that the attempt has consumed. The
+    /// request that parks the task includes this number. If the server has a later event, it wakes
+    /// the task at once.
     pub fn known_number(&self, name: &str) -> u64 {
         let inbox = self.0.get(name).filter(|inbox| inbox.events.is_empty());
         inbox.map_or(0, |inbox| inbox.read_to.max(inbox.taken_to))
     }
 
-    /// Puts the events that a race's losing branches have taken back into their queues. Returns the
-    /// keys of the operations to wake.
+    /// Makes the events that a race's losing branches received available again. Returns the keys of
+    /// the waiting operations to wake.
     ///
-    /// A branch keeps an event if the branch began another operation after receiving the event.
-    /// This function reads the records and not the running scopes, because a replay may know the
-    /// winner before a losing branch runs.
+    /// An event is not put back if its branch began another operation after receiving it. This
+    /// function inspects the records, not the running branches, because a replay may know the
+    /// winner before a losing branch has started.
     pub fn withdraw_inside(&mut self, key: &str, records: &mut Records) -> Vec<String> {
         let losers = records.inside(key).filter(|record| record.status.is_open());
         let losers: Vec<String> = losers.map(|record| record.key.clone()).collect();
         let mut woken = Vec::new();
         for loser in losers {
             let last_began = records.inside(&loser).map(|record| record.began).max();
-            // `order` numbers the operations as they end, and `began` is the latest `order` when an
-            // operation began. So this is true if the branch began nothing after it received the
-            // event.
+            // An event is unused if its branch began no operation after receiving it. `order`
+            // numbers the operations as they end. `last_began` is the highest `order` that existed
+            // when the branch began its last operation, so a higher `order` means a later event.
             let is_unused = |record: &&Record| record.event.is_some() && record.order > last_began;
             let unused: Vec<Record> = records.inside(&loser).filter(is_unused).cloned().collect();
             for record in unused {

@@ -47,18 +47,19 @@ use crate::worker::replay::outbox::Part;
 use crate::worker::replay::records::{ROOT, Record};
 use crate::worker::replay::scope::Wait;
 
-/// Smaller clock differences are ignored, because a task's `updated_at` may be a few milliseconds
-/// ahead of the server's own clock.
+/// The smallest difference from the server's clock that the worker corrects. The difference is
+/// estimated from the task's `updated_at`, which can be a few milliseconds too late.
 const SKEW_MS_MIN: u64 = 20;
-/// For this long after an assignment, the server's own budget check also covers the first steps,
-/// which saves a request.
+/// The server checks the task's budget when it assigns the task. A step that begins within this
+/// time of the assignment skips its own check, which saves a request.
 const BUDGET_CHECK_VALID_FOR: Duration = Duration::from_millis(20);
 
 tokio::task_local! {
     /// The attempt, and the key of the scope (the handler or a step) that is being polled. It is
     /// not set in Tokio tasks that the handler spawns.
     pub static CURRENT_SCOPE: (Arc<Attempt>, String);
-    /// Set on the thread of `Task::run_blocking`, and cancelled once nothing awaits that thread.
+    /// A token for a thread that `Task::run_blocking` started. It is cancelled when the handler
+    /// stops waiting for that thread's result.
     pub static ABANDONED: CancellationToken;
 }
 
@@ -81,11 +82,13 @@ pub struct Attempt {
     pub agent: Arc<WorkerAgent>,
     /// Cancelled when the worker begins to shut down.
     pub drain: CancellationToken,
-    /// It is `None` if the worker has no middleware.
+    /// The function that runs each step inside the worker's middleware, or `None` if the worker has
+    /// no middleware.
     pub step_wrapper: Option<StepWrapper>,
     pub task: AssignedTask,
     pub task_json: Value,
-    /// Replaces the task's input if the library has added fields to it.
+    /// The task's input plus any fields that the library has added. If it is set, the handler sees
+    /// it instead of the original input.
     pub extended_input: OnceLock<Value>,
     pub conversation: Option<String>,
     pub number: u64,
@@ -101,7 +104,8 @@ pub struct Attempt {
     pub lost: CancellationToken,
     /// Cancelled when the handler must stop.
     pub ended: CancellationToken,
-    /// Cancelled when the program's runtime first polls the handler.
+    /// A signal that the handler has started. The token is cancelled when the handler is first
+    /// polled.
     pub begun: CancellationToken,
     /// Tracks the handler's future and its blocking threads.
     pub running: TaskTracker,
@@ -251,9 +255,9 @@ impl Attempt {
         self.unless_ended(woken).await
     }
 
-    /// Runs `work`, and fails if the attempt ends first. When an attempt ends, the handler's future
-    /// is dropped, but the Tokio tasks that the handler spawned keep running. This error stops
-    /// them.
+    /// Runs `work`, and returns an error if the attempt ends first. The error is meant for Tokio
+    /// tasks that the handler has spawned. Unlike the handler's own future, they are not dropped
+    /// when the attempt ends.
     pub async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         self.ended.run_until_cancelled(work).await.ok_or_else(ended)
     }
@@ -291,15 +295,16 @@ impl Attempt {
         error
     }
 
-    /// Stops the handler and parks the task for this long. The task's open operations do not wake
-    /// it earlier.
+    /// Stops the handler, and parks the task for `ms` milliseconds. The task is not woken earlier,
+    /// even if an answer, an event or a child's result arrives.
     pub fn park_for(&self, ms: u64) -> Error {
         self.state.lock().sleep_ms = Some(ms);
         self.stop(StopReason::Parked);
         ended()
     }
 
-    /// Awaits `end`, with the scope marked as waiting. The task may be parked during that time.
+    /// Marks the scope `key` as waiting until the future `end` resolves. The task may be parked
+    /// during that time.
     pub async fn wait_in<T>(
         &self,
         key: &str,
@@ -378,7 +383,8 @@ impl Attempt {
             .await;
     }
 
-    /// Logs a warning about the records in a scope that this replay did not reach.
+    /// Logs a warning if this replay skipped any operations that an earlier attempt recorded in the
+    /// scope.
     pub fn report_left_behind(&self, scope: &str) {
         let mut names = self.state.lock().replay.leave_behind(scope);
         if names.is_empty() {

@@ -56,8 +56,8 @@ impl Inbox {
 pub struct MessageListener {
     /// The key of the scope in which the handler reads.
     pub scope: String,
-    /// Set while the listener waits. It is the value that `message_notifications` had before the
-    /// listener's last fetch, so a different value means that a new message may have arrived.
+    /// While the listener waits, this is the value of `message_notifications` from just before its
+    /// last fetch. If that counter has changed since then, a new message may have arrived.
     pub seen_notifications: Option<u64>,
     /// The time at which the listener last began to fetch the messages.
     pub reads_since: u64,
@@ -69,7 +69,8 @@ pub struct MessageListener {
 pub struct Outcomes {
     /// A counter that increases whenever a steering message may have arrived.
     pub message_notifications: u64,
-    /// The listeners, by the record key of the message that each waits for.
+    /// The pending reads of steering messages. Each is stored under the key that the message's
+    /// record will have.
     pub message_listeners: HashMap<String, MessageListener>,
     /// The time at which the server stored each outcome, by name. An older server does not report
     /// these times.
@@ -102,7 +103,8 @@ impl Outcomes {
         }
     }
 
-    /// Returns the ids of the children whose listeners satisfy `is_waiting`.
+    /// Returns the ids of the child tasks that are being waited for. `is_waiting` takes the key of
+    /// a call or map, and returns whether that operation is currently waiting.
     pub fn awaited_children(&self, is_waiting: impl Fn(&str) -> bool) -> Vec<&str> {
         let awaited = self
             .listeners

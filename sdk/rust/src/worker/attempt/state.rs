@@ -54,7 +54,8 @@ pub struct AttemptState {
     pub children: ChildTracker,
     pub events: EventInboxes,
     pub question_ids: HashSet<String>,
-    /// For each question name, the numeric suffix of its newest id.
+    /// Questions with the same name get ids with increasing numeric suffixes. This map has the last
+    /// suffix used for each name.
     pub last_suffixes: HashMap<String, u32>,
     pub message_ids: HashSet<String>,
     /// The states that the handler saved for later turns, by name.
@@ -65,7 +66,8 @@ pub struct AttemptState {
     pub is_spent: bool,
     /// The task's total charge, once this attempt has charged something.
     pub charged: Option<Amount>,
-    /// The `order` of the last operation that this retry inherited from the original task.
+    /// If this task is a retry of a failed task, the highest `order` among the records that were
+    /// copied from the failed task. Otherwise 0.
     pub last_inherited_order: u32,
     /// Whether an earlier attempt or task has run the handler.
     pub is_replay: bool,
@@ -73,18 +75,20 @@ pub struct AttemptState {
     pub sleep_ms: Option<u64>,
     /// A counter that increases whenever an operation begins, waits, resumes or ends.
     pub progress: u64,
-    /// An operation is *anchored* if it begins right after another operation began or ended. A
-    /// replay begins anchored operations in the same order. This field counts down with each poll
-    /// of the handler, and a new operation is anchored until the count reaches 0.
+    /// A countdown that tells whether a new operation is *anchored*, which means that it begins
+    /// right after another operation began or ended. Every replay begins anchored operations in the
+    /// same order. The count drops by one with each poll of the handler, and a new operation is
+    /// anchored if the count is above 0.
     pub anchored_polls: u8,
     pub wakers: HashMap<String, Waker>,
     /// The operations that are waiting for the server to store their records, oldest first. Each
     /// entry has the commit's number and the operation's key.
     pub committing: VecDeque<(u64, String)>,
-    /// The keys of the operations that may not commit yet, because another branch has unfinished
-    /// output.
+    /// The keys of the operations that must wait before they commit. A parallel branch has sent
+    /// output that is not final yet, and their commit would make that output final too.
     pub blocked: HashSet<String>,
-    /// The keys of the failed operations that wait for the steps of parallel branches to finish.
+    /// The keys of the operations that have failed, but whose errors are delayed until the running
+    /// steps of parallel branches have finished.
     pub failing: HashSet<String>,
 }
 
@@ -140,8 +144,9 @@ impl AttemptState {
         self.anchor();
     }
 
-    /// Records that the handler is at a point that every replay reaches in the same order. See
-    /// [`Self::anchored_polls`].
+    /// Marks a point in the handler that every replay reaches in the same order. Operations that
+    /// begin right after this point can be matched to their records by position. See
+    /// `anchored_polls`.
     pub fn anchor(&mut self) {
         self.anchored_polls = ANCHORED_POLLS;
         self.progress += 1;

@@ -39,7 +39,8 @@ impl StopReason {
     pub(crate) fn from_error(error: &Error) -> Option<Self> {
         match (error.code()?, error.known_details().status) {
             ("task_not_active", Some("cancelled")) => Some(Self::Cancelled),
-            // Only the deadline fails a task while a worker holds it.
+            // While a worker holds a task, the server fails the task only if its deadline has
+            // passed.
             ("task_not_active", Some("failed")) => Some(Self::Deadline),
             ("task_not_active" | "claim_lost", _) => Some(Self::Lost),
             _ => None,

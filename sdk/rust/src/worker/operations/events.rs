@@ -73,9 +73,9 @@ struct EventContent<'a> {
 }
 
 impl Event {
-    /// Converts a stored event. An event that an older library recorded (`is_legacy`) is converted
-    /// as that library did. The handler may have passed the event to a call, whose recorded digest
-    /// must still match.
+    /// Converts a stored event. If an older library recorded the event (`is_legacy`), the result is
+    /// exactly what that library returned. The handler may have passed the event as an argument to
+    /// a call, and a different value would not match the call's record.
     fn from_stored(stored: &Value, is_legacy: bool) -> Result<Self> {
         let stored: EventContent<'_> = view(stored);
         let raw = match stored.text {
@@ -174,8 +174,8 @@ impl IntoFuture for Receive {
 
     fn into_future(self) -> Self::IntoFuture {
         let name = self.name.clone();
-        // The result is `None` only if an earlier version of the handler recorded a timeout with
-        // `within`.
+        // `None` means a timeout. It occurs here only if an earlier version of the handler used
+        // `within` for this wait, and recorded the timeout as a normal result.
         Box::pin(async move { self.run(false).await?.ok_or_else(|| timed_out(&name)) })
     }
 }
@@ -230,8 +230,8 @@ impl EventReceiver {
         }
 
         self.await_event(operation, until).await?;
-        // Inside a race, first wait for the other branches whose waits ended before this event
-        // arrived or this timeout passed.
+        // Inside a race, another branch's wait may have ended before this one did. Let any such
+        // branch continue first.
         let taking = |event: &StoredEvent| RaceAction::Outcome {
             stored: event.stored_ms,
             number: event.number,
@@ -284,8 +284,8 @@ impl EventReceiver {
         }
     }
 
-    /// Returns when the server has an event for the operation, even a late one, or when the timeout
-    /// has passed.
+    /// Waits until an event is available for this operation, or until the timeout has passed. An
+    /// event that was stored after the timeout also ends the wait.
     async fn await_event(&self, operation: &Operation, until: Option<u64>) -> Result {
         let Self {
             attempt, name, key, ..
@@ -405,8 +405,9 @@ fn fatal_if_final(error: Error) -> Error {
     }
 }
 
-/// Creates a callback URL. This is a step, because another worker may reach the server at a
-/// different address and would get a different URL.
+/// Creates a callback URL. The URL is recorded as a step result, so that a replay gets the same
+/// URL. Another worker may reach the server at a different address, and would otherwise get a
+/// different one.
 pub(crate) async fn url(attempt: &Arc<Attempt>, name: &str) -> Result<String> {
     let path = task_path(attempt.id(), "/callbacks");
     let request = json!({ "name": name });

@@ -19,8 +19,8 @@ use crate::worker::replay::engine::Replay;
 use crate::worker::replay::records::{ROOT, RecordKind};
 use crate::worker::replay::scope::{Scope, Wait};
 
-/// Call this before a step or a race starts new work. If the work should be left to the next
-/// worker, this waits until the attempt ends.
+/// Call this before a step or a race starts new work. It normally returns at once. If the worker is
+/// shutting down and another worker can do the work instead, it waits until the attempt ends.
 pub async fn pause_if_draining(operation: &Operation) -> Result {
     let Operation { attempt, key, .. } = operation;
     // `CURRENT_SCOPE` is not set in Tokio tasks that the handler has spawned.
@@ -36,9 +36,10 @@ fn may_pause(replay: &Replay, key: &str, is_spawned: bool) -> bool {
     let enclosing = || path.iter().filter(|outer| *outer != key && *outer != ROOT);
     let is_inside = |kind| enclosing().any(|outer| replay.scope(outer).identity.kind == kind);
 
-    // A handover must wait until every running step has finished. While another step runs, pausing
-    // is unsafe in two cases. A paused branch could lose a race that it would have won. A paused
-    // Tokio task could deadlock, because the running step may be waiting for it.
+    // A handover waits for all running steps to finish, so a paused operation may stay paused for a
+    // long time. That is unsafe in two cases. A paused branch of a race could lose although it
+    // would have won. A paused Tokio task could cause a deadlock, because a running step may be
+    // waiting for it.
     let cannot_wait = (is_inside(RecordKind::Race) || is_spawned)
         && replay
             .scopes()

@@ -58,7 +58,8 @@ impl Messages {
 
     /// Waits for the next message.
     pub async fn next(&mut self) -> Result<String> {
-        // Both `true` arguments mean that this read waits for a message that has no record yet.
+        // This read waits for a new message if no recorded message is left. The `true` arguments
+        // here and below select that behaviour.
         let reader = MessageRead::new(self, true);
         loop {
             let notifications = self.attempt.state.lock().outcomes.message_notifications;

@@ -32,8 +32,8 @@ use crate::worker::replay::engine::Replay;
 use crate::worker::replay::records::{Record, RecordStatus};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
-/// The longest time for which an operation waits for parallel branches. Without a limit it could
-/// wait forever, because the handler might not poll the other branch until this operation has
+/// The maximum time for which an operation that is ending waits for parallel branches. The limit
+/// prevents a deadlock, because the handler might not poll those branches until this operation has
 /// ended.
 const OTHER_BRANCHES_WITHIN: Duration = Duration::from_secs(10);
 
@@ -56,9 +56,10 @@ impl Operation {
         identity: OperationIdentity,
     ) -> Result<Self> {
         attempt.check_running()?;
-        // An operation is *anchored* if it begins right after another one began or ended, so that
-        // every replay begins it in the same order. That never holds in spawned Tokio tasks, which
-        // have no `CURRENT_SCOPE`, or on blocking threads, which have an `ABANDONED` token.
+        // An operation is *anchored* if it begins right after another one began or ended. Every
+        // replay begins anchored operations in the same order. Only the handler's own future has
+        // such a fixed order. Spawned Tokio tasks (no `CURRENT_SCOPE`) and blocking threads
+        // (`ABANDONED` is set) do not.
         let is_in_handler =
             CURRENT_SCOPE.try_with(|_| ()).is_ok() && ABANDONED.try_with(|_| ()).is_err();
         let entered = attempt.change(|state| {
@@ -101,8 +102,9 @@ impl Operation {
         self.attempt.state.lock().replay.value(&self.key)
     }
 
-    /// Calls `write`, which changes records and returns their keys. Returns when those records are
-    /// stored with a `step` part, which makes the output so far final.
+    /// Calls `write`, which changes records and returns their keys. Then sends those records with a
+    /// `step` marker, and waits until the server has stored them. The marker makes all earlier
+    /// output final.
     pub async fn commit(&self, write: impl FnOnce(&mut AttemptState) -> Vec<String>) -> Result {
         let Self { attempt, key, .. } = self;
         let mut write = Some(write);
@@ -117,10 +119,9 @@ impl Operation {
 
             if number.is_none() {
                 state.blocked.insert(key.clone());
-                // Another branch has output that is not final, so this operation must wait for that
-                // branch to commit. Operations end in `order`, so that branch could in turn be
-                // waiting for this operation to end. Clear this operation's `order` to prevent the
-                // deadlock.
+                // This operation must wait for another branch to commit its output first. But
+                // operations end in sequence, by `order`, so that branch could be waiting for this
+                // operation to end. Clear this operation's `order` to prevent a deadlock.
                 state.replay.set_order(key, None);
             }
 
@@ -131,7 +132,8 @@ impl Operation {
             .await
     }
 
-    /// Commits that the operation has begun to wait.
+    /// Stores the operation's record with the status `Waiting`. `fill` sets the other fields of the
+    /// record.
     pub async fn commit_wait(&self, part: Option<Value>, fill: impl FnOnce(&mut Record)) -> Result {
         self.commit_own(part, |replay| {
             fill(replay.record(&self.key, RecordStatus::Waiting))
@@ -161,8 +163,8 @@ impl Operation {
         self.commit(write).await
     }
 
-    /// Writes the output of an operation that an earlier attempt or task finished, if this task's
-    /// stream does not have that output yet.
+    /// Writes the recorded output of an operation that has already finished in an earlier attempt
+    /// or task. Output that this task's stream already has is not written again.
     pub async fn replay_output(&self) -> Result {
         let attempt = &self.attempt;
         if let Some(name) = self
@@ -205,13 +207,14 @@ impl Operation {
             .await
     }
 
-    /// Awaits `end`, with the operation marked as waiting. The task may be parked during that time.
+    /// Marks the operation as waiting until the future `end` resolves. The task may be parked
+    /// during that time.
     pub async fn wait<T>(&self, wait: Wait, end: impl Future<Output = Result<T>>) -> Result<T> {
         self.attempt.wait_in(&self.key, wait, end).await
     }
 
-    /// In a race, waits until the operation may take the named outcome. Returns at once outside a
-    /// race.
+    /// Call this before using the named answer or child result. In a race, it waits while another
+    /// branch may have got its own result earlier. Outside a race, it returns at once.
     pub async fn await_outcome_order(&self, name: &str) -> Result {
         let stored = self.attempt.state.lock().outcomes.times.get(name).copied();
         await_race_order(

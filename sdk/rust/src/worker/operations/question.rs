@@ -34,7 +34,8 @@ use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::{Record, RecordKind, RecordStatus, checked_depth};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
-/// This leaves space for a suffix within the server's limit of 128 characters.
+/// The maximum length of a question's id before a suffix is added. The server allows 128 characters
+/// in total.
 const ID_CHARS_MAX: usize = 120;
 
 /// The content of a question. Its digest identifies the question in a replay.
@@ -193,7 +194,8 @@ impl<T: DeserializeOwned> Question<T> {
             key,
             earlier,
         } = operation;
-        // An approval that refers to no tool call writes one, so that chat clients can display it.
+        // Chat clients display an approval as part of a tool call. If the approval refers to no
+        // tool call, write a tool call for it.
         let writes_call = self.content.kind == "approval" && self.content.call.is_none();
         // Each try of the question gets its own tool call id.
         let tries = attempt.state.lock().replay.scope(key).tries;
@@ -281,8 +283,9 @@ impl<T: DeserializeOwned> Question<T> {
         let expired_at = attempt.task.expired_questions.get(&id);
         if let Some(expiry) = expired_at.and_then(|time| parse_timestamp_ms(time)) {
             await_race_order(attempt, &operation.key, RaceAction::Timer(expiry)).await?;
-            // No other branch of a race won before the question expired. Parking with an expired
-            // question makes the server fail the task.
+            // The question has expired, and no other branch of a race won before that. The task
+            // must fail. Park it briefly, because the server fails a task that is parked with an
+            // expired question.
             return Err(attempt.park_for(1));
         }
 
@@ -310,11 +313,12 @@ impl<T: DeserializeOwned> Question<T> {
                 .await
             {
                 Ok(()) => {}
-                // The library's ids are well-formed. If the server rejects an id, the question must
-                // already have been answered, so fetch the answer.
+                // The library only sends well-formed ids. A rejected id therefore means that the
+                // question has already been answered, so fetch the answer.
                 Err(error) if error.known_details().field == Some("questions[0].id") => {
-                    // The server finds the answer through the question's record. A question from a
-                    // legacy checkpoint has no stored record yet.
+                    // Save the question's record first, because the server returns answers together
+                    // with their records. The record may not be stored yet if it was converted from
+                    // an older library's checkpoint.
                     operation.save().await?;
                     attempt.refresh().await?;
                 }

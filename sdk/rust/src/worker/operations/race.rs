@@ -80,8 +80,9 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
         }
 
         let name = format!("race:{}", id.as_ref().unwrap_or(&label));
-        // A replay matches races with the same name to their records by position. Without an id
-        // (`MatchBy::Step`), the replay fails if those races can start in any order.
+        // If several races have the same name, a replay gives the first race the first record, and
+        // so on. That can go wrong if the races start in a varying order. For races without an id,
+        // `MatchBy::Step` makes the replay fail in that case.
         let match_by = if id.is_some() {
             MatchBy::Position
         } else {
@@ -98,7 +99,8 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
             )
         };
         let race = Operation::begin(&attempt, identity).await?;
-        // A worker that is shutting down leaves a new race to the next worker.
+        // If the worker is shutting down, do not start a new race. Pause here, so that the next
+        // worker runs it.
         if race.earlier.is_none() {
             pause_if_draining(&race).await?;
         }
@@ -146,7 +148,8 @@ async fn first_of<T: Serialize>(
         )
     };
     let mut operations = try_join_all(names.iter().map(String::as_str).map(begin)).await?;
-    // An earlier attempt recorded a winner, which is now the only branch in the list.
+    // If an earlier attempt recorded a winner, `operations` contains only that branch. Return its
+    // recorded outcome.
     if operations[0].is_finished() {
         let winner = operations.swap_remove(0);
         let outcome = replay_outcome(&winner).await;

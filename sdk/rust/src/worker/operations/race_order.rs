@@ -25,15 +25,15 @@ use crate::worker::replay::race_clocks::RacePosition;
 use crate::worker::replay::records::{Record, RecordKind, RecordStatus};
 use crate::worker::replay::scope::Wait;
 
-/// A handler may keep a future without polling it. After this long, such a future no longer delays
-/// other operations.
+/// The maximum time to wait for another branch that could continue but is not being polled. The
+/// limit prevents a deadlock if the handler keeps a future without polling it.
 pub const UNPOLLED_MS_MAX: u64 = 10_000;
 
 /// The action that an operation in a race is about to perform.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RaceAction {
-    /// The operation takes the outcome of its wait. `stored` is `None` if the server did not report
-    /// when it stored the outcome.
+    /// The operation continues with the answer, event or child result that it waited for. `stored`
+    /// is the time at which the server stored that result, if the server reported it.
     Outcome { stored: Option<u64>, number: u64 },
     /// The operation's sleep, timeout or backoff ends at this time.
     Timer(u64),
@@ -59,7 +59,8 @@ pub async fn await_race_order(attempt: &Attempt, key: &str, action: RaceAction) 
         return Ok(());
     };
 
-    // Wake the rivals, which may have been waiting for this operation's position.
+    // An empty change wakes the operations in the other branches. They may have been waiting to
+    // learn when this operation ends.
     attempt.change(|_| ());
     attempt
         .unless_ended(Box::pin(wait_for_rivals(attempt, key, end, action)))
@@ -86,8 +87,9 @@ fn begin_hold(
 ) -> Option<RacePosition> {
     let now = replay.now();
     let started_ms = replay.scope(key).started_ms;
-    // Outside a race, only remember when a wait from an earlier attempt ended, because a branch of
-    // a race may be awaiting it.
+    // An operation outside a race has nothing to wait for. However, a branch of a race may be
+    // awaiting this operation's future. So if this is a wait that an earlier attempt began,
+    // remember when it ended.
     let Some(operation) = replay.races.get_mut(key) else {
         if let RaceAction::Outcome {
             stored: Some(stored),
@@ -170,17 +172,19 @@ fn delay(
         .rivals(key)
         .into_iter()
         .find_map(|(key, rival)| {
-            // A blocked rival is waiting for a step outside the race to finish writing output. That
-            // may take a long time, so a step does not wait for a blocked rival.
+            // A rival in `state.blocked` is waiting for a step outside the race to finish writing
+            // output. That may take a long time, so such a rival does not delay the start of a
+            // step.
             let is_blocked =
                 action == RaceAction::Step && rival.end.is_none() && state.blocked.contains(key);
             let is_ready = may_be_over(state, key);
             let is_unpolled = rival.end.is_none()
                 && (is_ready == Some(true) || rival.kind == RecordKind::Message);
 
-            // The rival may still replay operations that ended long ago, and win with them. That is
-            // possible if it has records that this replay has not reached, or if no record shows
-            // how far it got (`jumps`).
+            // The rival's branch may still have to replay operations that ended long ago, so it may
+            // turn out to have finished first. This is possible if the branch has records that this
+            // replay has not reached yet. It is also possible if no record shows how far the branch
+            // got (`jumps`).
             let is_unreached = |record: &Record| {
                 record.kind != RecordKind::Message
                     && record.status != RecordStatus::Withdrawn
@@ -223,7 +227,8 @@ fn may_be_over(
     let is_due = wait.until().is_some_and(|until| until <= replay.now());
     Some(match wait {
         Wait::Question(_) => has_items(key),
-        // In a replay, a child that is being created may turn out to exist and to have ended.
+        // In a replay, a request to create a child may return an existing child that has already
+        // ended. The wait may therefore be over while such a request is pending.
         Wait::Children(listener) => has_items(listener) || (*is_replay && children.is_busy()),
         Wait::Event { name, .. } => is_due || events.may_have_event(name, key),
         Wait::Backoff {
@@ -235,8 +240,9 @@ fn may_be_over(
     })
 }
 
-/// Returns the waiting rivals that have not been checked with the server since `known_until`. A
-/// rival that reads steering messages has no `Wait`.
+/// Returns the waiting operations of other branches that were last checked with the server before
+/// `known_until`. Each entry has the operation's key and what it waits for. The second value is
+/// `None` for an operation that waits for a steering message.
 fn stale_rivals(
     state: &mut AttemptState,
     key: &str,
@@ -250,9 +256,11 @@ fn stale_rivals(
         .collect()
 }
 
-/// Checks the rivals' waits with the server, because a notification may be lost or still in flight.
+/// Asks the server whether the waits of the other branches have ended. The worker may not know yet,
+/// because a notification can be lost or still in flight.
 async fn check_rivals(attempt: &Attempt, key: &str, known_until: u64) -> Result {
-    // Operations that end together share one request.
+    // Only one check runs at a time. Other operations wait for this lock, and can then use this
+    // check's result instead of sending their own request.
     let _guard = attempt.checking.lock().await;
     let now = attempt.now_ms();
     let stale = stale_rivals(&mut attempt.state.lock(), key, known_until);

@@ -45,7 +45,8 @@ use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, UsageReports, Wait};
 
 const BACKOFF_MS_MAX: u64 = 600_000;
-/// The digest of a step whose arguments cannot be compared, because its function is a closure.
+/// The placeholder that is stored instead of a hash of a step's arguments. It is used for closures,
+/// whose arguments the library cannot see.
 pub(crate) const UNKNOWN_ARGUMENTS: &str = "?";
 
 /// When and how a failed step is tried again.
@@ -208,8 +209,9 @@ impl Step {
         (has_tries || error.is_retry_later()).then(|| error.retry_after_ms().unwrap_or(backoff))
     }
 
-    /// Runs or replays the step. `next_try` returns `None` if the function cannot be called again,
-    /// in which case the next try needs a new attempt.
+    /// Runs the step, or replays its recorded outcome. `next_try` returns the future for one try.
+    /// It returns `None` if the step's function cannot be called again, and the next try then
+    /// happens in a new attempt of the task.
     pub(crate) async fn run<T, F>(
         &self,
         attempt: &Arc<Attempt>,
@@ -252,8 +254,8 @@ impl Step {
 
                 match self.try_once(&operation, work).await {
                     Ok(value) => {
-                        // A function that returns early because it was stopped has only a partial
-                        // result.
+                        // Do not record the result if the attempt was stopped. The function may
+                        // have returned early with only a partial result.
                         attempt.check_running()?;
                         return complete(&operation, value).await;
                     }
@@ -422,8 +424,8 @@ async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: 
 
 /// Returns the recorded result or error of a finished operation.
 pub(crate) async fn replay_outcome(operation: &Operation) -> Result<Value> {
-    // The operation does not run again, so make sure that the background tasks that it started
-    // exist for this task too.
+    // The operation's code does not run again. If this task is a retry, it may therefore lack the
+    // background children that the code started. Make sure that they exist.
     continue_children_in(&operation.attempt, &operation.key).await?;
     operation.replay_output().await?;
     if operation.earlier == Some(RecordStatus::Completed) {

@@ -22,8 +22,8 @@ use crate::worker::attempt::handle::Attempt;
 use crate::worker::replay::records::{RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
 
-/// A sleep up to this long does not park the task, and is not worth a request to extend the
-/// deadline.
+/// The task's deadline is not extended for a sleep up to this long. Such a sleep does not park the
+/// task, and is too short to justify an extra request.
 const SHORT_SLEEP_MS: u64 = 2_000;
 
 /// Extends the task's default deadline if a wait of `ms` would come close to it. Returns false if
@@ -38,8 +38,8 @@ pub(crate) async fn extend_deadline(attempt: &Attempt, ms: u64) -> Result<bool> 
     }
 }
 
-/// If a retry inherited this wait from the original task, extends the retry's deadline to cover the
-/// wait. The original task's extension does not carry over.
+/// Extends the task's deadline to cover a wait that was inherited from a failed task. A retry is a
+/// new task with its own deadline, so the failed task's extension does not apply to it.
 pub(crate) async fn extend_inherited_deadline(operation: &Operation) -> Result {
     let until = operation.read(|record| {
         if record.attempt == 0 {
@@ -57,7 +57,8 @@ pub(crate) async fn extend_inherited_deadline(operation: &Operation) -> Result {
 
 pub(crate) async fn wait_until(operation: &Operation, wait: Wait) -> Result {
     let Operation { attempt, key, .. } = operation;
-    // A backoff that needs a new attempt never ends here. The task is parked instead.
+    // If the step's next try needs a new attempt, the backoff must not end in this attempt. Wait
+    // forever, so that the task is parked and later replayed.
     let until = match wait {
         Wait::Backoff {
             needs_new_attempt: true,
@@ -95,8 +96,8 @@ pub(crate) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
         extend_inherited_deadline(&operation).await?;
     } else {
         let until = timer_start(attempt, &operation.key).saturating_add(ms);
-        // In a race, a sleep acts as a timeout that may never be reached, so it may exceed the
-        // deadline.
+        // A sleep that would end after the deadline is an error, except in a race. There, another
+        // branch may finish first, so the sleep may never run to its end.
         if !extend_deadline(attempt, ms).await? && !is_in_race(&operation) {
             // Do not reword this message. A handler may pass it to a step or a call, and a replay
             // with different text would not match that record.

@@ -30,8 +30,8 @@ use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::ROOT;
 use crate::worker::replay::scope::{Scope, Wait};
 
-/// A task stays on its worker during a wait up to this long. A task that cannot be parked also
-/// polls at this interval.
+/// A task is not parked for a wait up to this long. If the wait is longer but the task cannot be
+/// parked, the task asks the server again at this interval.
 const SHORT_WAIT_MS: u64 = 2_000;
 /// How often a step polls while other branches prevent its task from being parked.
 const POLL_MS: u64 = 5_000;
@@ -101,12 +101,13 @@ pub(crate) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
 /// Returns the key if the task may be parked in this scope, and `None` otherwise.
 ///
 /// A parked task is replayed, and the replay must not repeat work whose usage was already reported.
-/// Parking is therefore not allowed after a report in an unfinished step, or after a report in the
-/// handler since its last operation.
+/// That forbids parking in two cases. The first is an unfinished step that has reported usage. The
+/// second is a handler that has reported usage since its last operation ended.
 fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     let replay = &attempt.state.lock().replay;
-    // A scope's `last_order` identifies the operation that last ended in it. If it has not changed
-    // since the report, no operation has ended since then.
+    // `has_paid` is true if a replay would repeat work that this scope has reported. In a step, any
+    // report counts. In the handler (`ROOT`), a report counts only if no operation has ended since,
+    // which an unchanged `last_order` shows.
     let has_paid = |key: &String| {
         let scope = replay.scope(key);
         scope
@@ -117,8 +118,8 @@ fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     (!replay.scope(key).path.iter().any(has_paid)).then_some(key)
 }
 
-/// Returns whether an earlier attempt, or the original task of a retry, is known to have run past
-/// this point.
+/// Returns whether the code at the scope's current position is known to have run before. That run
+/// may have been in an earlier attempt, or in the failed task that this task retries.
 fn was_already_run(
     AttemptState {
         replay,
@@ -129,9 +130,9 @@ fn was_already_run(
     attempt: u64,
 ) -> bool {
     let scope = replay.scope(key);
-    // `last_order` is the sequence number of the operation that last ended in this scope, or 0 if
-    // none has. The code after it has run before if that operation was inherited from the original
-    // task, or if the handler is still repeating an earlier attempt.
+    // `last_order` identifies the operation that last ended in this scope, and is 0 if none has.
+    // The code after that operation has run before in two cases. Either the operation was copied
+    // from the original task of a retry, or the handler is still replaying an earlier attempt.
     if scope.last_order > 0 {
         return scope.last_order <= *last_inherited_order || scope.is_replaying && key == ROOT;
     }
@@ -161,8 +162,9 @@ fn build_report(
     } = state.replay.scope_mut(key);
 
     reports.has_acquired |= is_acquiring;
-    // A report that follows an operation may describe the usage of that operation. A replay does
-    // not run the operation again, so the report is not new usage.
+    // Decide whether the report is certainly new usage. A report that follows another operation may
+    // describe that operation's usage, and a replay skips the operation. A report is therefore
+    // certainly new only in a step that has called `acquire` or has finished no inner operation.
     let is_new_usage = is_step && (reports.has_acquired || *last_order == 0);
     if !is_new_usage && was_passed {
         return None;

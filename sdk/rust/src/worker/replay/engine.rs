@@ -59,14 +59,16 @@ pub struct Replay {
     pub races: RaceOperations,
     /// How far the worker's clock is behind the server's.
     pub behind_ms: u64,
-    /// The keys of the open operations that are neither waiting nor running other operations.
+    /// The keys of the operations that are doing work themselves. An operation is not in this set
+    /// while it waits, or while other operations run inside it.
     pub working: HashSet<String>,
     clock: fn() -> u64,
     attempt: u64,
     failures: Failures,
     root: Scope,
     operations: HashMap<String, Scope>,
-    /// The open operations that have been assigned their `order`, sorted by it.
+    /// The operations that have a result but have not returned it to the handler yet. They must
+    /// return in this sequence, which is sorted by `order`.
     end_queue: BTreeSet<(u32, String)>,
     reached: HashSet<String>,
     /// The records that were converted from a legacy checkpoint. They are sent before the first new
@@ -228,8 +230,8 @@ impl Replay {
             .collect()
     }
 
-    /// Sets the position at which an operation must end relative to the others. With `None`, the
-    /// operation may end at any time and delays no other.
+    /// Sets an operation's position in the sequence in which operations must end. With `None`, the
+    /// operation may end at any time, and no other operation waits for it.
     pub fn set_order(&mut self, key: &str, order: Option<u32>) {
         if let Some(earlier) = std::mem::replace(&mut self.scope_mut(key).order, order) {
             self.end_queue.remove(&(earlier, key.to_owned()));
@@ -306,7 +308,8 @@ impl Replay {
         has_unfinished
     }
 
-    /// Returns the keys of the operations inside `outer` that its next try runs again.
+    /// Prepares the scope `outer` for another try after it failed with `cause`. Returns the keys of
+    /// the failed operations inside it that will run again.
     pub fn prepare_retry(&mut self, cause: &Error, outer: &str) -> Vec<String> {
         let is_replaying = self.scope(outer).is_replaying;
         self.failures
@@ -339,8 +342,9 @@ impl Replay {
             .collect()
     }
 
-    /// Checks a scope that is ending, and fails if the scope has not reached its mark. The replay
-    /// has then dropped output that it wrongly assumed to be in the stream already.
+    /// Checks for lost output when a scope ends. A replay drops the scope's output until it reaches
+    /// the scope's mark, the operation at which the stream's stored output ends. If the scope ends
+    /// before that operation, the dropped output may not be in the stream, so this check fails.
     pub fn check_output(&self, key: &str) -> Result {
         self.scope(key)
             .matchers
@@ -353,8 +357,9 @@ impl Replay {
         }
     }
 
-    /// Checks the handler before the task is parked, and fails if a scope has begun a new wait
-    /// before reaching its mark. Every later replay would stop at the same wait.
+    /// Checks that the task can safely be parked. This fails if a scope has begun a new wait before
+    /// reaching its mark, the operation at which the stream's stored output ends. Every later
+    /// replay would stop at the same new wait, and would never reach the mark.
     pub fn check_waits(&self) -> Result {
         self.scopes()
             .flat_map(|scope| scope.matchers.values())

@@ -40,9 +40,9 @@ fn is_inside(key: &str, outer: &str) -> bool {
         .is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// Returns a string that is the same for all operations with this record's name. An operation with
-/// the same name as a failed operation is probably the next iteration of a loop, so `flag_cleanup`
-/// does not flag it.
+/// Returns a name that repetitions of the same operation share. `flag_cleanup` uses it to recognise
+/// loops: an operation with the same name as a failed one is probably the next iteration, not
+/// cleanup code.
 fn repetition_name(record: &Record) -> String {
     if record.kind == RecordKind::Call {
         format!("call {}", record.name)
@@ -93,7 +93,9 @@ impl Failures {
             let record = records.change(key);
             record.status = RecordStatus::Failed;
 
-            // A failed child's part stays in the stream, because the next try finds the same child.
+            // A failed step runs again, so the output from that step on must be written again. A
+            // failed call is different. The next try finds the same failed child, so the call's
+            // output stays valid.
             if record.kind != RecordKind::Call {
                 self.move_mark_back(
                     records,
@@ -108,16 +110,18 @@ impl Failures {
             self.flag_cleanup(records, &blamed);
         }
 
-        // The operations after the last write may be error handling, which the next try may never
-        // reach. Move the mark back, so that the next try does not wait for them.
+        // A replay drops a scope's output until it reaches the operation that is the scope's mark.
+        // That operation may be error handling, which the next try never runs. So move the mark
+        // back, to before any operations that began after the scope's last write.
         if let Some(index) = self.last_writes.remove(outer) {
             self.move_mark_back(records, outer, index);
         } else if !is_replaying {
             records.marks.remove(outer);
         }
 
-        // Output marks that were moved back belong to no operation's record, so they are stored in
-        // the handler's own record.
+        // An output mark is normally stored in the record of the operation that set it. No
+        // operation set the marks that were just moved back, so store them in the handler's own
+        // record.
         if !records.all().is_empty() {
             let own = records.change(ROOT);
             own.kind = RecordKind::Handler;
@@ -128,8 +132,8 @@ impl Failures {
                     .flat_map(|marks| marks.scopes.into_keys()),
             );
 
-            // A completed step never runs again, and its marks would make this record grow with
-            // every retry.
+            // Omit the marks of completed steps, which never run again. Otherwise the handler's
+            // record would grow with every retry.
             moved.retain(|key| {
                 records
                     .get(key)
@@ -170,8 +174,8 @@ impl Failures {
         };
 
         let (mut blamed, others): (Vec<_>, Vec<_>) = inside.into_iter().partition(is_cause);
-        // Also blame the failures after which no operation began, because the handler has not
-        // visibly recovered from them.
+        // Also treat a failure as a possible cause if no operation began after it. Nothing shows
+        // that the handler recovered from such a failure.
         blamed.extend(
             others
                 .into_iter()
@@ -189,8 +193,8 @@ impl Failures {
             .map(repetition_name)
             .collect();
 
-        // The first failure is tracked for each enclosing scope, because operations that begin in
-        // other scopes belong to parallel branches.
+        // Find the first failure in each scope separately. Operations in other scopes belong to
+        // parallel branches, so they are not cleanup for that failure.
         let mut first_failures = HashMap::new();
         for (record, at) in blamed
             .iter()

@@ -38,7 +38,9 @@ pub struct RecordMatcher {
     by_digest: HashMap<String, VecDeque<u32>>,
     /// The numbers that have been assigned to operations.
     taken: HashSet<u32>,
-    /// The digests of records that were assigned to operations with different arguments.
+    /// The digests of the records that were matched by position to an operation with different
+    /// arguments. If a later operation has one of these digests, the earlier match may have been
+    /// wrong.
     overruled: HashSet<String>,
     completed: HashSet<u32>,
     /// Whether an operation began at an unpredictable moment, or while another was still running.
@@ -118,8 +120,9 @@ impl RecordMatcher {
         self.take(self.count)
     }
 
-    /// Returns the digest of the record at the newest operation's position, unless that record is
-    /// taken.
+    /// Returns the digest of the record with the same position as the newest operation: the nth
+    /// record for the nth operation. Returns `None` if another operation has already taken that
+    /// record.
     fn digest_at_position(&self) -> Option<&str> {
         if self.taken.contains(&self.count) {
             return None;
@@ -127,8 +130,9 @@ impl RecordMatcher {
         self.recorded.get(&self.count)?.as_deref()
     }
 
-    /// Returns the key for a sleep. Durations are often computed from the clock, so the digest is
-    /// used only to tell overlapping sleeps apart.
+    /// Returns the record key for a sleep. Sleeps are normally matched by position, because a
+    /// duration that is computed from the clock differs in each replay. The digest of the duration
+    /// is used only if the recorded sleeps overlapped.
     pub fn key_of_sleep(&mut self, digest: &str) -> String {
         let fits = self.digest_at_position() == Some(digest);
         let found = if self.has_overlapped && !fits {
@@ -143,9 +147,10 @@ impl RecordMatcher {
         }
     }
 
-    /// Returns the key for a step whose digest covers its arguments. While the order is fixed, the
-    /// step gets the record at its position even if the arguments differ. The arguments may simply
-    /// contain the current time.
+    /// Returns the record key for a step, given the digest of its arguments. A record with the same
+    /// digest is preferred. If there is none and the steps begin in a fixed order, the nth step
+    /// gets the nth record anyway. Its arguments may differ only because they contain the current
+    /// time.
     pub fn key_by_arguments(&mut self, digest: &str, name: &str) -> Result<String> {
         let own = self.digest_at_position().map(str::to_owned);
         if own.as_deref() == Some(digest) {
@@ -185,9 +190,9 @@ impl RecordMatcher {
             return Ok(self.take(number));
         }
 
-        // Sequential code cannot change its order. If an earlier operation took the record at this
-        // position, the digests were equal by coincidence. Use the record that the earlier
-        // operation left unused.
+        // An earlier operation has taken the record at this position, because their digests
+        // matched. In sequential code the order cannot change, so that match was a coincidence. Use
+        // the record that the earlier operation should have taken.
         if is_taken && !self.may_be_parallel {
             candidate = self
                 .recorded
@@ -217,8 +222,9 @@ impl RecordMatcher {
         Ok(self.take(self.highest))
     }
 
-    /// Fails if a new effect was performed while a completed record was left unmatched, because the
-    /// two may be the same effect with different arguments.
+    /// Fails if a charge or a message may have been repeated. That is suspected if this attempt
+    /// performed a new one, while a completed record matched no operation. The two may be the same
+    /// charge or message with different arguments.
     pub fn check_effects(&self) -> Result {
         match &self.new_effect {
             Some(name) if !self.completed.is_subset(&self.taken) => {

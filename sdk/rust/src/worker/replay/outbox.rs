@@ -16,8 +16,8 @@ use crate::parts::PartView;
 /// The server's limit for a chunk's content.
 const CHUNK_BYTES: usize = 64 * 1024;
 const UNSENT_BYTES_MAX: usize = 1024 * 1024;
-/// Commits are merged up to this size, which leaves enough space in one request for a result of the
-/// maximum size.
+/// Consecutive commits are merged into one request only up to this size. The rest of the request's
+/// size limit is left for one large step result.
 const JOINED_BYTES_MAX: usize = 64 * 1024;
 
 /// A stream part. Its text is stored separately from its other fields, so that consecutive parts
@@ -175,8 +175,8 @@ impl Outbox {
         self.unsent.push_back(UnsentItem::Part(part));
     }
 
-    /// Queues a commit, and returns its number. The last unsent commit is merged into it if both
-    /// are of the same kind, so that parallel branches share a request.
+    /// Queues a commit, and returns its number. If the last unsent commit has the same `is_step`,
+    /// the two are merged, so that parallel branches share a request.
     pub fn add_commit(&mut self, is_step: bool, records: Vec<Value>, logs: Vec<Value>) -> u64 {
         let last = self
             .unsent

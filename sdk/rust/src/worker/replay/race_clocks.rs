@@ -28,21 +28,25 @@ use std::collections::{BTreeSet, HashMap};
 
 use super::records::{Record, RecordKind, RecordStatus, Records};
 
-/// A clock pauses for this long after a wait, so that the time taken by the code before the next
-/// operation does not decide a close race.
+/// After a wait ends, its branch's virtual clock stands still for this long. The branch can then
+/// reach its next operation without losing time, so the speed of the code in between does not
+/// decide a close race.
 const PAUSE_MS: u64 = 100;
-/// The longer pause that a branch gets when it wins a tie. Two waits tie if both of their results
-/// had already arrived when the waits began.
+/// When a branch wins a tie, its virtual clock stands still for this long, which gives it a head
+/// start. A tie occurs if two branches begin to wait at the same time for results that have already
+/// arrived.
 const HEAD_START_MS: u64 = 2_000;
-/// A branch that reaches a wait within this time counts as having waited since its clock was last
-/// set.
+/// The time that a branch may take to reach its next wait without penalty. Within this time, the
+/// wait counts as having begun when the branch's clock was last set.
 const START_MS: u64 = 1_000;
 
-/// A point in the order of a race.
+/// A point in time within a race. Of two operations, the one with the smaller position continues
+/// first.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RacePosition {
     pub time: u64,
-    /// The stored time of the branch's last wait. This field and the event's `number` break ties.
+    /// The time at which the server stored the result of the branch's last wait. If two positions
+    /// have the same `time`, this field decides their order, and then the event's `number`.
     stored: u64,
     number: u64,
 }
@@ -54,21 +58,24 @@ pub struct BranchClock {
     position: RacePosition,
     /// The real time at which the clock starts to run.
     runs_from: u64,
-    /// Whether the clock jumps to the real time at `runs_from`. This is the case if no record shows
-    /// how far the branch got in earlier attempts.
+    /// Whether the clock is set to the real time once `runs_from` is reached. This is needed if no
+    /// record shows how far the branch got in earlier attempts, so that its virtual time is
+    /// unknown.
     pub jumps: bool,
     has_waited: bool,
-    /// Whether no step or race has begun since the last wait.
+    /// True if the branch has finished a wait, and has not begun a step or a race since.
     follows_wait: bool,
-    /// The virtual time to which a wait or a record last set the clock.
+    /// The virtual time at which the clock last started, after a wait ended or a record was
+    /// restored.
     origin: u64,
     /// The real time since which the branch's code has been running.
     since: u64,
     /// If the branch's last wait was a timer, the real time at which that timer was set.
     /// Otherwise 0.
     timer_set_at: u64,
-    /// The end of a wait outside the race, which the branch may have been awaiting. It is used only
-    /// while `jumps` is true.
+    /// The time at which a wait outside the race ended. The branch may have been awaiting that
+    /// wait's future, and then continues from this time. The field is used only while `jumps` is
+    /// true.
     outside_end: Option<u64>,
 }
 
@@ -141,7 +148,8 @@ pub struct RaceOperation {
     parent: Option<String>,
     inner: BTreeSet<String>,
     is_wait: bool,
-    /// A wait cannot end before this time, even if its event was stored earlier.
+    /// The virtual time at which the operation began. A wait never counts as ending before this
+    /// time, even if its event was stored earlier.
     began: u64,
 }
 
@@ -172,8 +180,8 @@ impl RaceOperation {
         BranchClock::at(time, now).read(now)
     }
 
-    /// Starts waiting for the rivals. For a timer, `timer_set_at` is the real time at which it was
-    /// set.
+    /// Marks the operation as ready to continue at the position `end`, once no other branch can
+    /// come first. For a sleep or a timeout, `timer_set_at` is the real time at which it was set.
     pub fn hold(&mut self, end: RacePosition, timer_set_at: Option<u64>) {
         self.end = Some(end);
         self.is_held = true;
@@ -186,8 +194,9 @@ impl RaceOperation {
         }
     }
 
-    /// Returns the time from which a new timer counts. A timer that directly follows a wait counts
-    /// from the end of that wait, however late the worker is.
+    /// Returns the start time for a new sleep or timeout. This is normally `now`. If the branch has
+    /// just finished a wait, it is the time at which that wait ended, even if the worker resumed
+    /// the task much later.
     pub fn timer_start(&self, now: u64) -> u64 {
         let reached = self.clock.read(now).time;
         if self.clock.follows_wait && now > reached + PAUSE_MS {
@@ -197,28 +206,31 @@ impl RaceOperation {
         }
     }
 
-    /// Returns whether the `held` rival must wait for this branch's clock to catch up. `since` is
-    /// the real time since which this branch's code has been running.
+    /// Returns whether `held`, a waiting operation of another branch, must let this branch's
+    /// virtual clock catch up first. `since` is the real time at which this branch's code began to
+    /// run.
     fn lag_counts(&self, held: &Self, since: u64) -> bool {
-        // Two conditions must hold. First, this clock was last set no more than `START_MS` before
-        // the rival started its timer, if it has one. For example, a sleep that began at second 5
-        // does not wait for a branch that is still handling an event from second 3. Second, the
-        // rival is a timer, or its wait ended before this branch's code began to run.
+        // Two conditions must hold. The first is that `held` did not start its timer more than
+        // `START_MS` after this clock was last set. For example, a sleep that began at second 5
+        // does not wait for a branch that is still handling an event from second 3. The second is
+        // that `held` either is a timer, or ended before this branch's code began to run.
         self.clock.origin + START_MS >= held.clock.timer_set_at
             && (held.is_timer || held.end.is_some_and(|end| end.time < since))
     }
 
-    /// Returns the real time until which this step's backoff delays the `held` rival, if it does.
+    /// This step may be pausing between two tries. If `held`, an operation of another branch, must
+    /// wait for the next try, this returns the real time until which it waits.
     fn backoff_holds_until(&self, held: &Self) -> Option<u64> {
         let (StepBackoff { at, until, since }, end) = self.backoff.zip(held.end)?;
         (at < end.time && self.lag_counts(held, since)).then(|| until.saturating_add(end.time - at))
     }
 
-    /// Returns how long this operation delays the `held` rival. `u64::MAX` means that the rival
-    /// must wait until this operation's state changes.
+    /// Returns how many milliseconds `held`, an operation of another branch, must wait for this
+    /// operation. `u64::MAX` means that it must wait until this operation's state changes.
     ///
-    /// `may_be_over` is `Some` while this operation waits, and is true if the wait may have ended.
-    /// `is_replaying` means that the branch may still reach operations that ended long ago.
+    /// `may_be_over` is `None` if this operation is not waiting. Otherwise, it tells whether the
+    /// wait may have ended. `is_replaying` means that this branch may still replay operations that
+    /// ended long ago.
     pub fn delay_ms(
         &self,
         held: &Self,
@@ -289,8 +301,8 @@ const fn has_function(kind: RecordKind) -> bool {
     )
 }
 
-/// Returns the earliest start of the finished or waiting operations inside a record. A replay does
-/// not restart those operations.
+/// Returns the earliest start time of the operations inside the record `key`. Only finished and
+/// waiting operations count, because a replay starts all others again.
 fn first_start(records: &Records, key: &str, now: u64) -> u64 {
     records.inside(key).fold(now, |first, record| {
         if record.status.is_finished() || record.status == RecordStatus::Waiting {
@@ -414,11 +426,12 @@ impl RaceOperations {
         rivals
     }
 
-    /// Returns whether an operation is held at least until a rival's backoff ends, so that its task
-    /// may be parked.
+    /// Returns whether an operation cannot continue until a failed step in another branch is tried
+    /// again. The task may be parked during that pause.
     pub fn awaits_backoff(&self, key: &str) -> bool {
-        // Other kinds must not park. A replay would repeat a branch's own code, and the server
-        // fails a parked task whose question has expired.
+        // Only sleeps, event waits and calls allow parking here. Parking at the end of a branch
+        // would repeat the branch's code in the replay. Parking at an expired question would make
+        // the server fail the task.
         let may_park = |held: &&RaceOperation| {
             held.is_held
                 && matches!(
@@ -512,8 +525,9 @@ impl RaceOperations {
             // each backoff would slow the clock of a step that retries often.
             restarted(0)
         } else if clock.has_waited && end.stored <= clock.position.time {
-            // The result had already arrived, so the clock does not pause. Otherwise the clock
-            // would stand still while the branch works through a backlog of events.
+            // The result had arrived before the branch began to wait for it, so skip the usual
+            // pause of the clock. With a pause for each event, the clock would never advance while
+            // the branch handles many queued events.
             BranchClock {
                 follows_wait: true,
                 ..clock

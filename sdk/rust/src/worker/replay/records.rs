@@ -26,8 +26,8 @@ use crate::error::{Error, Result};
 
 /// The key of the handler's own scope.
 pub const ROOT: &str = "";
-/// The key prefix of the record that names a child created by `Task::start`. No operation has such
-/// a key.
+/// The key prefix of the records that store the ids of children created by `Task::start`. These
+/// records belong to no operation, so the prefix cannot clash with an operation's key.
 pub const STARTED_KEY_PREFIX: &str = "/started:";
 /// The library adds this language to every record that it creates. Naming it in just one record
 /// would not be enough, because a retry may drop that record.
@@ -81,7 +81,8 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RecordState {
-    /// The language of a stored record. Only `Records::take_pending` writes it.
+    /// The programming language of the library that created the record. It is not serialized from
+    /// this field: `Records::take_pending` adds it when the record is sent.
     #[serde(skip_serializing)]
     pub language: Option<String>,
     /// Whether `result` is JSON text.
@@ -119,21 +120,24 @@ pub struct RecordState {
     /// The id of a steering message.
     #[serde(skip_serializing_if = "is_default")]
     pub message: Option<String>,
-    /// For a streamed call, the length and the digest of the child's text that is final in this
-    /// task's stream.
+    /// For a streamed call, the length and the digest of the child's text that has been permanently
+    /// copied to this task's stream.
     #[serde(skip_serializing_if = "is_default")]
     pub relayed_text: Option<(usize, String)>,
-    /// For a child of a `map`, the digest of the capability and the agreement, which its key omits.
+    /// For a child of a `map`, a digest of the map's capability and agreement. The record's key
+    /// does not include those two, so a replay uses this digest to tell maps to the same agent
+    /// apart.
     #[serde(skip_serializing_if = "is_default")]
     pub variant: Option<String>,
     /// For a child of a `map`, the number of the batch in which the handler received its result.
     #[serde(skip_serializing_if = "is_default")]
     pub pull: u32,
-    /// For a streamed call, the child's sequence number up to which its output is final in this
-    /// task's stream.
+    /// For a streamed call, the sequence number of the last child chunk that has been permanently
+    /// copied to this task's stream.
     #[serde(skip_serializing_if = "is_default")]
     pub relayed: u64,
-    /// For a streamed call, the child's sequence number at its latest known restart.
+    /// For a streamed call, the sequence number at which the child last restarted its stream, as
+    /// far as this task knows.
     #[serde(skip_serializing_if = "is_default")]
     pub restart: u64,
     /// The text of a finished child. Only records from a legacy checkpoint have it.
@@ -141,8 +145,9 @@ pub struct RecordState {
     pub text: Option<String>,
 }
 
-/// Output marks. A scope's mark is the key of the operation at which the scope's final output ends.
-/// If several records have a mark for one scope, the highest `at` wins.
+/// Tells a replay how much output the stream already has. `scopes` maps each scope to its *mark*,
+/// the key of the operation up to which the scope's output is final. If several records have a mark
+/// for one scope, the record with the highest `at` is the newest and wins.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marks {
     at: u32,
@@ -257,8 +262,8 @@ pub struct Records {
     pub marks: HashMap<String, String>,
     /// The number of operations that have ended, which is also the `order` of the latest.
     pub last_order: u32,
-    /// The keys of the records that an older library wrote. They never get a `language`, so that
-    /// every later replay recognises them too.
+    /// The keys of the records that an older library wrote. Such records are recognised by their
+    /// missing `language`, so this library never adds one to them.
     pub legacy_keys: HashSet<String>,
     all: Vec<Record>,
     /// This map and the following collections contain indexes into `all`.
@@ -271,7 +276,8 @@ pub struct Records {
 }
 
 impl Records {
-    /// `stored` must be sorted by record number.
+    /// Creates the collection from the records of earlier attempts. `stored` must be sorted by
+    /// record number.
     pub fn new(stored: Vec<Record>, marks: HashMap<String, String>) -> Self {
         let mut records = Self {
             marks,
@@ -349,8 +355,9 @@ impl Records {
         });
     }
 
-    /// Returns an existing record, or the handler's own record, so that the caller can change it.
-    /// The record is sent with the next commit.
+    /// Returns the record with this key for changing, and queues it to be sent with the next
+    /// commit. The record must already exist, unless the key is `ROOT`. The record for `ROOT` is
+    /// created on first use.
     pub fn change(&mut self, key: &str) -> &mut Record {
         self.put(key, ROOT)
     }

@@ -22,8 +22,8 @@ use super::records::{ROOT, RecordKind};
 #[derive(Clone)]
 pub enum Wait {
     Question(String),
-    /// The operation waits for children to be created or to end. The string is the key of their
-    /// listener.
+    /// The operation waits for child tasks to be created or to end. The string is the key of the
+    /// inbox that receives those results.
     Children(String),
     /// The operation sleeps until this Unix time, in milliseconds.
     Sleep(u64),
@@ -32,8 +32,9 @@ pub enum Wait {
         name: String,
         until: Option<u64>,
     },
-    /// A step waits for its next try. `needs_new_attempt` is true if the stream has output of the
-    /// failed try, or if the step's function cannot be called again.
+    /// A failed step waits for its next try. If `needs_new_attempt` is true, that try can happen
+    /// only in a new attempt of the task. The reason is either that the failed try's output must be
+    /// discarded, or that the step's function cannot be called twice.
     Backoff {
         until: u64,
         needs_new_attempt: bool,
@@ -114,8 +115,8 @@ pub struct Scope {
     /// The matcher for each operation name that has been used directly inside this scope.
     pub matchers: HashMap<String, RecordMatcher>,
 
-    /// True until the replay reaches this scope's mark. Until then its output is dropped, because
-    /// the stream already has it.
+    /// True while the replay repeats code whose output is already in the stream. The scope's output
+    /// is dropped during that time.
     pub is_replaying: bool,
     /// Whether the replay has dropped any of this scope's output.
     pub has_dropped: bool,
@@ -135,7 +136,8 @@ pub struct Scope {
     pub is_restored: bool,
     /// Whether the operation's record is up to date for this try.
     pub is_recorded: bool,
-    /// For a resumed wait outside any race, the stored time at which the wait ended.
+    /// The time at which this wait ended, according to the server. It is set only for a wait that
+    /// an earlier attempt began outside any race.
     pub stored_end: Option<u64>,
 
     pub reports: UsageReports,
@@ -144,7 +146,8 @@ pub struct Scope {
     pub started_ms: u64,
     /// The `order` of the last operation that had ended when this operation began.
     pub began: u32,
-    /// This field and the following fields are copied into the record's `state`, and outlast a try.
+    /// The number of failed tries. This field and the fields below keep their values from one try
+    /// to the next, and are stored in the record's `state`.
     pub failures: u32,
     pub former_ids: Vec<String>,
     pub idempotency_key: Option<String>,

@@ -36,7 +36,8 @@ pub struct Worker {
     pub(crate) signing_key: Option<String>,
     pub(crate) drain_timeout: Duration,
     pub(crate) log: Log,
-    /// Once cancelled, running tasks are released without waiting for them.
+    /// When this token is cancelled, the worker returns its running tasks to the queue without
+    /// waiting for their handlers.
     pub(crate) release: CancellationToken,
 }
 

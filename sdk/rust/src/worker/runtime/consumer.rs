@@ -55,14 +55,15 @@ struct SlotOffer<'a> {
     slots: usize,
     capabilities: [&'a str; 1],
     name: &'a str,
-    /// How long a task waits for this worker. The field is null if tasks are not sticky, and absent
-    /// while the worker takes no tasks.
+    /// How long a task waits for this worker if this worker ran it before. The field is null if
+    /// tasks have no such preference. It is omitted while the worker takes no tasks.
     #[serde(skip_serializing_if = "Option::is_none")]
     sticky_ms: Option<Option<u64>>,
     /// The versions of step records that the handler can replay. A raw handler uses no records.
     #[serde(skip_serializing_if = "Option::is_none")]
     records: Option<RecordVersions<'a>>,
-    /// The attempts that the worker is running. The server releases the worker's other claims.
+    /// The attempts that the worker is still running. If the server thinks that this worker has any
+    /// other task, it releases that task.
     #[serde(skip_serializing_if = "Option::is_none")]
     holding: Option<Vec<Value>>,
 }
@@ -80,7 +81,8 @@ struct ReadyReply {
     /// True if every node supports step records.
     #[serde(deserialize_with = "or_default")]
     records: bool,
-    /// The ids of the tasks that this worker listed as running, but no longer holds.
+    /// The ids of the tasks that this worker reported as running, but that the server has taken
+    /// away from it.
     #[serde(deserialize_with = "or_default")]
     lost: Vec<String>,
     /// The reason why each of those tasks was lost, by task id.
@@ -111,7 +113,8 @@ struct TaskNotification<'a> {
     name: Option<&'a str>,
 }
 
-/// The payload of `new_message`. The payload of a steering message names its task.
+/// The payload of `new_message`. If the message is user input for a running task, the payload
+/// includes that task's id.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct MessageNotification<'a> {
@@ -178,8 +181,8 @@ impl Consumer {
             is_blocked.changed().await?;
             self.update_offer().await?;
             if *is_blocked.borrow() {
-                // Release the tasks that arrived before the blockage was detected. This does not
-                // count as a failed try.
+                // Release the tasks whose handlers have not started, because they cannot run while
+                // the runtime is blocked. This does not count as a failed try.
                 for attempt in self.attempts.borrow().iter() {
                     if !attempt.begun.is_cancelled() {
                         attempt.stop(StopReason::Lost);
@@ -521,7 +524,8 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, saved: SavedProgress)
         return Ok(Value::Null);
     }
 
-    // Only a first run checks the budget here, because a replay may have no new work to pay for.
+    // Check the budget before the handler starts, but only if the task has no records yet. A replay
+    // may only reuse recorded results, which costs nothing.
     if attempt.state.lock().replay.records.all().is_empty() {
         check_budget(&attempt, ROOT).await?;
     }

@@ -77,8 +77,8 @@ pub fn wrap(middleware: &[Middleware], call: &Invocation, work: Next) -> Next {
         attempt.state.lock().anchor();
         let outcome = work.await;
 
-        // Once the task is parked or cancelled, operations return an error. The middleware must not
-        // see that error as a failure, so never return it.
+        // Once the task is parked or cancelled, `work` returns an error that is not a real failure.
+        // Hide that error from the middleware by waiting forever. The caller drops this future.
         let is_interrupted =
             attempt.stop_reason().is_some() && !outcome.as_ref().is_err_and(Error::is_fatal);
         if is_interrupted {

@@ -90,8 +90,9 @@ impl WorkerProcess {
     /// Waits for the stopped handlers that may still use the same resources as the attempt `next`.
     /// Their cleanup code could otherwise undo the new attempt's work.
     pub async fn await_predecessors(&self, next: &Attempt) {
-        // An earlier attempt counts if it ran the same task, the task that `next` cleans up after,
-        // or a task in the same conversation of the same end user.
+        // An earlier attempt may share resources with `next` in three cases. It ran the same task,
+        // or `next` is its cleanup task, or both belong to the same conversation of the same end
+        // user.
         let precedes = |earlier: &&Arc<Attempt>| {
             earlier.id() == next.id()
                 || next.task.outcome.task_id.as_deref() == Some(earlier.id())

@@ -50,7 +50,8 @@ pub struct HandlerEntry {
 struct AgentChanges {
     add_capabilities: Vec<String>,
     input_schemas: BTreeMap<String, Value>,
-    /// `None` removes the settings that an earlier version of the worker declared.
+    /// The settings of each handler, by name. `None` removes any settings that an earlier version
+    /// of the worker declared.
     handlers: BTreeMap<String, Option<HandlerSettings>>,
 }
 
@@ -189,8 +190,9 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
             .input_schemas
             .insert(name.clone(), options.input_schema.clone());
 
-        // Remove any settings that this handler no longer has. Raw handlers skip this, because they
-        // come from `muster connect`, which has no options to declare the settings.
+        // Remove any earlier settings that this handler no longer declares. Skip this for raw
+        // handlers. They come from `muster connect`, which cannot declare such settings and must
+        // therefore leave them unchanged.
         if !options.is_raw {
             changes.handlers.entry(name.clone()).or_default();
             changes

@@ -186,7 +186,8 @@ impl Worker {
             drained = until_drained => drained,
         };
 
-        // Handlers are still running if the server has rejected the worker.
+        // If the server has rejected the worker, handlers may still be running at this point. Stop
+        // them, and release their tasks.
         process.drain.cancel();
         for consumer in consumers {
             consumer.release_all();
@@ -232,7 +233,7 @@ impl Worker {
     }
 }
 
-/// Each signal cancels the next token.
+/// Cancels the first token on the first signal, and the second token on the second signal.
 async fn cancel_on_signals(mut signals: Signals, tokens: [CancellationToken; 2]) {
     for token in tokens {
         signals.next().await;

@@ -38,23 +38,24 @@ use crate::worker::operations::{handover, turn_states};
 use crate::worker::replay::records::{ROOT, RecordKind};
 use crate::worker::replay::scope::Wait;
 
-/// How long a waiting task keeps its slot before it is parked, because a quick result saves a
-/// replay.
+/// How long a waiting task stays on its worker before it is parked. If the wait ends within this
+/// time, the handler continues without a replay.
 const KEEP_SLOT_MS: u64 = 2_000;
-/// A task with many records is expensive to replay, so it keeps its slot for longer. It gets one
-/// extra period of [`KEEP_SLOT_MS`] for every this many records, up to a total of one minute.
+/// A task with many records is expensive to replay, so it waits longer before it is parked. For
+/// every 200 records, it waits one more period of `KEEP_SLOT_MS`, up to one minute in total.
 const RECORDS_PER_PERIOD: usize = 200;
 const KEEP_SLOT_PERIODS_MAX: usize = 30;
 /// A short delay that lets branches that start together reach their operations.
 const SETTLE_MS: u64 = 20;
-/// How long a task sleeps if it has too many open children to create another. The task does not
-/// await those children, so their end does not wake it, and it must poll.
+/// How long a task sleeps when it has too many unfinished children to create another. The task must
+/// poll for free capacity, because it is not woken when a child that it does not await ends.
 const CAPACITY_POLL_MS: u64 = 5_000;
-/// The claim is renewed after this long without a request. The server drops a claim that stays
-/// silent for the task's `quiet_ms`, and this is well below the lowest allowed value.
+/// The worker renews its claim on a task after this long without a request. The server takes a task
+/// away if its worker is silent for the task's `quiet_ms`. This interval is well below the lowest
+/// allowed `quiet_ms`.
 const RENEW_AFTER: Duration = Duration::from_secs(3);
-/// A task that gives up its slot for a child sleeps this much longer with each attempt. Without the
-/// sleep, the task would take the slot back before the child could start.
+/// A task that frees its worker slot for a child must sleep, or it would take the slot back before
+/// the child could start. The sleep grows by this much with each attempt.
 const YIELD_MS_PER_ATTEMPT: u64 = 1_000;
 const YIELD_MS_MAX: u64 = 30_000;
 const DELAY_MS_MAX: u64 = 30 * 86_400_000;
@@ -92,7 +93,8 @@ impl Supervisor<'_> {
             never = self.refresh_outcomes() => never,
         };
 
-        // The handler is still running here only if the server has rejected a chunk.
+        // Stop the handler if it is still running. That is the case only if the server has rejected
+        // a chunk of its output.
         attempt.stop(StopReason::Lost);
         match async { self.report(ended?).await }.await {
             Err(error) => self.fail(&error.into_fatal(), None).await,
@@ -107,8 +109,8 @@ impl Supervisor<'_> {
             biased;
             () = attempt.ended.cancelled() => Ok(HandlerOutcome::Stopped),
             returned = handler => Ok(match returned {
-                // The handler's thread may have stopped the attempt since the branch above was
-                // polled.
+                // The handler runs on another thread, and may have stopped the attempt just after
+                // `select!` checked the arm above.
                 _ if attempt.ended.is_cancelled() => HandlerOutcome::Stopped,
                 Ok(returned) => HandlerOutcome::Returned(returned),
                 Err(_) => HandlerOutcome::Returned(Err(Error::new("the handler did not finish, because its Tokio runtime has shut down"))),
@@ -202,8 +204,8 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Returns once the handler has done nothing but wait for so long that its task should be
-    /// parked.
+    /// Returns when the task should be parked, which is after its handler has been idle in a wait
+    /// for long enough.
     async fn wait_until_parkable(&self) -> Result<HandlerOutcome> {
         let attempt = self.attempt;
         // `progress` changes whenever an operation begins, waits, resumes or ends.
@@ -295,8 +297,9 @@ impl Supervisor<'_> {
                 return;
             }
             if period > 0 {
-                // The server notifies only the agent that created a child when the child ends.
-                // Another agent may have run the earlier attempt, so fetch the results.
+                // When a child ends, the server notifies only the agent that created it. That may
+                // be another agent, which ran an earlier attempt of this task. So fetch the
+                // children's results instead of relying on notifications.
                 self.attempt.change(|state| state.outcomes.refresh_soon());
             }
             sleep(Duration::from_millis(KEEP_SLOT_MS)).await;
@@ -435,14 +438,16 @@ fn is_idle(state: &AttemptState) -> bool {
             && listeners().any(|listener| listener.scope == *key)
     };
     let awaits_backoff = |key: &String| replay.races.awaits_backoff(key);
-    // `working` contains the operations that are running and not waiting. The handler waits if
-    // there are none, if all are delayed by a failed step's backoff in a race, or if all only
-    // listen for messages while a child needs the slot.
+    // `working` contains the operations that are running and not waiting. The handler counts as
+    // waiting in three cases, one on each line below. First, no operation is working. Second, all
+    // working operations are in a race, and wait for another branch to retry a step. Third, they
+    // all just listen for messages, and a child needs this task's slot.
     let waits = replay.is_waiting()
         || (!replay.working.is_empty() && replay.working.iter().all(awaits_backoff))
         || (state.blocks_child() && replay.working.iter().all(listens));
 
-    // Parking the task while a listener reads the messages could leave one unread.
+    // Do not park the task while it is fetching steering messages, because a message could then
+    // stay unread.
     let reads = listeners().any(|listener| {
         listener.seen_notifications.is_none()
             && state.replay.now() < listener.reads_since + UNPOLLED_MS_MAX

@@ -174,8 +174,8 @@ impl Task {
     pub async fn schedules(&self) -> Result<Vec<Value>> {
         let path = task_path(self.id(), "/schedules");
         let listing = async { schedules::list(&self.0.api, &path).await.map(Value::Array) };
-        // With an id, parallel calls are matched to their records by position alone, so a replay
-        // does not fail if they start in a different order.
+        // The step has an id, so that a replay accepts parallel calls that start in a different
+        // order. The nth call then simply gets the nth recorded list.
         let listed =
             run_as_step(self, Step::new("list schedules").id("schedules"), listing).await?;
         Ok(serde_json::from_value(listed)?)
@@ -234,8 +234,8 @@ impl Start {
         let step = Step::new(&format!("start {target}")).id(format!("{id}{ID_SUFFIX}"));
         let started = run_as_step(&task, step, create(&task, request)).await?;
 
-        // In a retry, the step's result names the child of the original task, so look up this
-        // task's child.
+        // Do not return the child id in the step's result. If this task is a retry, that id belongs
+        // to the original task's child. Look up this task's own child instead.
         let started: StartResult = into_record(started);
         ensure_child(&task.0, &started.request).await
     }

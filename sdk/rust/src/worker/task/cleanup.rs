@@ -177,9 +177,9 @@ impl Cleanup {
     }
 }
 
-/// Warns if a step runs again and registers a cleanup that its earlier try withdrew. The cleanup
-/// stays withdrawn, although the step may have acquired its resource again. Restoring it would be
-/// unsafe, because the handler withdrew it on purpose.
+/// Warns if a step registers a cleanup that an earlier try of the same step withdrew. The cleanup
+/// will not run, although the step may have acquired its resource again. The library does not
+/// restore the cleanup, because the handler withdrew it on purpose.
 fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     // The record key of the enclosing step, or `ROOT` if the handler called `defer` directly.
     let scope = attempt.scope()?;

@@ -45,9 +45,9 @@ impl RawClaim {
         self.0.api.get(&task_path(self.0.id(), "")).await
     }
 
-    /// Returns the conversation's turns. The last turn is the task's own, with the final output of
-    /// earlier attempts. Stored files become `data:` URLs up to a history's size limit, and text
-    /// notes beyond it.
+    /// Returns the conversation's turns. The last turn is this task, and includes the output that
+    /// was kept from its earlier attempts. Stored files are included as `data:` URLs until a total
+    /// size limit is reached. Each remaining file is replaced with a text note.
     pub async fn turns<T: DeserializeOwned>(&self) -> Result<Vec<T>> {
         self.last_turns(None).await
     }

@@ -1,5 +1,6 @@
-//! Creates the background children of `Task::start`. When a task is retried, the steps that started
-//! those children do not run again, so this module also continues the children's work in the retry.
+//! Creates the background child tasks of `Task::start`. A retry of the parent task does not repeat
+//! the steps that started those children. This module therefore also continues the children's work
+//! on behalf of the retry.
 //!
 //! Each child has two records:
 //!
@@ -70,8 +71,9 @@ fn recorded_child(attempt: &Attempt, request: &Value) -> Option<String> {
     }
 }
 
-/// Creates or continues the child, unless this task already has it, and returns the child's id. The
-/// request's key makes this safe to repeat.
+/// Returns the id of this task's child for a request. If there is no such child yet, this asks the
+/// server to create one, or to continue the original task's child in a retry. The request has an
+/// idempotency key, so it is safe to repeat.
 pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> {
     if let Some(child) = recorded_child(attempt, request) {
         return Ok(child);
@@ -101,15 +103,16 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
         call.status = RecordStatus::Waiting;
         call.child = Some(child.clone());
         call.tries = 1;
-        // A retry with the `from` option drops the records that began after the given step. This
-        // record must survive, so it claims to have begun before every other operation.
+        // A retry with the `from` option drops all records that began after the given step. This
+        // record must never be dropped, so mark it as having begun before every other operation.
         call.began = 0;
     });
     Ok(child)
 }
 
-/// Continues the children that were started inside a finished step, which does not run again. Any
-/// error fails the task, because the handler would otherwise mistake it for the step's own error.
+/// Ensures that the background children of a finished step also exist for this task. A replay skips
+/// the step, so its code cannot start them again. Any error here fails the whole task, because the
+/// handler would otherwise mistake it for the step's own error.
 pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
     for request in requests_to_continue(attempt, key)? {
         if let Err(error) = Box::pin(ensure_child(attempt, &request)).await {
@@ -126,8 +129,9 @@ pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
     Ok(())
 }
 
-/// Returns the requests of the children that were started inside an operation. For the winner of a
-/// race, this includes the other branches.
+/// Returns the requests of the background children that were started inside the operation `key`. If
+/// that operation is the winning branch of a race, the children of the losing branches are included
+/// too.
 fn requests_to_continue(attempt: &Attempt, key: &str) -> Result<Vec<Value>> {
     let state = attempt.state.lock();
     let scope = state.replay.scope(key);
@@ -150,7 +154,8 @@ fn add_requests(records: &Records, outer: &Record, requests: &mut Vec<Value>) ->
     }
 
     for inner in records.inside(&outer.key) {
-        // Inner steps that the last try of a step did not reach are not part of its result.
+        // A step may have needed several tries. Skip any inner step that is left over from a failed
+        // try and that the final try did not run.
         let is_from_earlier_try = inner.kind == RecordKind::Step
             && matches!(inner.status, RecordStatus::Pending | RecordStatus::Failed)
             && outer.status.is_finished();

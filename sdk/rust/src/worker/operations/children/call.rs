@@ -213,8 +213,9 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         }
     };
 
-    // A legacy checkpoint stores the text of a finished child and the order in which it finished,
-    // but not its result.
+    // Older libraries saved a finished child's text and its `order` in a checkpoint, but did not
+    // save the child's result. This branch handles a record that was converted from such a
+    // checkpoint.
     if let Some((known_text, order)) = operation
         .read(|record| record.state.text.clone().zip(Some(record.order)))
         .flatten()
@@ -230,8 +231,8 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         return Ok(());
     }
 
-    // A call from a legacy checkpoint has no digest. The assignment does not include its child's
-    // result, so fetch that.
+    // A record without a digest was converted from an older library's checkpoint. The server does
+    // not send the child's result with such a record, so fetch the child.
     if operation.read(|record| record.digest.is_none()) == Some(true) {
         let child = fetch_child(attempt, &id).await?;
         if child.has_ended() {
@@ -246,8 +247,9 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         .listen(format!("child:{id}"), key);
     if is_streamed {
         if *earlier == Some(RecordStatus::Waiting) {
-            // A retry writes the record's output again. In that output, the child's `task` part
-            // must precede the parts that name it as their parent.
+            // An earlier attempt already wrote the child's `task` part to the stream. Add that part
+            // to the record's output too. A retry writes the recorded output to a new stream, where
+            // the `task` part must come before the parts that are nested under it.
             let mut part = fetch_child(attempt, &id).await?.part();
             part["status"] = "pending".into();
             attempt
@@ -396,8 +398,9 @@ pub(crate) fn build_creation_request(
         if is_withdrawn {
             idempotency_key += &format!("-{}", record.tries);
         }
-        // The new child continues the earlier child's work in two cases: a retry has yet to run
-        // this call (`Pending`), or this task itself cancelled the call.
+        // Tell the server to continue the earlier child's work in two cases. In the first
+        // (`Pending`), this task is a retry that inherited the call and has not run it yet. In the
+        // second, this same task cancelled the call earlier.
         if record.status == RecordStatus::Pending || (is_withdrawn && record.attempt > 0) {
             continued_record = Some(record.number);
         }

@@ -28,17 +28,18 @@ use crate::worker::attempt::state::AttemptState;
 use crate::worker::replay::scope::Wait;
 
 const BATCH_MAX: usize = 100;
-/// A batch ends after the child that exceeds this size.
+/// No more children are added to a batch once its requests exceed this total size.
 const BATCH_BYTES: usize = 128 * 1024;
-/// The reason that is sent when cancelling a child whose call was dropped before it had a record.
-/// If a later try repeats the call, it gets the cancelled child back, recognises this reason, and
-/// creates a new child.
+/// The cancellation reason for a child whose call was dropped before the call had a record. If a
+/// later try repeats the call, the server returns the cancelled child. The library then recognises
+/// this reason, and creates a new child instead.
 const ABANDONED_CALL_REASON: &str = "its call was abandoned";
-/// How often a task that still occupies its slot asks whether its children can start. Most waiting
-/// tasks are parked before the first check.
+/// How often a waiting parent asks the server whether its children are able to start. Most parents
+/// are parked before the first check, and so never ask.
 const WATCH_MS: u64 = 2_500;
-/// A replay makes its first check after this shorter delay. A parent that polls in a loop is
-/// replayed often, and would otherwise keep taking the slot that its children need.
+/// The delay before the first check in a replay. It is short because a parent that polls in a loop
+/// is replayed often. With the usual delay, such a parent would keep occupying the worker slot that
+/// its children need.
 const FIRST_WATCH_MS: u64 = 100;
 /// How often a task that cannot be parked retries a child whose price exceeded the budget.
 const BUDGET_POLL: Duration = Duration::from_secs(5);
@@ -140,8 +141,9 @@ fn child_or_error(response: CreationResponse) -> Result<ChildTask> {
     Err(error.with_details(response.refusal))
 }
 
-/// Returns whether a budget has rejected a child's price for good. The caller must then fail the
-/// task. If the handler could catch the error, a replay after a refund would take a different path.
+/// Returns whether a child's price exceeds a budget, and waiting cannot help. The caller must then
+/// fail the task instead of passing the error to the handler. A later refund could make the same
+/// call succeed in a replay, and the handler would then take a different path.
 pub fn is_final_budget_refusal(error: &Error) -> bool {
     error.code() == Some("budget_spent") && error.known_details().wait_ms.is_none()
 }
@@ -151,8 +153,8 @@ fn was_abandoned(child: &ChildTask) -> bool {
     child.status == "cancelled" && message.is_some_and(|message| message == ABANDONED_CALL_REASON)
 }
 
-/// Passes each result to its listener, or queues the child again. Returns the new children that no
-/// listener waits for any more.
+/// Passes each result of a batch to the call or map that waits for it, or queues the child for
+/// another try. Returns the newly created children that nothing waits for any more.
 fn deliver(
     state: &mut AttemptState,
     batch: Batch,
@@ -280,8 +282,8 @@ pub async fn retry_over_budget_children(attempt: &Attempt) -> ! {
     }
 }
 
-/// Keeps `ChildTracker::blocked` up to date. `needs_slot` returns whether this worker has no free
-/// slot for a child.
+/// Periodically asks the server which children cannot start, and updates `ChildTracker::blocked`.
+/// `needs_slot` returns true if this worker has no free slot for a child.
 pub async fn watch_children(attempt: &Attempt, needs_slot: &(dyn Fn() -> bool + Sync)) -> ! {
     attempt
         .until(|state| state.outcomes.has_listeners().then_some(()))

@@ -43,7 +43,8 @@ use crate::worker::replay::scope::{OperationIdentity, Wait};
 
 /// The server's default limit on the open children of one task.
 const LIMIT: usize = 1_000;
-/// A pull ends after the result that exceeds this size, so that its records fit into one request.
+/// A pull (one wait for more results) stops collecting results once they exceed this total size.
+/// Its records then fit into one request.
 const PULL_BYTES: usize = 128 * 1024;
 /// The approximate size of a record without its result.
 const RECORD_BYTES: usize = 600;
@@ -153,7 +154,8 @@ impl Map {
                 .map(|(_, value)| value)
         };
 
-        // A map to a specific agent needs a second digest. See `RunningMap::variant`.
+        // Two maps to the same agent may differ only in their capability or agreement. A second
+        // digest, `variant`, lets a replay tell them apart.
         let has_variant = id.is_none() && (is_id(&target.name) || is_did(&target.name));
         let mut variant = None;
         let mut capability = None;
@@ -211,8 +213,8 @@ struct MapProgress {
     ended: Vec<(usize, ChildEnd)>,
     /// The inputs whose results are recorded, and can be returned to the handler.
     ready: VecDeque<usize>,
-    /// The inputs whose results an earlier attempt recorded, by the number of the pull and then by
-    /// the record's `order`.
+    /// The indexes of the inputs whose results an earlier attempt recorded. They are grouped by the
+    /// number of the pull that returned them, and sorted by `order` within each pull.
     recorded: BTreeMap<u32, BTreeMap<Option<u32>, usize>>,
     /// The number of children that are running or being created.
     unfinished: usize,
@@ -335,8 +337,8 @@ impl RunningMap {
                 .records
                 .get(&key)
                 .map(|record| (record.output.clone(), record.marks.is_some()));
-            // The flag is true if the record's output is already final in this task's stream.
-            // Otherwise the output must be sent again.
+            // The boolean is true if this task's stream already has the record's output, and will
+            // keep it. If it is false, the output must be sent again.
             match written.unwrap_or_default() {
                 (output, true) => replay.scope_mut(&pull.key).final_parts.extend(output),
                 (output, false) => {
@@ -345,7 +347,8 @@ impl RunningMap {
                 }
             }
 
-            // End the pull at the same position among the operations as in the earlier attempt.
+            // Reuse the `order` from the earlier attempt, so that operations end in the same
+            // sequence as before.
             replay.set_order(&pull.key, order);
             if let Some((race_operation, record)) = replay
                 .races
@@ -452,8 +455,9 @@ impl RunningMap {
                 continue;
             };
 
-            // An earlier attempt may have used this key for a different map, and crashed before it
-            // stored the record. The server then returns the other map's child.
+            // The server may have returned the child of a different map. That happens if an earlier
+            // attempt used the same idempotency key for that map, and crashed before storing the
+            // record. Compare the capabilities to detect this.
             if self
                 .capability
                 .as_ref()

@@ -1,9 +1,9 @@
 //! Copies a child's output into its parent's stream exactly once, for a streamed call.
 //!
-//! Output is *final* once a later attempt can no longer discard it. Copied output becomes final in
-//! the parent only after it has become final in the child. The call's record stores the child's
-//! sequence number up to which this has happened. A new attempt of the parent discards any later
-//! output, and copies it from the child's stream again.
+//! Output is *final* once a later attempt can no longer discard it. The parent's copy of a chunk
+//! becomes final only after the child's original has. The call's record stores the sequence number
+//! of the last chunk whose copy is final. A new attempt of the parent discards the copies of all
+//! later chunks, and copies those chunks again.
 //!
 //! Terms used here:
 //!
@@ -46,7 +46,8 @@ struct Relay<'a> {
     listener: &'a Listener,
     child: &'a str,
     parts: RelayedParts,
-    /// The child's sequence number up to which its output is final in the parent's stream.
+    /// The sequence number of the last child chunk that has been permanently copied to the parent's
+    /// stream. A new attempt of the parent continues copying after this chunk.
     relayed: u64,
     relayed_text: Option<(usize, String)>,
     silence: Duration,
@@ -54,11 +55,12 @@ struct Relay<'a> {
     has_outcome: bool,
 }
 
-/// Relays the child's output. Returns when the call's scope has all of that output, and the
-/// listener has the child's result.
+/// Copies the child's output to the parent. Returns when all output has been copied and the child's
+/// result has arrived in `listener`.
 pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> Result {
     let attempt = &operation.attempt;
-    // A record that a retry inherited describes the original task's stream, so it is ignored.
+    // Ignore a record that was copied from the original task of a retry (`attempt` is 0). Its
+    // progress refers to that task's stream, and this task has a new stream.
     let own = |record: &Record| (record.attempt > 0).then(|| record.state.clone());
     let RecordState {
         relayed,
@@ -96,8 +98,9 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
 }
 
 impl Drop for Relay<'_> {
-    /// Records the relayed output if the handler drops the call, for example in a timeout.
-    /// Otherwise, the handler's next commit would make that output final without a record of it.
+    /// Records how much output has been copied if the handler drops the call, for example after a
+    /// timeout. Otherwise, the handler's next commit would make the copied output final, and a
+    /// replay would not know that it had been copied.
     fn drop(&mut self) {
         let Operation { attempt, key, .. } = self.operation;
         attempt.change(|state| {
@@ -119,16 +122,17 @@ impl Drop for Relay<'_> {
 impl Relay<'_> {
     async fn run(&mut self) -> Result {
         let Operation { attempt, key, .. } = self.operation;
-        // Wrapping the reader in a stream preserves an unfinished read, so that `select!` does not
-        // close the connection.
+        // `select!` drops the futures that do not win, and dropping an unfinished read would close
+        // the connection. A `Stream` keeps its unfinished read between polls, so wrap the reader in
+        // one.
         let events = EventStream::new(attempt.api.clone(), self.child, 0);
         let mut events = stream::unfold(events, async |mut events| {
             Some((events.next().await, events))
         })
         .boxed();
 
-        // The call counts as waiting even while it occupies the slot, so that other branches of a
-        // race can win.
+        // Mark the call as waiting, even though it is busy copying output. In a race, this allows
+        // other branches to win in the meantime.
         attempt
             .change(|state| state.replay.scope_mut(key).wait = Some(Wait::Children(key.clone())));
         while !(self.parts.has_ended && self.has_outcome) {
@@ -180,8 +184,8 @@ impl Relay<'_> {
         self.parts.read(&event, self.relayed)
     }
 
-    /// Returns when the child has ended, or after a period without output, when the child's status
-    /// has been fetched.
+    /// Waits for the child to end. If the time in `self.silence` passes first, this fetches the
+    /// child's status and returns.
     async fn watch_child(&mut self) -> Result {
         let attempt = &self.operation.attempt;
         if let Ok(ended) = timeout(
@@ -198,8 +202,8 @@ impl Relay<'_> {
         self.silence = SILENCE;
 
         // A child that was sent to a specific agent has the status `in_progress` even while it
-        // waits. It may be waiting for a concurrency limit that this task uses up, so a waiting
-        // child does not count as running.
+        // waits to start. Do not count such a child as running. It may be blocked by a concurrency
+        // limit, and unable to start until this task is parked.
         self.is_running = child.status == "in_progress" && child.waiting_for.is_empty();
         if child.has_ended() {
             attempt.change(|state| state.child_ended(&child));
@@ -208,8 +212,9 @@ impl Relay<'_> {
         Ok(())
     }
 
-    /// Returns true if another branch waits for this call's output to become final, while the child
-    /// waits for this task's worker slot. Neither can then make progress.
+    /// Returns whether the task is stuck in a cycle of waits. A parallel branch waits for this call
+    /// to finish its output, this call waits for the child, and the child waits for this task's
+    /// worker slot.
     fn is_deadlocked(&self) -> bool {
         let state = self.operation.attempt.state.lock();
         let has_unfinished = !state

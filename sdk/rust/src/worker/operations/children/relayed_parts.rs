@@ -34,15 +34,17 @@ pub struct RelayedParts {
     /// The items that the parent has not taken yet, each with its sequence number in the child's
     /// stream.
     buffer: VecDeque<(u64, RelayedItem)>,
-    /// The last sequence number that the server is known to have stored. `take` returns nothing
-    /// until the stream has been read this far, because a stored restart may discard earlier items.
+    /// The sequence number of the last chunk that the server is known to have stored. `take`
+    /// returns nothing until this chunk has been read, because the stored chunks may include a
+    /// restart that discards earlier ones.
     buffer_to: u64,
     /// The sequence number of the last chunk that was read.
     read_to: u64,
     /// The sequence number of the last item that the parent has taken.
     pub taken_to: u64,
     taken_text: TextDigest,
-    /// The sequence number at which the child discarded parts that the parent had already taken.
+    /// Set if the child restarted its stream and discarded parts that the parent had already taken.
+    /// The value is the sequence number of the first chunk after the restart.
     pub restart: Option<u64>,
     pub has_ended: bool,
 }
@@ -56,8 +58,8 @@ impl RelayedParts {
         }
     }
 
-    /// Reads one event. `relayed` is the sequence number up to which the child's output is final in
-    /// the parent's stream.
+    /// Reads one event of the child's stream. `relayed` is the sequence number of the last child
+    /// chunk that has been permanently copied to the parent's stream.
     pub fn read(&mut self, event: &Event, relayed: u64) -> Result {
         let data: StreamEventData<'_> = view(&event.data);
         let has_lost_chunks = view::<TaskError<'_>>(&data.error).kind == Some("chunks_lost");
@@ -121,7 +123,8 @@ impl RelayedParts {
         self.taken_text.current()
     }
 
-    /// Continues from the child's stored turn, because the child's stream has expired.
+    /// Reads the rest of the child's output from its stored response (`turn`). This is used when
+    /// the child's stream has expired.
     ///
     /// # Errors
     ///

@@ -30,9 +30,9 @@ impl TextDigest {
         self.length += text.len();
     }
 
-    /// Hashes the buffered text. The end of the text may be the start of a signed URL, whose
-    /// signature must not be hashed. A URL starts with `h` and contains no space, so the last word
-    /// stays buffered from its first `h` on.
+    /// Hashes the buffered text, except for a possibly incomplete URL at its end. A URL's signature
+    /// must be removed before hashing, which needs the whole URL. URLs start with `h` and contain
+    /// no spaces, so the text from the first `h` of the last word stays in the buffer.
     pub fn compact(&mut self) {
         let word = self.unhashed.rfind(' ').unwrap_or(0);
         let end = self.unhashed[word..]

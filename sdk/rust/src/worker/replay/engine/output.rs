@@ -29,7 +29,8 @@ impl Replay {
         self.failures.record_write(key);
         let scope = self.scope(key);
 
-        // Output is stored in a step's record, but not in the handler's record.
+        // A step keeps a copy of its output for its record. The handler itself (`ROOT`) keeps no
+        // copy.
         let for_record = (key != ROOT).then(|| part.clone());
         if scope.is_replaying {
             self.scope_mut(key).has_dropped = true;
@@ -75,7 +76,8 @@ impl Replay {
 
         let mut output = record.output.clone();
         let is_completed = record.status == RecordStatus::Completed;
-        // A retry has a new stream, which contains none of an inherited record's output.
+        // An `attempt` of 0 means that a retry copied this record from the original task. The retry
+        // has a new stream, which contains none of the record's output.
         let final_parts = if record.attempt == 0 {
             0
         } else {
@@ -134,8 +136,8 @@ impl Replay {
         }
     }
 
-    /// Returns whether a scope may write a `step` part. It must not while another branch has
-    /// unfinished output, because that output would become final too.
+    /// Returns whether a scope may commit now. A commit makes all output in the stream final, so it
+    /// must wait while a parallel branch has sent output that is not final yet.
     pub fn may_commit(&self, key: &str) -> bool {
         self.scope(key).path.contains(&self.writer)
     }
@@ -171,7 +173,8 @@ impl Replay {
             );
         }
 
-        // Move the mark of each enclosing scope to the operation that is committing.
+        // Each enclosing scope's output is now final up to the operation that is committing. Store
+        // that operation as the scope's mark, so that a replay does not send the output again.
         for (outer, inner) in path.iter().zip(&path[1..]) {
             if !self.scope(outer).is_replaying {
                 self.records.marks.insert(outer.clone(), inner.clone());

@@ -97,7 +97,8 @@ impl Replay {
         record
     }
 
-    /// Assigns the next `order` to a record, and to the scope that wrote the record.
+    /// Marks the record `key` as the latest one to end, by giving it the next `order`. The scope
+    /// that wrote the record gets the same `order`.
     pub fn end(&mut self, scope: &str, key: &str) {
         self.records.last_order += 1;
         let order = Some(self.records.last_order);
@@ -108,7 +109,8 @@ impl Replay {
         self.set_order(scope, order);
     }
 
-    /// Records an operation's end, and its output for a retry.
+    /// Records that an operation has ended. The record includes the operation's output, so that a
+    /// retry of the task can write that output to its own stream.
     pub fn finish(&mut self, key: &str, outcome: impl FnOnce(&mut Record)) {
         let scope = self.scope(key);
         let mut parts = Vec::new();
@@ -154,14 +156,15 @@ impl Replay {
         let scope = self.operations.get(key).unwrap_or(&self.root);
         let record = self.records.change(key);
         if !record.output.is_empty() {
-            // The parts are not merged, so that a replay can write just the parts that are not
-            // final.
+            // Keep the final parts and the other parts separate, instead of merging adjacent text.
+            // A replay can then skip the final parts and write only the rest.
             record.output = [&scope.final_parts[..], &scope.unfinished].concat();
         }
 
         record.state.final_parts = scope.final_parts.len();
-        // Starting the wait for an event made the earlier output final. Keep the marks that were
-        // stored then, because a replay has no other way to know this.
+        // A wait for an event makes the earlier output final when the wait begins, and stores that
+        // fact in the record's `marks`. Keep those marks, or a replay would not know that the
+        // output is final.
         let marks = record.marks.take();
         if marks.is_some() && scope.identity.kind == RecordKind::Event {
             record.marks = marks;
