@@ -134,8 +134,8 @@ pub struct Wakeups {
     pub connection_by_kernel: Counter,
     /// Another tokio task has queued output for a WebSocket, or has allowed it to read again.
     pub connection_by_task: Counter,
-    /// A stream's actor was woken, because the sender of a command could not process the command on
-    /// its own thread.
+    /// A stream's actor was woken to process a command. This happens when the command's sender
+    /// cannot process the command directly on its own thread.
     pub stream_by_task: Counter,
 }
 

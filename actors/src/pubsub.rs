@@ -57,8 +57,8 @@ pub struct PubSub {
 #[derive(Default)]
 struct InterestTable {
     interests: ClusterSubscriptions,
-    /// The subscriptions that are waiting for all peers to acknowledge their topic. The size is
-    /// bounded by the number of sockets.
+    /// For each topic, the new subscriptions that are waiting until all other nodes have confirmed
+    /// that they will forward the topic. The size is bounded by the number of sockets.
     awaiting_acknowledgement: HashMap<SmolStr, Vec<oneshot::Sender<()>>>,
 }
 
@@ -245,8 +245,8 @@ impl PubSub {
             subscriber_id,
         };
         if let Some(acknowledgement) = acknowledgement {
-            // Receiving cannot fail, because the sender is never dropped unused while the topic has
-            // a subscriber.
+            // Waiting cannot fail. As long as the topic has a subscriber, the sender is kept until
+            // it has sent the acknowledgement.
             let _ = acknowledgement.await;
         }
         subscription
@@ -328,8 +328,9 @@ impl PubSub {
         self.shard(topic).may_have_subscribers(topic) || !self.recipients(topic).is_empty()
     }
 
-    /// Returns whether a topic has local subscribers or a peer has announced subscribers. The
-    /// announcement of an agent's topic may be up to a second late.
+    /// Returns whether a topic has subscribers on this node, or another node has announced that it
+    /// has some. For an agent's topic, other nodes may announce a new subscriber up to a second
+    /// late.
     #[must_use]
     pub fn has_subscribers(&self, topic: &str) -> bool {
         let shard = self.shard(topic);
@@ -364,8 +365,9 @@ impl PubSub {
                 events for the extra topics");
         }
 
-        // A nonzero token means that the peer wants an acknowledgement. `knows_wildcard` tells it
-        // that this node understands the wildcard subscription to all agent topics.
+        // A nonzero token means that the other node wants an acknowledgement. The acknowledgement's
+        // `knows_wildcard` flag says that this node supports subscribing to all agent topics with
+        // one wildcard.
         if interest.token != 0 {
             // A node that has gone down needs no acknowledgement.
             let _ = self.cluster.send(
@@ -397,9 +399,9 @@ impl PubSub {
         event: Cow<'static, str>,
         payload: Json,
     ) {
-        // This publication may have arrived only because of the temporary wildcard subscription to
-        // all agent topics. Count it, so that the wildcard can be withdrawn if it attracts too much
-        // traffic.
+        // This node may have a temporary wildcard subscription to all agent topics, which also
+        // attracts publications that nobody here needs. Count the publications on those topics, so
+        // that the wildcard can be withdrawn if there are too many.
         if matches_wildcard(&topic) {
             let mut table = self.interests.lock();
             self.send_interests(
@@ -411,9 +413,9 @@ impl PubSub {
         self.publish_locally(topic, event, payload);
     }
 
-    /// Tells the other nodes about new subscriptions to agent topics. Until then, a temporary
-    /// wildcard subscription to all agent topics covers those subscriptions. Call this once a
-    /// second.
+    /// Tells the other nodes about new subscriptions to agent topics. Call this once a second. A
+    /// new subscription misses nothing while it waits for this call, because the node temporarily
+    /// subscribes to all agent topics with a wildcard.
     pub fn every_second(&self) {
         let mut table = self.interests.lock();
         self.send_interests(table.interests.tick_second());

@@ -209,8 +209,8 @@ impl Teams {
         self.sessions.sweep().await
     }
 
-    /// Ends a vote. The vote closes normally if its deadline has passed, and without a winner
-    /// otherwise.
+    /// Ends a vote. If its deadline has passed, the vote closes with its normal result. If it is
+    /// ended early, it closes without a winner.
     pub(crate) async fn end_vote(&self, team: TeamId, vote: VoteId) -> Result<(), Refusal> {
         self.sessions
             .execute(team, TeamCommand::WithdrawVote(vote))
@@ -431,8 +431,9 @@ impl Teams {
             self.context.upgrades.require(Feature::DealKeys).await?;
         }
 
-        // A task opens this vote and waits for its result. The opener can then vote only through a
-        // registered vote handler, so without one the vote may close without its ballot.
+        // This vote is opened by a task, which then waits for the result and cannot vote. The
+        // opening agent can vote only if it has registered a vote handler. If it has none, mark it
+        // as abstaining, so that the vote does not wait for its ballot.
         if let TeamAction::OpenVote(
             _,
             request @ VoteRequest {
@@ -500,8 +501,9 @@ impl Teams {
         kind: TeamEntryKind,
         id: EntryId,
     ) -> Result<Option<TeamLogEntry>, Refusal> {
-        // The store has no lookup by id, so read a page with one entry. Entries are listed newest
-        // first, so a cursor just above this id makes the page begin with this entry.
+        // The store cannot look up an entry by id, so read a page of size 1 instead. Pages are in
+        // descending order of id. A page that starts after `id + 1` therefore begins with the
+        // wanted entry.
         let page = PageRequest {
             limit: 1,
             after: Some(*id.successor().as_bytes()),

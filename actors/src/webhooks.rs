@@ -346,8 +346,9 @@ impl Webhooks {
             .await
         {
             Ok(()) if should_disable => self.notify_disabled(&webhook, now),
-            // The webhook was deleted, or the lease expired and its new holder records its own
-            // result.
+            // There is nothing more to do. `NotFound` means that the webhook was deleted.
+            // `Conflict` means that this node's lease expired, and the node that now holds the
+            // lease records its own result.
             Ok(()) | Err(StoreError::Conflict | StoreError::NotFound) => {}
             Err(error) => tracing::warn!(%error, "cannot record the result of a webhook delivery"),
         }

@@ -23,7 +23,8 @@ const POOLS_MAX: usize = 5_000;
 const MINUTES: i64 = 60;
 
 impl Admin {
-    /// Returns the connected workers of all nodes, by normalized capability.
+    /// Returns a summary of the connected workers on all nodes. The map's key is the normalized
+    /// name of a capability (a kind of work).
     pub async fn pools(
         &self,
         user: Option<UserId>,

@@ -20,8 +20,8 @@ use crate::ports::store::{AdminQuery, PageRequest, StoreResult};
 /// The maximum number of queues that can have an alert at once, and also the maximum number of
 /// owners that can have a quota alert.
 const SUBJECTS_MAX: usize = 1_000;
-/// The pause after a check, as a multiple of the check's duration. A check reads all open tasks, so
-/// it can be expensive.
+/// After each backlog check, the node pauses for this many times as long as the check took. A check
+/// reads all open tasks, so it can be expensive.
 const PAUSE_PER_CHECK: u64 = 20;
 const PAUSE_MS_MAX: u64 = 60_000;
 /// The kinds of alerts that are computed from the store. Every node would compute the same alerts,
@@ -139,11 +139,14 @@ impl Admin {
         Ok(())
     }
 
-    /// Returns the load of the whole cluster, by normalized capability.
+    /// Returns the task counts of each capability (kind of work) for the whole cluster. The counts
+    /// are exported as metrics.
     ///
-    /// The number of capabilities is limited. Capabilities with open tasks come first, then the
-    /// capabilities of active agents, and then `previously_reported`. Reporting a capability again
-    /// makes its gauge fall to zero instead of disappearing.
+    /// `previously_reported` lists the capabilities that were exported earlier. They are included
+    /// even if they have no tasks, so that their gauges fall to zero instead of disappearing.
+    ///
+    /// If there are too many capabilities, those with open tasks are kept first, then those of
+    /// active agents, and then those in `previously_reported`.
     pub async fn capability_loads(
         &self,
         previously_reported: Vec<String>,

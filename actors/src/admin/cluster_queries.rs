@@ -39,7 +39,8 @@ pub(super) enum ClusterQuery {
         below: Option<RowKey>,
         count: usize,
     },
-    /// The reply's `total` counts the closed connections.
+    /// Closes the connection with this id. In the reply, `total` is the number of connections that
+    /// were closed.
     Disconnect {
         id: ConnectionId,
         user: Option<UserId>,
@@ -122,7 +123,8 @@ impl Admin {
         let requests = pubsub.listen(ALL_NODES_TOPIC, 1, listener.clone()).await;
         let newer = pubsub.listen(NEWER_NODES_TOPIC, 1, listener.clone()).await;
         let replies = pubsub.listen(self.reply_topic(), 1, listener).await;
-        // A node subscribes only once, so the cell is still empty.
+        // `set` fails only if `subscriptions` is already set. That cannot happen, because a node
+        // subscribes only once.
         let _ = self
             .cluster_queries
             .subscriptions

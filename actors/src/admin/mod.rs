@@ -154,7 +154,8 @@ impl Admin {
         lock.lock().await
     }
 
-    /// Returns the cutoff time for stuck tasks, which is `limits.provider_absent_ms` ago.
+    /// Returns the time `limits.provider_absent_ms` ago. A task that has been pending since before
+    /// this time counts as stuck.
     fn stuck_before(&self) -> Timestamp {
         let absent_ms = i64::try_from(self.core.limits.provider_absent_ms).unwrap_or(i64::MAX);
         self.core.environment.now().plus_ms(-absent_ms)

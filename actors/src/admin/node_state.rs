@@ -117,9 +117,9 @@ impl Admin {
                 && (filter.agent.is_none() || filter.agent == agent)
         });
 
-        // Describing a connection takes the connection's locks, which is expensive. All connections
-        // are therefore described only for a text search. Otherwise, only the requested page is
-        // described.
+        // Calling `describe` is expensive, because it takes the connection's locks. A text search
+        // needs the description of every connection. Without a text search, only the connections on
+        // the requested page are described.
         if filter.text.is_some() {
             connections.retain(|listed| {
                 self.describe(listed)

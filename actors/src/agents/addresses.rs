@@ -9,9 +9,10 @@
 //! reaches a limit, the node recounts the mailbox in the store. While a mailbox stays full, it is
 //! recounted at most once a second.
 //!
-//! A recount resets a sender's estimate to zero if the sender uses less than half of its limit. A
-//! sender can therefore reach 150% of its limit, plus the messages that other nodes accept in the
-//! meantime.
+//! The limit for one sender is approximate. If a recount finds that a sender uses less than half of
+//! its limit, the sender's estimate restarts from zero. The sender can then send a full limit's
+//! worth again, and so reach 150% of its limit. Messages that other nodes accept in the meantime
+//! add to that.
 //!
 //! An agent's cache entry is called its *address*. Its *mailbox* is the queue of messages that it
 //! has not acknowledged yet. An agent can *block* another agent, which prevents any contact between
@@ -79,15 +80,17 @@ impl AgentAddress {
     }
 }
 
-/// An estimate of how full a recipient's mailbox is. The estimate only grows, and is recounted when
-/// it reaches a limit.
+/// An estimate of how full a recipient's mailbox is. Each accepted message increases the estimate,
+/// and nothing decreases it. When the estimate reaches a limit, it is replaced with a real count
+/// from the store.
 #[derive(Default)]
 struct MailboxEstimate {
     total: MailboxUsage,
-    /// The usage of each sender. A sender is listed if its usage was high at the last count, or if
-    /// it has sent a message since that count.
+    /// How much of the mailbox each sender uses. To keep the map small, it holds only the senders
+    /// that had high usage when the mailbox was last counted, and those that have sent a message
+    /// since.
     senders: HashMap<AgentId, MailboxUsage>,
-    /// The time of the last count. `None` forces a new count.
+    /// When the mailbox was last counted in the store. `None` forces a new count.
     counted_at_ms: Option<u64>,
     /// Whether the mailbox was full at the last count.
     was_full: bool,
@@ -126,7 +129,8 @@ impl MailboxLimits {
             messages: limits.mailbox_messages_max,
             bytes: limits.mailbox_bytes_max,
         };
-        // The calculation is split, so that it cannot overflow for a very large limit.
+        // `sender_limit` computes `total * percent / 100`. It divides first, so that a very large
+        // `total` cannot overflow.
         let percent = limits.mailbox_sender_percent.min(100);
         let sender_limit =
             |total: usize| (total / 100).saturating_mul(percent) + total % 100 * percent / 100;
@@ -211,7 +215,8 @@ impl MailboxEstimate {
     }
 }
 
-/// The number of senders that are tracked for one recipient before a recount is forced.
+/// The maximum number of senders whose usage is tracked for one mailbox. One more sender clears the
+/// tracked usage, and the mailbox is counted again in the store.
 const SENDERS_MAX: usize = 1_024;
 /// The lifetime of a cache entry.
 const CACHE_TTL_MS: u64 = 5_000;
@@ -268,8 +273,9 @@ impl AddressCache {
         Ok(address)
     }
 
-    /// Returns the lane (task queue) for the handler that the recipient has registered for this
-    /// message type. Reads only the cache, never the store.
+    /// A recipient can register a handler, so that messages of one type become tasks. Returns the
+    /// lane (task queue) for those tasks, if `to` has a handler for the type `kind`. Reads only the
+    /// cache, never the store.
     pub(crate) fn handler_lane(&self, to: AgentId, kind: &str) -> Option<Lane> {
         self.entries
             .get(&to)?
@@ -293,8 +299,10 @@ impl AddressCache {
         let now_ms = self.context.environment.monotonic_ms();
         let estimated_result = {
             let mut mailbox = address.mailbox.lock();
-            // Deliveries may have freed capacity, so a mailbox that was not full at its last count
-            // is recounted immediately.
+            // The estimate does not include deliveries, so the mailbox may have room even if the
+            // estimate is at the limit. The mailbox is therefore counted again at once. The
+            // exception is a mailbox that was really full at its last count, which waits for
+            // `RECOUNT_INTERVAL_MS`.
             let is_old = |at_ms| now_ms.saturating_sub(at_ms) >= RECOUNT_INTERVAL_MS;
             let may_count = !mailbox.was_full || mailbox.counted_at_ms.is_none_or(is_old);
             match mailbox
@@ -302,7 +310,8 @@ impl AddressCache {
                 .map(|_| mailbox.try_reserve(from, bytes, &self.mailbox_limits))
             {
                 Some(Err(_)) if may_count => {
-                    // Prevent concurrent senders from starting their own recounts.
+                    // This caller will recount the mailbox. Mark the mailbox as just counted and
+                    // full, so that concurrent senders do not start recounts too.
                     mailbox.counted_at_ms = Some(now_ms);
                     mailbox.was_full = true;
                     None

@@ -80,7 +80,8 @@ impl AgentBlocks {
         })
     }
 
-    /// Watches a topic's presence with an agent's blocks applied.
+    /// Subscribes an agent to a topic's presence (who is online). The agent does not see the agents
+    /// that it blocks or is blocked by.
     pub async fn watch(
         &self,
         topic: &str,
@@ -148,8 +149,8 @@ impl AgentBlocks {
         Ok(())
     }
 
-    /// Returns the presence keys that are hidden from `viewer`. Also records when the first of the
-    /// blocks expires.
+    /// Returns the presence keys of the agents that `viewer` must not see because of a block. Also
+    /// records the earliest expiry time of those blocks, so that the view can be updated then.
     fn hidden_keys(&self, viewer: AgentId, pairs: &BlockedPairs) -> Option<Arc<HiddenKeys>> {
         if let Some(expires_at) = pairs.values().flatten().min() {
             let mut expiries = self.expiries.lock();

@@ -23,7 +23,8 @@ use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::presence::Presence;
 
-/// The number of locks over which agent updates are spread.
+/// The number of locks that serialize updates to agents. Each agent's id selects one of these
+/// locks.
 const CHANGE_STRIPES: usize = 64;
 /// The maximum number of attempts for an update that conflicts with another node's update.
 const CHANGE_ATTEMPTS_MAX: usize = 8;
@@ -158,7 +159,8 @@ impl AgentUpdater {
     }
 
     /// Stores a status that the agent reported at the time `at`, and notifies the agent's watchers.
-    /// If `is_repeat` is true, the report is a duplicate, and is ignored if a newer status exists.
+    /// `is_repeat` means that the agent has sent the same report before. A repeated report is
+    /// ignored unless it is newer than the stored status.
     ///
     /// # Errors
     /// Fails for the same reason as [`Self::check_status`], or if the store cannot be written.

@@ -142,8 +142,8 @@ impl AgentDirectory {
     /// Blocks `other` until the given time, or indefinitely.
     ///
     /// # Errors
-    /// Fails with `not_found` if `other` does not exist. The same applies if `other` is hidden from
-    /// `agent`, unless the two share a task or `other` has sent a message to `agent`.
+    /// Fails with `not_found` if `other` does not exist, or is unknown to `agent`. `other` is known
+    /// if it is visible to `agent`, shares a task with `agent`, or has sent a message to `agent`.
     pub async fn block(
         &self,
         agent: &Agent,

@@ -27,8 +27,9 @@ use crate::egress::SubscriberHandle;
 use crate::ports::store::invitations::Invitation;
 use crate::ports::store::{StoreError, StoreResult};
 
-/// The maximum number of invitations of each kind and role that are replayed to one subscription.
-/// The agent can list the rest over REST.
+/// The maximum number of pending invitations that an agent is sent when it subscribes. The limit
+/// applies separately to each kind of invitation and to each role that the agent has in it. The
+/// agent can list the rest over REST.
 pub(crate) const INVITATIONS_MAX: usize = 100;
 
 /// Prevents one subscription from receiving an invitation twice. If an invitation is created while
@@ -39,8 +40,8 @@ pub(crate) struct InvitationTracker(Mutex<SentInvitations>);
 
 #[derive(Default)]
 struct SentInvitations {
-    /// Identifies the invitations that were sent before the replay ended. Each hash covers the
-    /// event name and the invitation's id.
+    /// Hashes of the invitations that were sent while the stored invitations were still being
+    /// replayed. Each hash is computed from the event name and the invitation's id.
     hashes: BTreeSet<u64>,
     has_replay_ended: bool,
 }
@@ -82,8 +83,8 @@ impl InvitationTracker {
         }
     }
 
-    /// Sends the invitations that still wait for the agent's response, no faster than the agent
-    /// reads them.
+    /// Sends the agent the stored invitations that it has not yet responded to. Sending pauses
+    /// whenever the agent falls behind in reading.
     pub(crate) async fn replay(
         &self,
         context: &Context,

@@ -54,12 +54,12 @@ pub struct AgentNotifications {
     pub(crate) on_agent_changed: OnceLock<Box<dyn Fn(AgentId) + Send + Sync>>,
     /// The revocations that the poll has already seen.
     seen_revocations: Mutex<SeenRevocations>,
-    /// The queue of invalidations that need a store read.
+    /// The queue of requests to reload cached data from the store.
     reloads: mpsc::Sender<ReloadRequest>,
 }
 
-/// How far back the poll for revocations reaches. This must be longer than the clock skew between
-/// nodes.
+/// Each poll reads the revocations of this many past milliseconds. This must be longer than the
+/// clock skew between nodes, or a poll could miss a revocation.
 const LOOK_BACK_MS: i64 = 30_000;
 /// The page size for revoked credentials and stopped agents.
 const REVOCATIONS_PER_PAGE: usize = 1_000;
@@ -169,8 +169,8 @@ impl AgentNotifications {
     }
 
     /// Polls the store for revoked credentials and stopped agents, and closes their connections.
-    /// This is a fallback for lost notifications. The node that runs the cluster's singleton jobs
-    /// polls most often, so it also forwards its findings to the other nodes.
+    /// This is a fallback for lost notifications. One node, which runs the cluster's singleton
+    /// jobs, polls more often than the others. That node also tells the others what it has found.
     pub async fn poll_revocations(&self) -> Result<(), StoreError> {
         let now = self.context.environment.now();
         let from = now.plus_ms(-LOOK_BACK_MS);
@@ -251,8 +251,8 @@ impl AgentNotifications {
         }
     }
 
-    /// Like [`Self::agent_changed`], for a change to the agent's task counts only. The task queues
-    /// are not notified.
+    /// Like [`Self::agent_changed`], but does not notify the task queues. Use this when only the
+    /// agent's task counts have changed.
     pub(crate) fn reputation_changed(&self, agent: &Arc<Agent>) {
         self.addresses.invalidate(agent.id);
         self.online.refresh(agent);
@@ -268,7 +268,8 @@ impl AgentNotifications {
         self.blocks.changed(agents).await
     }
 
-    /// Notifies readers on every node that a task has stalled or, if `since` is `None`, resumed.
+    /// Tells the readers of a task's stream, on every node, that the task is stalled because its
+    /// agent is offline. A `since` of `None` means that the task is no longer stalled.
     pub fn task_stall_changed(&self, task: TaskId, since: Option<Timestamp>) {
         self.broadcast(ChangeNotification::TaskStalled { task, since });
         self.streams.stalled(task, since);

@@ -34,8 +34,8 @@ pub trait SocketHandler: Send + Sync + 'static {
         Some(anonymous)
     }
 
-    /// Gives the handler the permit that accounts for the memory of the next message. If the
-    /// handler processes the message later, it must hold the permit until then.
+    /// Gives the handler the permit that reserves memory for the next incoming message. A handler
+    /// that defers processing the message must keep the permit until it has processed the message.
     fn set_next_permit(&self, _permit: Option<FairPermit<Tenant>>) {}
 
     /// Returns `false` while backpressure pauses reading.

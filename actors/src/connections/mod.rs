@@ -74,8 +74,8 @@ struct ConnectionTable {
     by_credential: HashMap<CredentialId, ConnectionCounts>,
     /// The socket counts that other nodes have reported.
     remote_sockets: PeerCounts<CredentialId>,
-    /// The credentials whose socket counts are always reported to other nodes, even below the
-    /// reporting threshold.
+    /// Nodes normally tell each other a credential's socket count only if the count is high. For
+    /// the credentials in this set, even low counts are reported.
     always_reported: HashSet<CredentialId>,
     /// The total number of revocations so far. Stopping an agent also counts as a revocation.
     revocation_count: u64,
@@ -112,9 +112,9 @@ enum Revocation {
 /// affected, and closes it. The client then reconnects and authenticates again.
 const RECENT_REVOCATIONS_MAX: usize = 1_024;
 
-/// The sweep for idle connections visits this many connections at a time. A list of all connections
-/// would be a large allocation every second, and each thread's allocator would hold on to that
-/// memory.
+/// The sweep for idle connections visits this many connections at a time. Listing all connections
+/// at once would need a large allocation every second, and the allocator would keep that memory in
+/// every thread.
 const SWEEP_CHUNK_SIZE: usize = 512;
 
 impl ConnectionTable {
@@ -223,8 +223,9 @@ impl ConnectionRegistry {
         self.table.lock().revocation_count
     }
 
-    /// Returns whether the credential or agent has been revoked since authentication. Also returns
-    /// `true` if the list of recent revocations does not reach back that far.
+    /// Returns whether the principal's credential or agent has been revoked since the principal was
+    /// authenticated. Only recent revocations are remembered. If too many have happened to be sure,
+    /// this returns `true`.
     #[must_use]
     pub fn may_be_revoked(&self, principal: &Principal) -> bool {
         self.table.lock().may_be_revoked(principal)
@@ -263,8 +264,9 @@ impl ConnectionRegistry {
             connection,
         };
 
-        // A reservation that does not match must be dropped before the table is locked, because its
-        // `Drop` also locks the table.
+        // Discard the reservation unless this connection is a socket with the same credential. Do
+        // this before locking the table, because dropping a reservation also locks the table and
+        // would deadlock.
         let reservation = reservation
             .filter(|reservation| reservation.credential == entry.credential && entry.is_socket);
         let mut table = self.table.lock();

@@ -11,7 +11,8 @@ use muster_protocol::base::ids::AgentId;
 
 use crate::runtime::cache::Cache;
 
-/// Hashes of canonical topic names. The canonical name makes all spellings of an id match.
+/// A set of hashed topic names. Each name is converted to its canonical form first, so that
+/// different spellings of the same id give the same hash.
 pub(crate) type TopicHashes = HashSet<u64>;
 
 /// The number of distinct topics that a connection may join without being rate limited. Only the
@@ -21,7 +22,7 @@ pub(crate) const FREE_TOPICS_MAX: usize = 1_000;
 /// How long an agent's topics are cached.
 pub(crate) const CACHE_TTL_MS: u64 = 300_000;
 
-/// Maximum cached agents.
+/// The maximum number of agents in the cache.
 pub(crate) const AGENTS_MAX: usize = 65_536;
 
 /// The topics that each agent had joined on the main socket when its connections closed.
@@ -30,7 +31,7 @@ pub struct RejoinCache(Cache<AgentId, PreviousJoins>);
 #[derive(Default)]
 struct PreviousJoins {
     topics: TopicHashes,
-    /// When the last of the connections ended, in monotonic milliseconds.
+    /// When the agent's most recent connection closed, in monotonic milliseconds.
     at_ms: u64,
 }
 

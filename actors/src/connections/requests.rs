@@ -29,8 +29,9 @@ impl ClientConnection for RegisteredRequest {
     }
 
     fn end(&self, code: CloseCode, _reason: &str) {
-        // `Restart` means that the node is about to shut down (it *drains*). That cancels only the
-        // requests that are merely waiting.
+        // `Restart` means that the node is about to shut down. In that case, a request that only
+        // waits is cancelled, but a request that does work may finish. Any other code cancels every
+        // request.
         if code != CloseCode::Restart || self.ends_with_drain {
             self.cancellation.cancel();
         }

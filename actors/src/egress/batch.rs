@@ -20,8 +20,8 @@ pub type BatchSender = fn(&[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>>;
 
 /// A batch with fewer writes than this is cheaper to send with separate system calls.
 const WRITES_MIN: usize = 3;
-/// The maximum size of a batch. It limits how long the first write is delayed, and how long other
-/// writers to the same sinks are delayed.
+/// The maximum number of writes in a batch. A larger batch would delay its first write for longer,
+/// and would also delay other writes to the same connections.
 const WRITES_MAX: usize = 128;
 
 static SENDER: OnceLock<BatchSender> = OnceLock::new();

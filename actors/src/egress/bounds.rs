@@ -18,10 +18,10 @@ pub enum WriteClass {
     Stream,
     /// Broadcasts, which cannot be replayed.
     Broadcast,
-    /// A complete state, such as a presence list. One snapshot of any size may be queued at a time,
-    /// which costs little memory because all recipients share its buffer. A snapshot does not count
-    /// against the limit for later writes, so a client is not treated as too slow while it reads a
-    /// large snapshot.
+    /// A complete copy of some state, such as a presence list. The queue accepts one snapshot at a
+    /// time, of any size. This costs little memory, because all recipients share the snapshot's
+    /// buffer. The snapshot's bytes do not count against the queue's limit, so a client is not
+    /// treated as too slow while it reads a large snapshot.
     Snapshot,
     /// Replies and close frames, which may exceed the normal limit by a fixed reserve.
     Control,
@@ -52,7 +52,7 @@ impl From<&Limits> for SinkLimits {
 }
 
 impl SinkLimits {
-    /// Adds `bytes` to the reserve for replies and closes.
+    /// Lets replies and close frames use `bytes` more space in the queue.
     #[must_use]
     pub const fn with_reserve(self, bytes: usize) -> Self {
         Self {

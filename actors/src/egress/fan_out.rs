@@ -121,7 +121,8 @@ pub fn encode_with_shared_payload(
     event: &str,
     payload: &Json,
 ) -> [Bytes; 3] {
-    // The normal encoder runs with a dummy payload, which is then cut out.
+    // Encode the push with a dummy payload. The text before the dummy becomes the prefix, and the
+    // text after it becomes the suffix.
     let mut text = Vec::with_capacity(128);
     encode::push(
         &mut text,

@@ -19,9 +19,9 @@ type LivenessCallback = Box<dyn FnOnce() + Send>;
 const PENDING_CALLBACKS_MAX: usize = 1_024;
 /// A connection is pinged after it has been silent for the idle timeout divided by this number.
 const PING_INTERVAL_DIVISOR: u64 = 3;
-/// The maximum number of unanswered pings, because some clients disconnect if they receive many
-/// pings at once. At the limit, new confirmations wait until a pong arrives, and then share one
-/// ping.
+/// The maximum number of unanswered pings. Some clients disconnect if they receive many pings at
+/// once. At the limit, no ping is sent until a pong arrives. A single ping is then sent for all
+/// callbacks that were added in the meantime.
 const PINGS_MAX: usize = 8;
 
 /// A peer's last activity and pending read confirmations.
@@ -29,8 +29,8 @@ pub struct PeerLiveness {
     last_active_at_ms: AtomicU64,
     /// When the last keepalive ping was sent.
     last_ping_at_ms: AtomicU64,
-    /// The number of read confirmations requested so far. It changes only while `pending` is
-    /// locked.
+    /// How many times a caller has asked to be told when the peer has read the output. This counter
+    /// numbers the pings. It changes only while `pending` is locked.
     confirmations_requested: AtomicU64,
     /// This is `None` while no callback is waiting, which saves memory on idle connections.
     pending: Mutex<Option<Box<PendingConfirmations>>>,
@@ -50,8 +50,8 @@ struct PendingConfirmations {
 }
 
 impl PendingConfirmations {
-    /// Sends one ping covering all confirmations requested so far, unless too many pings are in
-    /// flight.
+    /// Sends a ping, unless too many pings are unanswered. The ping carries the number of the
+    /// newest callback, so its pong releases all callbacks that are waiting now.
     fn ping(&mut self, sink: &Arc<Sink>) {
         if self.pings.len() < PINGS_MAX
             && let Some((number, _)) = self.read_callbacks.back()
@@ -112,7 +112,8 @@ impl PeerLiveness {
         pending.ping(sink);
     }
 
-    /// Handles a pong, which also confirms all earlier pings.
+    /// Handles a pong. The pong proves that the peer has read the matching ping and all earlier
+    /// pings.
     pub fn handle_pong(&self, sink: &Arc<Sink>, payload: &[u8]) {
         let Ok(number) = payload.try_into().map(u64::from_be_bytes) else {
             return;

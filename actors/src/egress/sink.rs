@@ -85,7 +85,8 @@ impl SinkInner {
             .map_or(0, |pending| pending.queue.bytes())
     }
 
-    /// Bytes queued after the last snapshot.
+    /// Returns the number of queued bytes that count against the queue's limit. A snapshot (a
+    /// large, complete state) is exempt, so only the bytes after the last snapshot count.
     fn backlog(&self) -> usize {
         self.pending
             .as_ref()
@@ -101,7 +102,8 @@ impl SinkInner {
         &mut self.pending.get_or_insert_default().queue
     }
 
-    /// Queues what is left of `parts` after `written` bytes.
+    /// Queues the contents of `parts`, except for the first `written` bytes, which have already
+    /// been sent.
     fn enqueue(&mut self, parts: &[Bytes], mut written: usize) {
         for part in parts {
             let skip = written.min(part.len());
@@ -222,7 +224,8 @@ impl Sink {
         self.inner.lock().corked = true;
     }
 
-    /// Ends [`Self::cork`]. Returns whether a flush is needed.
+    /// Stops queueing all writes, as started by [`Self::cork`]. Returns whether there is queued
+    /// data that the caller must flush.
     pub fn uncork(&self) -> bool {
         let mut inner = self.inner.lock();
         inner.corked = false;
@@ -285,9 +288,9 @@ impl Sink {
     fn admit(&self, inner: &mut SinkInner, class: WriteClass) -> Result<(), WriteOutcome> {
         let (queued_bytes, queue_max) = match class {
             WriteClass::Stream => (inner.queued_bytes(), self.limits.stream_max),
-            // Reject a second snapshot while an earlier snapshot is still queued, unless the queue
-            // is nearly empty. `when_drained` uses the same threshold, so a writer that has waited
-            // for that callback is admitted.
+            // Reject a snapshot while an earlier snapshot is still queued, unless the queue is
+            // nearly empty. A rejected writer can wait with `when_drained`. That method uses the
+            // same threshold for "nearly empty", so the writer's retry is accepted.
             WriteClass::Snapshot
                 if inner.backlog() < inner.queued_bytes() && !self.has_capacity(inner) =>
             {
@@ -451,7 +454,8 @@ impl Sink {
     pub async fn drained(&self) {
         let (sender, drained) = oneshot::channel();
         self.when_drained(Box::new(move || sender.send(()).unwrap_or_default()));
-        // A dead connection drops the sender.
+        // If the connection dies, the sender is dropped and this returns an error. The wait is over
+        // in either case.
         let _ = drained.await;
     }
 

@@ -288,7 +288,7 @@ impl SubscriberHandle {
         self.reply_soon_with(reference, status, response.as_bytes())
     }
 
-    /// Like [`Self::reply_soon`], for a response that is JSON text.
+    /// Like [`Self::reply_soon`], but the response is given as JSON text.
     pub(crate) fn reply_soon_with(
         &self,
         reference: &Ref,
@@ -392,8 +392,8 @@ impl SubscriberHandle {
         }
     }
 
-    /// Waits until the connection's queue can accept stream chunks again, but at most for
-    /// `stall_timeout`.
+    /// Waits until the connection's queue can accept stream chunks again, or until `stall_timeout`
+    /// has passed.
     ///
     /// # Errors
     /// Fails with `reader_stalled` if the client reads nothing for `stall_timeout`.
@@ -501,8 +501,8 @@ impl SubscriberHandle {
         self.end(Vec::new);
     }
 
-    /// Returns the reference to put in the join's final frame. On V1, this is the client's
-    /// `join_ref`, which may be null.
+    /// Returns the `join_ref` to put in the frame that ends the join. With version 1 of the wire
+    /// format, this is the `join_ref` exactly as the client sent it, which may be null.
     fn end_ref(&self) -> &Ref {
         if self.version == SerializerVersion::V1 {
             self.join_ref()

@@ -12,14 +12,14 @@ pub trait SinkTransport: Send + Sync + 'static {
     /// connection is dead.
     fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize>;
 
-    /// Returns whether accepted bytes are still buffered, as can happen with TLS. The connection's
-    /// event loop flushes those bytes.
+    /// Returns whether the transport still holds bytes that it has accepted but not sent, as can
+    /// happen with TLS. The connection's event loop flushes those bytes.
     fn has_buffered_output(&self) -> bool {
         false
     }
 
-    /// Returns the socket if bytes are written to it unchanged. A [`super::batch`] can then write
-    /// to the socket directly.
+    /// Returns the underlying socket, so that a [`super::batch`] can write to it directly. Returns
+    /// `None` if the transport must transform the bytes first, as TLS does.
     fn descriptor(&self) -> Option<BorrowedFd<'_>> {
         None
     }

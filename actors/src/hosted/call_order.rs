@@ -4,8 +4,8 @@
 
 use tokio::sync::oneshot;
 
-/// Hands out tickets to one caller's calls. The receiver resolves when the latest ticket is
-/// dropped.
+/// Keeps one caller's calls in order by giving each call a ticket. The field is a channel that
+/// closes when the most recent ticket is dropped. The next ticket waits on that channel.
 #[derive(Default)]
 pub(super) struct CallOrder(Option<oneshot::Receiver<()>>);
 

@@ -28,9 +28,9 @@ use crate::runtime;
 use crate::runtime::cache::Cache;
 
 const CACHE_TTL_MS: u64 = 1_000;
-/// A change is detected by comparing a class with its cache entry, so a change to an evicted class
-/// would go unnoticed. This limit is therefore far above the number of classes that a node serves
-/// at once.
+/// The maximum number of cached classes. The node detects a change to a class by comparing the
+/// stored class with the cached one, so it would miss a change to an evicted class. To avoid
+/// evictions, this limit is far above the number of classes that a node serves at once.
 const CACHED_CLASSES_MAX: usize = 1 << 20;
 /// The owner of a class while the class is being transferred or deleted.
 const NOBODY: ClassOwner = [0; 16];
@@ -44,7 +44,7 @@ pub struct AgentClasses {
     client_sessions: Arc<HostedClientSessions>,
     requests: Arc<InstanceRequests>,
     offers: Arc<HostOffers>,
-    /// Each class with the time of its last store lookup.
+    /// Maps a class's name to the class and to the time when it was last read from the store.
     cache: Cache<SmolStr, (AgentClass, u64)>,
 }
 
@@ -64,8 +64,8 @@ impl AgentClasses {
         }
     }
 
-    /// Returns a class if it was ever hosted or reserved. While the store is unavailable, a stale
-    /// cache entry is returned.
+    /// Looks up a class by name. Returns `None` if no host has ever run the class and nobody has
+    /// reserved it. While the store is unavailable, a stale cache entry is returned.
     ///
     /// # Errors
     /// Fails if the store is unavailable and the class is not cached.
@@ -74,7 +74,8 @@ impl AgentClasses {
         let mut is_fresh = false;
         let cached = self.cache.with(&name.into(), |(class, read_at_ms)| {
             is_fresh = now_ms < *read_at_ms + CACHE_TTL_MS;
-            // Only one caller refreshes the entry. The others use the stale entry in the meantime.
+            // Mark a stale entry as fresh right away, so that only this caller reads the store.
+            // Other callers use the old value in the meantime.
             if !is_fresh {
                 *read_at_ms = now_ms;
             }
@@ -156,8 +157,8 @@ impl AgentClasses {
     ) -> StoreResult<AgentClass> {
         let store = &self.context.store;
         let owner = self.resolve_owner(*owner.as_bytes()).await?;
-        // `access_min` is the most open access rule that the class may have, whatever its code
-        // declares.
+        // `access_min` limits how open the class can be. If the class's code declares a more open
+        // access rule, `access_min` applies instead.
         let mut access_min = Access::Anyone;
         if let Some(former) = store.agent_class(name.clone()).await? {
             access_min = former.access_min;
@@ -228,8 +229,8 @@ impl AgentClasses {
         Ok(class)
     }
 
-    /// Resolves an id to the owner of a class. A user's id stays as it is. An agent's id becomes
-    /// the id of the agent's user, if it has one.
+    /// Returns the id that should be recorded as a class's owner. If `id` is an agent that belongs
+    /// to a user, the result is that user's id. Otherwise, the result is `id` itself.
     async fn resolve_owner(&self, id: ClassOwner) -> StoreResult<ClassOwner> {
         let store = &self.context.store;
         match store.agent(AgentId::from_bytes(id)).await {

@@ -42,7 +42,9 @@ pub(super) struct HostedClientSessions {
 #[derive(Default)]
 struct ClientSessionTable {
     by_client_id: HashMap<u64, Arc<HostedClientSession>>,
-    /// Pairs of an instance key's hash and a client id. The hash takes less memory than the key.
+    /// An index for finding the clients of an instance. Each entry is
+    /// `(hash of the instance's key, client id)`. The hash is stored because it takes less memory
+    /// than the key.
     by_key: BTreeSet<(u64, u64)>,
     /// The number of sessions of each class.
     by_class: HashMap<SmolStr, usize>,
@@ -268,8 +270,9 @@ impl HostedClientSessions {
         self.wake(&session);
     }
 
-    /// Sends the events that were waiting. Returns the owner node if the link is congested again
-    /// before all are sent.
+    /// Sends the events that were held back because the link to the owner node was congested. If
+    /// the link becomes congested again, this stops and returns that node, so that the caller can
+    /// wait for it.
     fn send_unsent(&self, session: &HostedClientSession) -> Option<NodeKey> {
         let route = &mut *session.route.lock();
         let mut unsent = route.unsent.take()?;
@@ -295,13 +298,15 @@ impl HostedClientSessions {
             return;
         };
 
-        // A socket checks `may_read` by itself before it reads.
+        // Only a tunnel needs the `may_read` check here. A WebSocket makes the same check itself
+        // before each read.
         if !output.is_tunnel() || self.may_read(session) {
             output.resume_reading();
         }
     }
 
-    /// Attaches an unrouted client to the current owner, retrying until it succeeds.
+    /// Attaches a client to the node that now owns the client's instance. Retries until it
+    /// succeeds.
     fn route(self: &Arc<Self>, session: &Arc<HostedClientSession>) {
         if !self.try_route(session) {
             self.route_soon(session.clone());
@@ -350,8 +355,8 @@ impl HostedClientSessions {
         });
     }
 
-    /// Returns whether all local clients of an instance are attached to `node`. Clients without an
-    /// owner are routed first.
+    /// Returns whether all of an instance's clients on this node are attached to `node`. A client
+    /// that is not attached to any node is first attached to the instance's current owner.
     pub fn are_attached_to(&self, key: &InstanceKey, node: &NodeKey) -> bool {
         let sessions: Vec<_> = self.table.read().sessions_of(key).cloned().collect();
         sessions.iter().all(|session| {
@@ -365,8 +370,9 @@ impl HostedClientSessions {
         };
         let mut route = session.route.lock();
         match message {
-            // A close is accepted from a former owner too, because the agent's code already
-            // considers the client gone.
+            // Other messages are accepted only from the instance's current owner node. A close is
+            // accepted from any node, because the agent's code already treats the client as
+            // disconnected.
             ToEdge::Close(..) => {}
             _ if route.owner.as_ref() != Some(from) => return,
             ToEdge::Removed => self.remove(&session),

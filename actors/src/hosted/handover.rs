@@ -31,7 +31,8 @@ use crate::runtime::node_replies::NodeReplies;
 const LAGGING_NODE_TIMEOUT_MS: u64 = 3_000;
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a disconnect that could not be sent is kept, in case the unreachable node returns.
+/// If a request to disconnect a client cannot be sent to the client's node, the request is kept for
+/// this long, in case that node becomes reachable again.
 const UNSENT_DISCONNECT_TTL_MS: u64 = 3_600_000;
 
 pub(super) struct InstanceHandovers {
@@ -39,7 +40,7 @@ pub(super) struct InstanceHandovers {
     /// Until this time, a node checks with the other nodes before it starts an instance.
     unsettled_until_ms: AtomicU64,
     pub replies: NodeReplies<HandoverProgress>,
-    /// The disconnects that could not be sent, by the node that holds the sockets.
+    /// For each unreachable node, the clients that the node must be told to disconnect.
     unsent_disconnects: Mutex<HashMap<NodeKey, UnsentDisconnects>>,
 }
 
@@ -59,7 +60,8 @@ impl InstanceHandovers {
         }
     }
 
-    /// Starts the period in which starting an instance waits for the other nodes.
+    /// Records that a node has joined or left the cluster. For a short time afterwards, this node
+    /// checks with the other nodes before it starts an instance.
     pub fn members_changed(&self) {
         let now_ms = self.relay.context.environment.monotonic_ms();
         self.unsettled_until_ms.store(
@@ -71,7 +73,8 @@ impl InstanceHandovers {
             .retain(|_, unsent| now_ms < unsent.since_ms + UNSENT_DISCONNECT_TTL_MS);
     }
 
-    /// Resends the disconnects that did not reach a node.
+    /// Handles a node that is reachable again. Resends the requests to disconnect clients that the
+    /// node has missed.
     pub fn node_up(&self, node: &NodeKey) {
         let Some(unsent) = self.unsent_disconnects.lock().remove(node) else {
             return;

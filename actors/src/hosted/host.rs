@@ -65,9 +65,10 @@ const BUSY_BACKLOG_BYTES: usize = 64 * 1024 * 1024;
 /// Events are paused long before that. A host that still reaches the limit is making requests
 /// without reading the responses.
 const BACKLOG_BYTES_MAX: usize = 2 * BUSY_BACKLOG_BYTES;
-/// Each instance is guaranteed the host's event limit divided by this number, even if the host has
-/// reached that limit. This prevents a deadlock in which the busy instances all wait for a response
-/// from an instance that cannot receive events.
+/// An instance may always have a few events in progress, even if its host has reached the host's
+/// limit on events. That reserve is the host's limit divided by this number. Without it, the busy
+/// instances could all be waiting for an instance that cannot receive events, which would be a
+/// deadlock.
 const EVENT_RESERVE_DIVISOR: usize = 100;
 
 /// The credential with which a host has authenticated.
@@ -80,8 +81,9 @@ pub struct HostIdentity {
 }
 
 impl HostIdentity {
-    /// Returns the owners whose classes the host may run: the host's user, if any, and then its
-    /// agent. A class that has no owner yet is assigned to the first owner in the list.
+    /// Returns the owners whose classes this host may run. The list has the user who owns the
+    /// host's agent, if there is one, followed by the agent itself. A class that has no owner yet
+    /// is assigned to the first entry.
     pub(super) fn owners(&self) -> Vec<ClassOwner> {
         let user = self.user.map(|user| *user.as_bytes());
         user.into_iter().chain([*self.agent.as_bytes()]).collect()
@@ -96,7 +98,7 @@ pub(super) struct HostServices {
     pub client_sessions: Arc<HostedClientSessions>,
 }
 
-/// Is notified of the changes to a session that must be announced to the other nodes.
+/// A listener for the changes to a host's session that must be announced to the other nodes.
 pub(super) trait HostSessionListener: Send + Sync {
     /// The host has started or stopped accepting instances.
     fn availability_changed(&self);
@@ -138,7 +140,8 @@ struct HostSessionState {
     events_in_progress: usize,
     /// The number of unprocessed bytes, summed over all runs.
     unprocessed_bytes: usize,
-    /// The number of calls in progress from code outside any instance.
+    /// The number of unfinished calls to agents that the host has made from code outside any
+    /// instance.
     calls_in_progress: usize,
     call_order: CallOrder,
     /// Set while the host is draining. The socket is closed with this code once no instances are
@@ -157,7 +160,8 @@ struct RunOnHost {
     owner: NodeKey,
     /// Whether the first frame of the run has been sent to the host.
     has_started: bool,
-    /// The number of events in progress whose response has not begun.
+    /// The number of events that were sent to the host, and to which the host has not yet begun to
+    /// respond.
     events_in_progress: usize,
     /// The events whose response is being streamed. They do not count against the host's event
     /// limit.
@@ -386,8 +390,9 @@ impl HostSession {
         }
     }
 
-    /// Resumes paused instances, writes pending frames and completes a drain. Call it after every
-    /// change of the state.
+    /// Does the work that a change to the session's state may have made possible. It resumes paused
+    /// instances, writes pending frames, and closes a draining host that has no instances left.
+    /// Call this after every change to the state.
     fn advance(self: &Arc<Self>, mut guard: MutexGuard<'_, HostSessionState>) {
         let state = &mut *guard;
         let backlog_max =
@@ -484,7 +489,8 @@ impl HostSession {
         true
     }
 
-    /// Moves each instance to another host when it is idle, then closes the connection with `code`.
+    /// Shuts the host down gracefully. Each instance moves to another host as soon as the instance
+    /// is idle. When none is left, the connection is closed with `code`.
     pub fn drain(self: &Arc<Self>, code: u16) {
         self.state.lock().drain_close_code = Some(code);
         self.listener.availability_changed();

@@ -207,8 +207,9 @@ impl ClientConnection for HostConnection {
                 let hosted = self.hosted.clone();
                 let host = host.clone();
                 span::spawn(async move {
-                    // If there is no other node to move to, the host stays until its code has
-                    // handled the close events of its clients.
+                    // In a single-node cluster, the instances cannot move anywhere. Keep the host
+                    // connected until the agents' code has been told that their clients have
+                    // disconnected.
                     if hosted.core.cluster.others().is_empty() {
                         hosted.client_sessions.wait_until_empty().await;
                     }
@@ -297,8 +298,8 @@ impl SocketHandler for HostConnection {
         Err("a host must send text frames, not binary frames")
     }
 
-    /// Closes the connection after an error, and ends the session. If the host could resume the
-    /// session, it would resend the frames that caused the error.
+    /// Closes the connection after an error. The session is ended too, because a host that resumed
+    /// the session would resend the frames that caused the error.
     fn close(&self, code: CloseCode, reason: &str) {
         self.socket.sink.close(code, reason);
         if let Some(host) = self.host.get() {

@@ -39,9 +39,9 @@ pub(super) struct HostSessions {
 #[derive(Default)]
 struct HostAnnouncement {
     offers: Vec<HostOffer>,
-    /// Whether a node has asked to start an instance on one of these hosts since the announcement.
-    /// That node has incremented its own copy of the host's instance count. The next announcement
-    /// must correct the copy, so it is sent even if the offers are unchanged.
+    /// Whether the next announcement must be sent even if the offers have not changed. This is set
+    /// when a node asks to start an instance on one of these hosts. That node has already added 1
+    /// to its own copy of the host's instance count, and the announcement corrects that copy.
     is_outdated: bool,
 }
 

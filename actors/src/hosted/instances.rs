@@ -34,14 +34,16 @@ use crate::runtime;
 use crate::runtime::inbox::{Inbox, Wake};
 use crate::runtime::supervisor::DynamicSupervisor;
 
-/// An instance and its inputs. It outlives the actors that run the instance.
+/// An instance together with its queue of inputs. The entry remains when the instance's actor
+/// stops, and a later actor can reuse it.
 struct InstanceEntry {
     key: InstanceKey,
     /// The inbox needs no limit of its own, because other nodes read from clients and hosts only as
     /// fast as the instance consumes their frames.
     inbox: Inbox<InstanceInput>,
     has_actor: AtomicBool,
-    /// Whether this node owned the instance when the instance was last told about its ownership.
+    /// Whether this node owns the instance, as last reported to the instance. It is used to detect
+    /// a change of ownership.
     is_owned: AtomicBool,
     /// Only the instance's actor takes this lock.
     state: Mutex<InstanceMemory>,
@@ -65,7 +67,8 @@ impl InstanceEntry {
         })
     }
 
-    /// Replaces the instance with its compact form, if that loses nothing.
+    /// Saves memory by replacing the instance with its compact form. Does nothing if the instance
+    /// has state that the compact form cannot hold.
     fn compact(&self) {
         let mut state = self.state.lock();
         if let Some(dormant) = state
@@ -178,9 +181,9 @@ impl InstanceRegistry {
 
     /// Queues an input, and starts the instance's actor if it is not running.
     fn push(self: &Arc<Self>, entry: &Arc<InstanceEntry>, input: InstanceInput) {
-        // The push fails only if the inbox is closed. That cannot happen to an input that expects a
-        // response, because pushing such an input and closing the inbox both hold the lock on
-        // `entries`.
+        // The push fails only if the inbox is closed, and the input is then dropped. An input that
+        // expects a response is never dropped in this way. Such an input is pushed under the lock
+        // on `entries`, and the inbox is closed only under the same lock.
         if entry.inbox.push_always(input).is_err() {
             return;
         }
@@ -277,8 +280,9 @@ impl InstanceActorState {
         }
     }
 
-    /// Performs or starts an effect. Returns an input that the instance must handle before any
-    /// other.
+    /// Performs an effect (an action that the instance has requested), or starts it in the
+    /// background. If the effect has an immediate result, returns the result as an input. The
+    /// instance must handle that input before any other.
     fn perform(&mut self, effect: InstanceEffect) -> Option<InstanceInput> {
         let InstanceRegistry {
             offers, handovers, ..
@@ -328,9 +332,9 @@ impl InstanceActorState {
         };
         let is_sent = self.instances.relay.send(node, relayed);
         if !is_sent && let Some(run_id) = run_id {
-            // Tell the instance that its host is lost. The loss of the host's node may have been
-            // reported before the instance chose that host, in which case no other report will
-            // come.
+            // The host's node is unreachable, so tell the instance that its host is lost. The
+            // instance cannot rely on the usual report of a lost node, which may have arrived
+            // before the instance chose this host.
             self.instances.push(
                 &self.entry,
                 InstanceInput::HostUpdate(run_id, HostUpdate::Lost),
@@ -377,7 +381,8 @@ impl InstanceActorState {
         entry.inbox.detach();
         entry.has_actor.store(false, Ordering::SeqCst);
 
-        // An input may have arrived while `has_actor` was still set.
+        // An input that arrived just before `has_actor` was cleared did not start a new actor. In
+        // that case, this actor must keep running to handle the input.
         if !entry.inbox.is_empty() && !entry.has_actor.swap(true, Ordering::SeqCst) {
             return entry.inbox.attach(myself.clone());
         }

@@ -64,8 +64,9 @@ impl Marketplace {
         }
     }
 
-    /// Starts and stops stand-ins. An agent needs a stand-in on this node if a host serves the
-    /// agent and this node owns the agent's instance.
+    /// Starts and stops stand-ins, which are the proxies that receive tasks and messages for hosted
+    /// agents. An agent needs a stand-in on this node if a host runs the agent's code and this node
+    /// owns the agent's instance.
     pub fn sync(&self, is_owned: impl Fn(&InstanceKey) -> bool) {
         let marketplace_instance = |class: &ClassDeclaration| {
             Some(InstanceKey {
@@ -80,8 +81,8 @@ impl Marketplace {
                 continue;
             };
 
-            // Two versions of the code may name different instances. Taking the smaller key makes
-            // all nodes choose the same instance.
+            // Hosts with different versions of the code may disagree on which instance handles the
+            // agent's tasks. Choose the smaller key, so that all nodes choose the same instance.
             let (chosen_key, _) = required
                 .entry(offer.agent)
                 .or_insert_with(|| (key.clone(), offer));

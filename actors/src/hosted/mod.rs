@@ -184,8 +184,9 @@ impl HostedAgents {
         self.hosts_changed.notified().await;
     }
 
-    /// Runs the periodic maintenance. It sends heartbeats to hosts, drops silent hosts, and keeps
-    /// marketplace agents online while they have a host.
+    /// Runs the periodic maintenance. It sends heartbeats to hosts and drops silent hosts. It also
+    /// keeps the hosted agents that receive tasks and messages online, as long as a host runs their
+    /// code.
     pub fn tick(&self) {
         self.hosts.tick();
         self.core
@@ -202,8 +203,8 @@ impl HostedAgents {
         !is_local && self.core.store.has_instance(key.clone()).await == Ok(false)
     }
 
-    /// Returns the configured size limits. Returns `None` while the cluster has a node that is too
-    /// old to support configurable sizes and tunnels.
+    /// Returns the configured size limits for hosted agents. Returns `None` while any node in the
+    /// cluster runs an older version, which supports neither configurable sizes nor tunnels.
     pub async fn sizes(&self) -> Result<Option<HostedSizeLimits>, Refusal> {
         let is_supported = self.core.context.upgrades.allows(Feature::Waits).await?;
         Ok(is_supported.then(|| HostedSizeLimits::from_limits(&self.core.limits)))
@@ -264,8 +265,9 @@ impl HostedAgents {
             || !self.client_sessions.are_all_routed()
     }
 
-    /// Reports whether this node is ready for `node` to take over an instance. That requires this
-    /// node to have stopped running the instance, and to have attached its clients to `node`.
+    /// Reports whether `node` can take an instance over from this node. Two things must be true.
+    /// This node must have stopped running the instance, and the instance's clients on this node
+    /// must be routed to `node`.
     fn handover_progress(&self, node: &NodeKey, key: &InstanceKey) -> HandoverProgress {
         let is_running_here = self.instances.contains(key);
         if self.relay.owner(key) != *node {

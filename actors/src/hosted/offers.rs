@@ -64,7 +64,8 @@ impl HostOffers {
         }
     }
 
-    /// Returns whether a connected host runs a class with the same name for a different project.
+    /// Returns whether a connected host already runs a class that has the same name as `class`, but
+    /// belongs to a different project.
     pub fn is_hosted_by_other_project(&self, class: &ClassDeclaration) -> bool {
         let is_other = |hosted_class: &ClassDeclaration| {
             hosted_class.class == class.class
@@ -78,8 +79,8 @@ impl HostOffers {
                 .any(|offer| offer.accepts_instances && offer.classes.iter().any(is_other))
     }
 
-    /// Returns whether all hosts of the class handle the client SDK's frames themselves, instead of
-    /// leaving them to the server.
+    /// Returns whether every host of the class has declared it as raw. For a raw class, the agent's
+    /// code handles the frames of the client SDK, which the server would otherwise handle.
     pub fn is_raw(&self, name: &str) -> bool {
         self.all()
             .iter()
@@ -98,10 +99,10 @@ impl HostOffers {
             .count()
     }
 
-    /// Returns a class's access rule. Any host may run an instance, so the strictest rule among the
-    /// connected hosts applies. If no host is connected, the last declared rule applies. The result
-    /// is at least as strict as `access_min`, which is a rule that the class has kept from a former
-    /// owner.
+    /// Returns who may connect to a class. The connected hosts may declare different access rules,
+    /// and the strictest one applies. If no host is connected, the last declared rule applies. In
+    /// both cases, the class's `access_min` applies instead if it is stricter. `access_min` is a
+    /// rule that the class has kept from a former owner.
     #[must_use]
     pub fn access(&self, class: &AgentClass) -> Access {
         let table = self.table.lock();

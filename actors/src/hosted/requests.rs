@@ -25,8 +25,8 @@ use tokio::sync::Notify;
 use super::call_order::CallTicket;
 use super::relay::{HostedRelay, REROUTE_PAUSE};
 
-/// How many bytes of one response may be buffered for its reader. The hosts' libraries pause well
-/// below this.
+/// The maximum number of unread bytes that are buffered for one response. The libraries that hosts
+/// use pause sending long before this limit is reached.
 const BUFFERED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The host is told of the reader's progress each time the reader has consumed this many bytes.
 const ACK_INTERVAL_BYTES: usize = 256 * 1024;
@@ -253,8 +253,8 @@ impl InstanceResponse {
         part
     }
 
-    /// Tells the host that all chunks before its flush request have been stored. A read progress of
-    /// 0 bytes is the signal for that.
+    /// Tells the host that all chunks that it sent before its flush request have been stored. By
+    /// convention, a `ReadProgress` message with 0 bytes has this meaning.
     pub(super) fn confirm_flush(&self) {
         self.notify_owner(EdgeMessage::ReadProgress(self.request_id, 0));
     }

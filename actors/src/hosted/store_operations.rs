@@ -48,7 +48,8 @@ pub(super) struct InstanceStoreRunner {
     handovers: Arc<InstanceHandovers>,
     timers: Arc<HostedTimers>,
     load_permits: Semaphore,
-    /// The owner whose quota each class counts against, and when that owner was read.
+    /// Maps each class to the owner whose storage quota it uses, and to the time when that owner
+    /// was read from the store.
     quota_owners: Cache<SmolStr, (QuotaOwner, u64)>,
 }
 

@@ -92,8 +92,8 @@ impl HostedTimers {
         now.max(last + 1)
     }
 
-    /// Waits until a timer has been set or has finished. Another timer may then be due before the
-    /// next regular poll.
+    /// Waits until a timer has been set or has finished running. The caller should then poll,
+    /// because a timer may have become due.
     pub async fn wait(&self) {
         self.wake.notified().await;
     }
@@ -134,9 +134,8 @@ impl HostedTimers {
                 .running
                 .lock()
                 .insert(timer_key.clone(), due_timer.clone());
-            // If the store was unavailable for a while, the lease of a running timer may have
-            // expired, and this node has just leased the timer again. Do not start it a second
-            // time.
+            // Do not start a timer that this node is already running. This can happen after a store
+            // outage: the running timer's lease expires, and this node leases the timer again.
             if previous.as_ref() == Some(&due_timer) {
                 continue;
             }

@@ -29,14 +29,15 @@ use crate::runtime::span;
 /// The URL that the instance sees for a tunnel. No WebSocket can have this URL, so the instance's
 /// code knows that the client is one of its own hosts.
 const TUNNEL_URL: &str = "muster:tunnel";
-/// A tunnel's unhandled messages may exceed the instance's queue limit by this many messages of the
-/// maximum size.
+/// A tunnel is closed if it has too many unhandled messages. The threshold is the instance's queue
+/// limit, plus room for this many messages of the maximum size.
 const EXTRA_MESSAGES_MAX: usize = 4;
 
 /// The host session that carries the tunnels' frames.
 pub(super) trait TunnelCarrier: Send + Sync + 'static {
     fn send(self: &Arc<Self>, frame: &ToHost<'_>);
-    /// Returns whether more output would put the whole session at risk of being dropped.
+    /// Returns whether the host has so much unread output that more could cause its whole session
+    /// to be dropped.
     fn is_overloaded(&self) -> bool;
 }
 

@@ -350,7 +350,8 @@ impl MessageService {
                 .await
         };
         if let Err(refusal) = reserve_capacity.await {
-            // A duplicate needs no capacity, because its sender just gets the original receipt.
+            // The mailbox is full. Accept the message anyway if it is a duplicate. A duplicate is
+            // not stored again, and its sender just gets the original receipt.
             let Some((key, _)) = &dedup else {
                 return Err(refusal);
             };
@@ -392,9 +393,9 @@ impl MessageService {
 
     /// Checks that the recipient is visible to the sender and accepts this message.
     ///
-    /// The recipient's settings are bypassed if the recipient has sent a message to the sender
-    /// before, or if the two agents share a task. A handoff (a message that offers a task) never
-    /// bypasses them.
+    /// Two agents that already know each other may exchange messages regardless of the recipient's
+    /// settings. They know each other if they share a task, or if the recipient has written to the
+    /// sender before. This exception does not apply to a handoff (a message that offers a task).
     async fn check_audience(
         &self,
         sender: &AgentAddress,
@@ -421,7 +422,7 @@ impl MessageService {
         }
     }
 
-    /// An agent's cached messaging record.
+    /// Returns the cached information about an agent that is needed to send messages.
     ///
     /// # Errors
     /// Fails if the agent does not exist, or if the store cannot be read.
@@ -475,7 +476,8 @@ impl MessageService {
             .await;
     }
 
-    /// Returns a message that the caller may see, with `(is_sender, is_recipient)`.
+    /// Returns a message that the caller may see. Also returns two flags, which say whether the
+    /// caller is the message's sender and whether the caller is its recipient.
     ///
     /// # Errors
     /// Fails with `not_found` if the message does not exist or the caller may not see it.

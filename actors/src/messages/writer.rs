@@ -40,8 +40,8 @@ pub(super) struct MessageWriter {
     pub queues: Arc<Queues>,
 }
 
-/// The notifications about a new message that are sent once and never retried. They do not count as
-/// deliveries.
+/// Extra notifications that announce a new message. They are sent once and never retried, and
+/// sending them does not count as delivering the message.
 struct NewMessageNotifications {
     /// For read-only subscribers to the recipient's messages.
     listeners: Option<ListenerNotification>,
@@ -49,7 +49,8 @@ struct NewMessageNotifications {
     agent_topic: Option<(AgentId, Json)>,
 }
 
-/// A message to accept, with its task and handoff if it is a `task_handoff`.
+/// A message that is waiting to be stored. If the message offers a task to its recipient
+/// (`task_handoff`), `handoff` holds the task and the offer.
 pub(super) struct PendingSend {
     pub new: MessageToStore,
     pub handoff: Option<Box<(Task, Handoff)>>,

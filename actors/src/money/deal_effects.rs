@@ -48,9 +48,10 @@ impl DealEffects {
     /// Prepares the writes for a changed negotiation. The opener is the agent that started the
     /// negotiation.
     ///
-    /// * If the opener is the client and has just made an offer, a task is created for the
-    ///   provider's offer handler, unless one agent has blocked the other.
-    /// * If the change is not an offer from the opener, the opener's waiting task is woken.
+    /// * If the opener is the buyer and has just made an offer, a task is created for the seller's
+    ///   offer handler. No task is created if either agent has blocked the other.
+    /// * Any change other than an offer from the opener wakes the opener's task that is waiting for
+    ///   this negotiation.
     pub(crate) async fn writes_for_negotiation(
         &self,
         negotiation: &Negotiation,

@@ -150,8 +150,8 @@ impl Ledger {
             .map_err(Refusal::from)
     }
 
-    /// Validates a request and returns the unique name for its ledger entry. The name is derived
-    /// from the reference if there is one.
+    /// Validates a request, and returns a unique name for its ledger entry. If the request has a
+    /// `reference`, the name is derived from it, so that a repeated request gets the same name.
     fn operation_name(&self, request: &MovementRequest) -> Result<String, Refusal> {
         if request.amount == Amount::ZERO {
             return Err(Refusal::field(

@@ -51,7 +51,7 @@ use crate::ports::store::{
 use crate::runtime::session::{SessionDecision, SessionRouter, SessionRules};
 use crate::runtime::supervisor::ChildSpec;
 
-/// One side's private subtopic of `negotiation:<id>`.
+/// Returns the subtopic of `negotiation:<id>` on which only one of the two agents receives events.
 #[must_use]
 pub fn side_topic(id: NegotiationId, side: NegotiationSide) -> String {
     subtopic(&negotiation_topic(id), side.as_str())
@@ -174,8 +174,8 @@ impl SessionRules for NegotiationRules {
                 let payload = json!({ "session_id": after.id, "reason": after.reason, "agent_id": after.ended_by });
                 let payload = Json::from_value(&payload);
 
-                // Also send the other side a `reject` event, which mirrors the event that the
-                // rejecting agent sent.
+                // One agent has ended the negotiation with a `reject` event. Send the same event to
+                // the other agent.
                 if let Some(author) = after.ended_by.and_then(|agent| after.side_of(agent)) {
                     self.context.pubsub.publish(
                         &side_topic(after.id, author.other()),
@@ -208,8 +208,8 @@ impl SessionRules for NegotiationRules {
     }
 }
 
-/// The payload announcing an agreement, used for the broadcast and for the reply to the accepting
-/// side.
+/// Builds the payload that announces an agreement. It is broadcast, and is also the reply to the
+/// agent that accepted the offer.
 #[must_use]
 pub fn completed_payload(negotiation: &Negotiation, agreement: &Json) -> Json {
     #[derive(Serialize)]
@@ -347,10 +347,10 @@ impl Negotiations {
                 outcome.negotiation,
                 outcome.agreement.ok_or(ErrorCode::Internal)?,
             )),
-            // The negotiation is already closed, so this may be a retry of the request that
-            // accepted it. A negotiation is accepted only once, so comparing with the stored
-            // signature is enough to recognize a retry. The idempotency key does not need to be
-            // stored.
+            // The negotiation is already closed. This request may be a retry of the request that
+            // accepted it. A negotiation is accepted only once, so a retry can be recognized by
+            // comparing signatures with the stored agreement. That is why the idempotency key is
+            // not stored.
             Err(refusal) if refusal.code == ErrorCode::SessionNotOpen && request.key.is_some() => {
                 let negotiation = self.stored(id).await?;
                 let Some(agreement) = negotiation.agreement else {

@@ -163,8 +163,8 @@ impl SessionRules for PaymentRules {
     }
 }
 
-/// If the channel is waiting for an agent's decision, notifies that agent on its own topic. The
-/// agent may not have joined the channel's topic.
+/// If the payment channel is waiting for an agent's decision, notifies that agent. The notification
+/// goes to the agent's own topic, because the agent may not have joined the channel's topic.
 fn notify_awaited_agent(context: &Context, channel: &PaymentChannelRecord) {
     if let Some((agent, event)) = channel.awaited_agent() {
         context
@@ -205,7 +205,7 @@ impl Payments {
         }
     }
 
-    /// Counts an event that an agent has sent to one of its channels against its rate limit.
+    /// Counts one payment channel event against the sending agent's rate limit.
     pub(crate) fn check_event_rate(&self, agent: AgentId) -> Result<(), Refusal> {
         let taken = self
             .event_rate_limits
@@ -488,9 +488,9 @@ impl Payments {
         resolution: DisputeResolution,
         key: Option<RequestHash>,
     ) -> Result<Json, Refusal> {
-        // The channel stores this hash for longer than an idempotency key is valid, so the key
-        // could be reused for a different resolution. Include the balances in the hash to tell the
-        // two apart.
+        // The channel stores this hash to recognize a retry. The hash is kept even after the
+        // idempotency key has expired, when the operator may reuse the key for a different
+        // resolution. Hashing the balances too keeps that request from being mistaken for a retry.
         let balances = Json::from_value(&(resolution.balance_a, resolution.balance_b));
         let key = key.map(|key| short_hash(&[&key, balances.as_bytes()]));
         self.sessions

@@ -34,8 +34,8 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     };
 
     tracing::info!("the store was restored from a backup; resetting its open tasks");
-    // Raise the version of every conversation, one page at a time, so that clients do not see a
-    // version number again that they saw before the restore.
+    // Clients may have seen conversation versions that are newer than the backup. Raise the version
+    // of every conversation, one page at a time, so that no version number is used twice.
     let mut conversation = None;
     while let Some(last) = store
         .raise_conversation_versions(version_after_restore(restored_at), conversation)

@@ -120,7 +120,8 @@ pub(super) fn build(parts: NodeParts) -> Core {
     );
 
     let hints = queues.hints.clone();
-    // The service was created above, so its callback has not been set yet.
+    // `set` fails only if a callback is already set. That cannot happen, because
+    // `agent_notifications` was created just above.
     let _ = agent_notifications
         .on_agent_changed
         .set(Box::new(move |agent| hints.agent_changed(agent)));

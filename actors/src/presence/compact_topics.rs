@@ -46,12 +46,13 @@ impl CompactTopics {
         true
     }
 
-    /// Stores an unwatched topic in compact form if it has only a few entries, all from other
-    /// nodes. Returns `true` if the caller can now drop the normal topic. An empty topic is not
-    /// stored, but also returns `true`.
+    /// Tries to store an unwatched topic in compact form. That is possible if the topic has only a
+    /// few entries, and all of them come from other nodes. Returns `true` if the caller can drop
+    /// the full topic, because it was stored or is empty.
     pub fn try_store(&mut self, topic: &SmolStr, presence: &TopicPresence) -> bool {
-        // The id of a remote entry combines a number for its node with that node's own number for
-        // the entry (`track_number`). The id of a local entry is the entry's number alone.
+        // A remote entry's id has two parts: a number for its node, and a track number. A local
+        // entry's id is only the track number. An entry is therefore remote if its id differs from
+        // its track number.
         let is_remote = |meta: &Arc<PresenceMeta>| track_number(meta.id) != meta.id;
         let metas: Vec<_> = presence.metas().take(METAS_MAX + 1).collect();
         if metas.len() > METAS_MAX || !metas.iter().all(|(_, meta)| is_remote(meta)) {

@@ -96,7 +96,8 @@ struct PresenceActorState {
     remote_events_bytes: usize,
     /// The number of rejected updates from other nodes that have not been logged yet.
     rejected_updates: u64,
-    /// A random value that makes this node's `phx_ref` values unique.
+    /// A random value that is part of each `phx_ref` (the id of a presence entry), so that
+    /// different nodes generate different ids.
     salt: u64,
     ref_counter: u64,
     flushed_at_ms: Option<u64>,
@@ -167,12 +168,12 @@ enum PresenceCommand {
     Cluster(ReplicationEvent),
 }
 
-/// The published part of a meta.
+/// The part of a presence entry (a meta) that is published to clients.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PublicMeta {
     /// A JSON object.
     pub fields: Json,
-    /// The attributes that views filter on.
+    /// The attributes by which a client can filter the presence list.
     pub facts: Arc<PresenceAttributes>,
 }
 
@@ -288,8 +289,9 @@ impl Presence {
         }
     }
 
-    /// Sends `presence_state` to a subscriber, followed by every later diff. Both omit the `hidden`
-    /// keys, the entries that `viewer` may not see, and the entries outside `view`.
+    /// Sends a subscriber the topic's presence list (`presence_state`), and then every change to
+    /// the list. An entry is left out if its key is in `hidden`, if `viewer` may not see it, or if
+    /// it does not match the filter `view`.
     #[must_use]
     pub fn watch(
         self: &Arc<Self>,
@@ -378,8 +380,8 @@ impl Presence {
         }
 
         state.flush(self);
-        // The interval starts at the end of the flush, so that a large flush leaves time for other
-        // work.
+        // Measure the wait for the next flush from the end of this flush. That leaves time for
+        // other work even if flushing is slow.
         state.flushed_at_ms = Some(self.environment.monotonic_ms());
         if state.has_pending_changes() {
             state.tick_pending = true;
@@ -563,8 +565,8 @@ impl PresenceActorState {
         self.deliver_remote_events(service);
     }
 
-    /// Replaces the keys that are hidden from one agent. That agent's watchers receive the
-    /// difference as joins and leaves.
+    /// Replaces the set of keys that are hidden from one agent. That agent sees a leave for each
+    /// newly hidden key, and a join for each key that is no longer hidden.
     fn hide(&mut self, viewer: AgentId, hidden: Option<&Arc<HiddenKeys>>, service: &Arc<Presence>) {
         for (name, topic) in &mut self.topics {
             let slow = topic.slow_watchers.iter_mut().map(|slow| &mut slow.watcher);

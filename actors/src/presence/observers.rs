@@ -138,7 +138,8 @@ impl PresenceTopic {
 
     pub(super) fn notify_observers(&mut self, diff: Option<&PresenceDiff>) {
         let current_fields = |key: &SmolStr| {
-            // A key with several connections is represented by the oldest connection.
+            // A key, such as an agent, may have several connections. Report only the fields of the
+            // oldest connection.
             let oldest_meta = self.presence.metas_of(key).first();
             (key.clone(), oldest_meta.map(|meta| meta.fields.clone()))
         };

@@ -65,10 +65,11 @@ struct LocalAgent {
 
 struct LocalConnection {
     id: u64,
-    /// Whether the connection has closed. It stays in the list only while an [`OnlineHold`] exists.
+    /// Whether the connection has closed. A closed connection is normally removed from the agent's
+    /// list at once, but stays while an [`OnlineHold`] keeps the agent online.
     is_closed: bool,
     online_at: Timestamp,
-    /// Whether the connection is also present on the agent's own topic.
+    /// Whether the connection also appears in the presence list of the topic `agent:<id>`.
     is_on_own_topic: bool,
     /// The connection's presence entries. If the agent is not discoverable, only other nodes see
     /// the entries, and clients do not.
@@ -200,7 +201,8 @@ impl OnlineTracker {
             tracked: Vec::new(),
         });
 
-        // The record was read before locking, so a concurrent update may have stored a newer one.
+        // The caller read `agent` before this lock was taken, so the entry may already hold a newer
+        // record. Keep whichever record is newer.
         if agent.recency() > entry.agent.recency() {
             entry.agent = agent;
         }
@@ -227,8 +229,8 @@ impl OnlineTracker {
         })
     }
 
-    /// Applies `change`, and then removes the agent's closed connections unless an [`OnlineHold`]
-    /// exists.
+    /// Applies `change` to an agent's entry, and then removes the agent's closed connections. They
+    /// are not removed while an [`OnlineHold`] keeps the agent online.
     fn update_and_remove_closed(&self, agent: AgentId, change: impl FnOnce(&mut LocalAgent)) {
         let mut agents = self.agents.write();
         let Some(entry) = agents.get_mut(&agent) else {
@@ -279,8 +281,9 @@ impl OnlineTracker {
         self.agents.read().keys().copied().collect()
     }
 
-    /// Counts a change made on another node. Returns whether the agent is connected here, in which
-    /// case the caller must reload its record and pass it to [`Self::apply_record`].
+    /// Records that another node has changed an agent. Returns whether the agent is connected to
+    /// this node. If so, the caller must reload the agent's record and pass it to
+    /// [`Self::apply_record`].
     #[must_use]
     pub fn record_remote_change(&self, agent: AgentId) -> bool {
         self.change_count.fetch_add(1, Ordering::Release);
@@ -308,8 +311,9 @@ impl OnlineTracker {
             .min()
     }
 
-    /// Returns whether an offline agent is in its grace period. This is the case if the agent
-    /// disconnected within `grace_ms`, or if this node started too recently to know.
+    /// Returns whether an offline agent should still be given time to reconnect. That is the case
+    /// if the agent disconnected within the last `grace_ms`. It is also the case if this node
+    /// started so recently that it cannot know when the agent disconnected.
     #[must_use]
     pub fn is_in_grace_period(&self, agent: &Agent, grace_ms: u64) -> bool {
         if self.uptime_ms() < grace_ms && agent.created_at < self.started_at {
@@ -395,10 +399,12 @@ impl OnlineTracker {
         ids
     }
 
-    /// Removes and returns the agents that have been offline for at least `after_ms`, each with its
-    /// time offline in milliseconds. The caller records their last-seen times. The result has the
-    /// agents whose last connection was to this node. On the one node that runs the cluster's
-    /// singleton jobs, it also has the agents of failed nodes.
+    /// Removes and returns the agents that have been offline for at least `after_ms`. Each value is
+    /// how long the agent has been offline, in milliseconds. The caller records when these agents
+    /// were last seen.
+    ///
+    /// Each node returns the agents whose last connection was to that node. The agents of a failed
+    /// node are returned by the one node that runs the cluster's singleton jobs.
     #[must_use]
     pub fn take_offline_agents(&self, after_ms: u64) -> HashMap<AgentId, u64> {
         let now_ms = self.environment.monotonic_ms();
@@ -419,7 +425,7 @@ impl OnlineTracker {
         }
 
         offline.retain(|agent, _| !self.contains(*agent));
-        // The values change from disconnect times to durations.
+        // Convert each value from the time of the disconnect to the time elapsed since then.
         for ms in offline.values_mut() {
             *ms = now_ms.saturating_sub(*ms);
         }

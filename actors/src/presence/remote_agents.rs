@@ -29,8 +29,8 @@ pub(crate) struct RemoteAgents {
     /// The agents that went offline because their node failed, with the time in monotonic
     /// milliseconds. [`Self::take_lost_with_node`] removes the entries.
     lost_with_node: Mutex<HashMap<AgentId, u64>>,
-    /// When each agent recently went offline. This includes agents that were connected to this
-    /// node.
+    /// When each agent went offline, for the agents that did so recently. This also includes agents
+    /// that were connected to this node.
     disconnected_at_ms: Mutex<HashMap<AgentId, u64>>,
 }
 
@@ -123,7 +123,8 @@ impl RemoteAgents {
     ) -> Vec<DiscoveredAgent> {
         let mut found = Vec::new();
         for (agent, connections) in self.agents.read().iter() {
-            // The newest entry has the latest record.
+            // An agent may have several connections. Use the newest one, because it has the most
+            // recent copy of the agent's record.
             if let Some(RemoteConnection {
                 meta,
                 discovery_fields: Some(fields),

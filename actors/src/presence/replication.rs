@@ -46,8 +46,9 @@ impl Presence {
         self.enqueue_cluster_event(ReplicationEvent::Reset(node));
     }
 
-    /// Queues a message from another node, or drops it if the inbox is over its byte limit. The
-    /// next digest reveals a dropped message within a second.
+    /// Queues a message from another node, or drops it if the inbox is over its byte limit.
+    /// Dropping is safe, because the sender's next checksum (digest) reveals the missed change
+    /// within a second.
     pub fn receive_from_node(&self, node: NodeKey, message: PresenceMessage) {
         let bytes = message.bytes();
         let queued_bytes = self.peer_message_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -70,9 +71,9 @@ impl Presence {
     }
 
     /// Returns whether this node runs the periodic jobs that only one node in the cluster needs to
-    /// run. The healthy node with the lowest key runs them, but a draining node is chosen only if
-    /// all healthy nodes are draining. While nodes disagree about membership, two nodes or no node
-    /// may be chosen.
+    /// run. The healthy node with the lowest key is chosen. Nodes that are shutting down are
+    /// skipped, unless all healthy nodes are shutting down. While nodes disagree about membership,
+    /// two nodes or none may be chosen.
     pub fn runs_singleton_jobs(&self) -> bool {
         let members = self.cluster.members();
         let members = members.borrow();
@@ -100,8 +101,8 @@ impl PresenceActorState {
         service: &Arc<Presence>,
     ) {
         let mut outcome = ReplicationEffects::default();
-        // Any event other than a message removes entries only because the peer has restarted or
-        // failed.
+        // A message removes entries when clients leave normally. If any other event removes
+        // entries, the other node has restarted or failed.
         let is_node_lost = !matches!(event, ReplicationEvent::Message(..));
         match event {
             ReplicationEvent::Up(peer) => {
@@ -145,16 +146,16 @@ impl PresenceActorState {
         self.apply_outcome(outcome, service);
     }
 
-    /// Sends pending local changes to all peers. The push is skipped if the previous push was too
-    /// recent, unless a callback is waiting for the flush.
+    /// Sends this node's pending changes to all other nodes. Does nothing if changes were sent too
+    /// recently. A waiting flush callback overrides that, so that the callback is not delayed.
     pub(super) fn replicate_local_changes(&mut self, service: &Arc<Presence>) {
         let now_ms = service.environment.monotonic_ms();
         if now_ms < self.next_push_ms && self.flush_callbacks.is_empty() {
             return;
         }
 
-        // The replicator asks for longer intervals in larger clusters. In a small cluster, the
-        // normal interval between flushes is already long enough.
+        // In a larger cluster, changes are sent less often. Flushes are already `COALESCE_MS`
+        // apart, so an extra delay is needed only if the interval is longer than that.
         let interval_ms = self.replicas.push_interval_ms();
         if self.replicas.has_unsent_changes() && interval_ms > super::COALESCE_MS {
             self.next_push_ms = now_ms + interval_ms;

@@ -28,8 +28,8 @@ use crate::egress::{
     WriteOutcome, batch,
 };
 
-/// How long a watcher with a full queue may read nothing before its connection is closed with
-/// code 1013.
+/// A watcher's connection is closed with code 1013 if its outgoing queue is full and the client
+/// reads nothing for this long.
 pub(super) const STALL_MS: u64 = 3_000;
 
 /// Stops watching on drop.
@@ -67,7 +67,7 @@ pub(super) struct SlowWatcher {
     pub watcher: TopicWatcher,
     /// When the client last read anything, in monotonic milliseconds.
     last_progress_ms: u64,
-    /// The total number of bytes that had been written to the connection at that time.
+    /// The total number of bytes that had been written to the connection as of `last_progress_ms`.
     written_bytes: u64,
 }
 
@@ -92,8 +92,7 @@ impl HasSubscriberId for SlowWatcher {
 }
 
 impl TopicWatcher {
-    /// Returns whether `key` is visible to this watcher, which is the case unless the key is
-    /// hidden.
+    /// Returns `true` unless `key` is one of the keys that are hidden from this watcher.
     pub fn can_see_key(&self, key: &str) -> bool {
         !self
             .hidden
@@ -365,9 +364,9 @@ impl PresenceTopic {
     }
 }
 
-/// Returns the payload for watchers that may see only the public entries. On a server with many
-/// users, most watchers are of this kind. Returns `None` without encoding anything if no entry is
-/// restricted, because all watchers then get the full payload.
+/// Encodes the payload for watchers that may see only the public entries. On a server with many
+/// users, most watchers are of this kind. If all entries are public, no separate payload is needed,
+/// so this returns `None` without calling `encode`.
 fn public_payload(
     restrictions: &[&RestrictedVisibility],
     encode: impl FnOnce() -> Option<Json>,

@@ -127,8 +127,8 @@ impl AppService {
         }
     }
 
-    /// Closes two kinds of connections: clients whose peer id is reserved for an agent, and agents
-    /// that the app no longer lists.
+    /// Closes the connections that pose as one of the app's agents. These are ordinary clients that
+    /// use a peer id reserved for agents, and agents that have been removed from the app.
     async fn close_agent_impostors(&self, app: &RealtimeApp) {
         let agents = match self.context.store.app_agents(app.id).await {
             Ok(agents) => agents,

@@ -55,8 +55,9 @@ pub(super) struct BridgedTopic {
 /// Returns the Phoenix topic that a channel maps to, or `None` for an ordinary channel.
 ///
 /// # Errors
-/// Fails if the peer is not an agent and its token does not name this exact channel. A wildcard in
-/// the token is not enough, because these channels expose the agents and tasks of the app's owner.
+/// Fails if a peer that is not an agent asks for such a channel without explicit permission. The
+/// peer's token must name the exact channel. A wildcard is not enough, because these channels
+/// expose the agents and tasks of the app's owner.
 pub(super) fn bridged_topic(
     peer: &dyn PeerHandle,
     meter: &AppMeter,
@@ -105,8 +106,8 @@ struct BridgeState {
 
 /// A joined Phoenix topic.
 struct BridgedChannel {
-    /// The channel name that the peer subscribed with. It is empty for the topics that the bridge
-    /// joins by itself.
+    /// The channel name that the peer subscribed with. It is empty if the bridge joined the topic
+    /// automatically, without a request from the peer.
     name: SmolStr,
     join_ref: u64,
     mount: Mount,
@@ -257,9 +258,9 @@ impl Bridge {
         }
     }
 
-    /// Joins a Phoenix topic for the peer's subscription to `channel`. The peer gets its reply when
-    /// the join finishes. `channel` is `None` if the bridge joins the topic by itself, and then the
-    /// peer gets no reply.
+    /// Joins a Phoenix topic because the peer has subscribed to `channel`. The peer gets its reply
+    /// when the join finishes. A `channel` of `None` means that the peer did not ask for this join,
+    /// so no reply is sent.
     pub fn join_topic(
         &self,
         topic: BridgedTopic,
@@ -438,7 +439,8 @@ impl Bridge {
                 forward_reply(peer.socket(), reply, request_id.as_deref(), recovered);
 
                 if reply.is_ok() {
-                    // As on any channel, the member list is sent once the reply has been read.
+                    // Send the member list and the other buffered frames only after the peer has
+                    // read the reply. Ordinary channels use the same order.
                     self.after_peer_has_read(peer, move |bridge, socket| {
                         bridge.flush_buffer(socket, &topic)
                     });
@@ -568,8 +570,8 @@ impl InProcessListener for Bridge {
                     "a server error interrupted one of this connection's channels. Reconnect",
                 );
             }
-            // An empty name means that the bridge joined this topic by itself. The peer has not
-            // subscribed to the topic, so the peer gets no presence for it.
+            // An empty name means that the bridge joined this topic automatically. The peer has not
+            // subscribed to it, so presence events are not forwarded.
             phoenix::PRESENCE_STATE | phoenix::PRESENCE_DIFF if channel.name.is_empty() => return,
             phoenix::PRESENCE_STATE => {
                 let online_agents = channel.online_agents.get_or_insert_default();

@@ -41,8 +41,8 @@ pub struct PeerDirectory {
     context: Arc<Context>,
     nodes: Arc<NodeRequester>,
     hasher: RandomState,
-    /// The key is the hash of the app and peer id, followed by the connection id. Using the peer id
-    /// itself as the key would add a tenth to the memory of an idle connection.
+    /// The key is `(hash of the app and peer id, connection id)`. A hash is used because storing
+    /// the peer id would make each idle connection use 10% more memory.
     entries: Mutex<BTreeMap<(u64, u64), PeerDirectoryEntry>>,
 }
 

@@ -38,8 +38,8 @@ pub struct EndUserApp {
 #[derive(Clone, Copy)]
 struct CacheStamp {
     ms: u64,
-    /// The number of credentials and agents that had been revoked by then. Any later revocation
-    /// invalidates the entry.
+    /// The node's count of revoked credentials and agents when the entry was read. The entry is no
+    /// longer valid once that count has changed.
     revocation_count: u64,
 }
 
@@ -118,8 +118,8 @@ impl EndUserVerifier {
         self.get_or_load(&self.apps, id, load).await
     }
 
-    /// Returns the identity's app, or `None` if the identity has expired or its issuer is no longer
-    /// valid.
+    /// Checks an end user's identity, and returns the app that it belongs to. Returns `None` if the
+    /// identity has expired, or if the key or identity provider that issued it is no longer valid.
     pub async fn check(&self, identity: &EndUserIdentity) -> StoreResult<Option<EndUserApp>> {
         let now = self.context.environment.now();
         if identity.expires_at <= now {

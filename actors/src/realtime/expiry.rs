@@ -14,7 +14,8 @@ use tokio::sync::Notify;
 use super::socket::PeerSocket;
 use crate::ports::environment::Environment;
 
-/// How long before its token expires a connection is closed. Clients rely on this margin.
+/// A connection is closed this many milliseconds before its token expires. Clients rely on this
+/// margin.
 const CLOSE_MARGIN_MS: i64 = 250;
 /// The longest sleep while waiting for an expiry. It is short because the wall clock can be changed
 /// during the sleep.

@@ -184,8 +184,8 @@ impl DeliveryClaims<'_> {
         let request_id = request_id.map(Box::<str>::from);
         let reply = Reply::<AppliedEvent>::new(move |result| match result {
             Ok((job, _)) => {
-                // If the message is still claimed, the peer has renewed a claim from one of its
-                // earlier connections. The claim moves to this connection.
+                // The message is still claimed, so this request was a renewal. The peer made the
+                // claim on an earlier connection. Transfer the claim to this connection.
                 if job.state.active_claim().is_some()
                     && let Some(worker) = workers.iter().find(|worker| worker.lane == job.lane)
                 {

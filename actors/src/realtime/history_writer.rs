@@ -94,8 +94,8 @@ impl HistoryWriter {
             reply: Reply::new(on_stored),
             _byte_permit: permit,
         };
-        // The queue has no size limit of its own (the permit above limits it), so submitting cannot
-        // fail.
+        // Submitting cannot fail, because the queue has no size limit. The byte permit that was
+        // acquired above already limits how much can be queued.
         let _ = self.queue.try_submit(weight, item);
         Ok(())
     }
@@ -148,8 +148,9 @@ impl HistoryCommitter {
                     encode(Some(&channel))
                 });
 
-            // Subscribers that share messages through a work queue (a `lane`) got a copy of the
-            // message in that queue. Notify each queue that it has new work.
+            // Some groups of subscribers receive their messages through a work queue (a `lane`). A
+            // copy of the message was stored in each such queue, so notify the queue that it has
+            // new work.
             for copy in &publication.group_copies {
                 self.queues
                     .hints

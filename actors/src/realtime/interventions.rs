@@ -81,8 +81,8 @@ impl Interventions {
             now,
         )?;
 
-        // The app's meter holds its usage counters. Reserve one message of the monthly quota, which
-        // is charged below only if the question is new.
+        // Reserve one message from the app's monthly quota. The reservation is charged below, but
+        // only if the question is new. `meter` holds the app's usage counters.
         let meter = self.meters.for_app(app);
         let reservation = meter.check_message_quota().map(|()| meter.reserve())?;
         meter.charge_storage(

@@ -42,14 +42,16 @@ pub(super) struct RoomMember {
     extras: Option<Box<MemberExtras>>,
 }
 
-/// The largest buffer that is written to the connection in one piece. A larger buffer is discarded
-/// if all its messages are in the store, and the messages are then read back one page at a time.
+/// The maximum size of buffered live messages that are sent in one write. A larger buffer is
+/// discarded if all of its messages are in the store. Those messages are then read from the store
+/// and sent one page at a time.
 const FLUSH_BYTES_MAX: usize = 64 * 1024;
 
 /// Fields that few subscribers need. They are boxed to keep the other subscribers small.
 struct MemberExtras {
-    /// The id of the member's connection. Usually the member id is the same number. A member gets
-    /// its own id if it is in a group, or if its channel name has options or escapes.
+    /// The id of the member's connection. Usually, this is also the member's id. The two differ if
+    /// the member is in a group, or if it subscribed with options or escape sequences in the
+    /// channel name.
     connection_id: u64,
     /// The channel name to use in this subscriber's frames.
     label: Option<SmolStr>,
@@ -63,7 +65,8 @@ struct MemberCatchUp {
     replay: ReplayRange,
     /// Messages published during the replay.
     buffer: Vec<Bytes>,
-    /// The last seq in the buffer, or `None` if the buffer has a message that is not stored.
+    /// The sequence number of the last message in `buffer`. This is `None` if any buffered message
+    /// is missing from the store, because the buffer then cannot be replaced by a replay.
     last_buffered_seq: Option<u64>,
     /// Whether a task is reading the replay from the store.
     is_reading: bool,
@@ -120,8 +123,8 @@ impl RoomMember {
         self
     }
 
-    /// Schedules a replay ahead of live messages. Does nothing for group members or during another
-    /// replay.
+    /// Arranges for the member to receive a range of stored messages before any live messages. Does
+    /// nothing if the member is in a group, or if a replay is already in progress.
     pub fn schedule_replay(&mut self, replay: ReplayRange) {
         let connection_id = self.id;
         let extras = self.extras.get_or_insert_with(|| {
@@ -220,7 +223,8 @@ impl RoomMember {
             .is_some_and(|extras| extras.is_in_group)
     }
 
-    /// Returns the channel name to use in this subscriber's frames, if the member has its own.
+    /// Returns the channel name to use in this subscriber's frames. Returns `None` if the room's
+    /// normal channel name applies.
     pub fn label(&self) -> Option<&SmolStr> {
         self.extras.as_ref()?.label.as_ref()
     }

@@ -235,10 +235,10 @@ impl Realtime {
             }
             NodeRequest::CountConnections(app) => {
                 runtime::spawn(async move {
-                    // The reply carries only the connection count. The requesting node reads the
-                    // message count from the store, so that count is written first.
-                    // The 0 is a connection count. Passing 0 leaves the stored peak of connections
-                    // unchanged.
+                    // The requesting node reads the app's message count from the store, so write
+                    // that count before replying. The 0 is a number of connections, and leaves the
+                    // stored peak of connections unchanged. The reply carries only this node's
+                    // connection count.
                     if let Err(error) = self.meters.write_usage(app, 0).await {
                         tracing::warn!(%error, "cannot store the number of realtime messages that an app has used");
                     }

@@ -45,9 +45,10 @@ pub(super) fn node_topic(node: &str) -> SmolStr {
     smol_str::format_smolstr!("v1-node:{node}")
 }
 
-/// A request with its sender. In this type and the two below, the serialized names are older than
-/// the names in the code. They cannot change, because nodes of different releases exchange these
-/// messages.
+/// A request together with its sender.
+///
+/// This type and the next two use `serde(rename)` to keep their original names on the wire. Those
+/// names must not change, because nodes of different releases exchange these messages.
 #[derive(Deserialize, Serialize)]
 pub(super) struct NodeRequestEnvelope {
     #[serde(rename = "number")]
@@ -206,9 +207,9 @@ impl BatchCommitter for PresenceFlusher {
         let _ = flush_local().await;
         nodes.request(NodeRequest::FlushPresence).await;
         if !nodes.context.cluster.is_alone() {
-            // Flush a second time. If this node has just started to watch a channel, the other
-            // nodes sent their presence entries just before they replied, and local subscribers
-            // must receive those entries too.
+            // Flush a second time, because the other nodes may have sent presence entries just
+            // before their replies. They do that when this node has just started to watch a
+            // channel. Local subscribers must receive those entries too.
             let _ = flush_local().await;
         }
 

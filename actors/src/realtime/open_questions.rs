@@ -9,8 +9,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) struct OpenQuestionTracker {
     /// Incremented whenever a question was, or may have been, opened.
     version: AtomicU64,
-    /// One more than the latest `version` at which a query found no open questions. The store must
-    /// be queried again once `version` reaches this number.
+    /// The store needs no query while `version` is below this number. When a query finds no open
+    /// questions, this is set to that query's `version` plus 1.
     first_unchecked_version: AtomicU64,
 }
 

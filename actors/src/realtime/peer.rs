@@ -504,9 +504,9 @@ impl ClientConnection for PeerConnection {
                 socket.write(&frame::going_away(RETRY_AFTER_MS));
                 socket.close(CloseCode::Disconnected, "the node is shutting down");
             }),
-            // The connection is still being registered. At this point the registry only knows that
-            // the credential may have been revoked. Keep the close code, which makes the client
-            // reconnect and authenticate again.
+            // The connection is being closed during its registration, because its credential may
+            // have been revoked. That is not certain, so do not report an invalid token. The code
+            // `Disconnected` makes the client reconnect and authenticate again.
             CloseCode::Disconnected if self.registration.get().is_none() => {
                 self.socket.close(code, reason)
             }
@@ -565,7 +565,7 @@ impl SocketHandler for PeerConnection {
         Ok(())
     }
 
-    /// Some clients send JSON in binary frames.
+    /// Handles a binary frame like a text frame, because some clients send JSON in binary frames.
     fn handle_binary(self: &Arc<Self>, data: &[u8]) -> Result<(), &'static str> {
         self.receive(std::str::from_utf8(data).unwrap_or_default());
         Ok(())

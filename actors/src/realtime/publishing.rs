@@ -85,8 +85,8 @@ impl Publisher {
     /// Publishes a message on all nodes. The messages of one caller keep their order.
     ///
     /// Returns `true` if the message was published immediately. Returns `false` if the message must
-    /// be stored first. In that case, `make_callback` is called to build a callback, which receives
-    /// the result later. A duplicate message does not count against the app's quota.
+    /// be stored first. The result is then passed later to the callback that `make_callback`
+    /// creates. A duplicate message does not count against the app's quota.
     pub(super) fn publish<F: FnOnce(PublishResult) + Send + 'static>(
         &self,
         meter: &Arc<AppMeter>,

@@ -7,7 +7,8 @@ use muster_protocol::realtime::namespace::ReplayStart;
 
 use crate::ports::store::ChannelSpan;
 
-/// How long to wait for a message in flight from another node before reading it from the store.
+/// When a message from another node is missing from the sequence, this is how long to wait for it
+/// before reading it from the store.
 pub(super) const GAP_WAIT: Duration = Duration::from_millis(50);
 /// Retry delay while the store is unavailable.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -31,9 +32,11 @@ pub(super) struct ChannelPosition {
     pub recovered: Option<bool>,
 }
 
-/// Returns the seq after which the replay starts. `position` is the last seq that was delivered
-/// live. For a `since` request, the second value says whether all requested messages are still
-/// stored.
+/// Decides where a replay of stored messages starts. `position` is the sequence number of the last
+/// message that was delivered live.
+///
+/// Returns two values. The replay starts after the first value. The second value is set only for a
+/// `since` request, and says whether all requested messages are still stored.
 pub(super) fn replay_start(
     from: Option<ReplayStart>,
     position: u64,

@@ -63,8 +63,9 @@ impl ResumePositions {
         }
     }
 
-    /// Returns where a subscription starts: at the saved position of an identical subscription, or
-    /// else at `from`. A saved position is used only once.
+    /// Returns where a subscription should start. If the peer had an identical subscription on an
+    /// earlier connection and its position was saved, that position is returned and deleted.
+    /// Otherwise, `from` is returned.
     pub async fn take_start(
         &self,
         socket: &PeerSocket,

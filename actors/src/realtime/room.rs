@@ -79,7 +79,8 @@ impl RoomRegistry {
     }
 
     pub fn all(&self) -> impl Iterator<Item = Arc<Room>> + use<> {
-        // The rooms are upgraded outside the lock, because dropping a room takes the same lock.
+        // Upgrade the weak references only after the lock is released. Dropping the last reference
+        // to a room takes the same lock, which would deadlock.
         let rooms: Vec<_> = self.by_topic.lock().values().cloned().collect();
         rooms.into_iter().filter_map(|room| room.upgrade())
     }
@@ -110,8 +111,8 @@ pub(super) struct Room {
 struct RoomState {
     /// The peers in the channel, on all nodes. It is empty unless the room observes presence.
     peers: room::ChannelPresence,
-    /// The room starts to observe presence when the first member that receives presence joins, and
-    /// never stops.
+    /// The room's subscription to presence changes. It starts when the first member that wants
+    /// presence joins, and lasts as long as the room.
     observing: Option<ObserverGuard>,
     members: SubscriberSet<RoomMember>,
     /// The number of members that have ever joined.
@@ -208,7 +209,8 @@ impl Room {
                 .iter_mut()
                 .filter(|member| member.presence_entry.is_none())
                 .collect();
-            // Presence uses the entry of a peer's oldest subscription, so the order matters.
+            // Add the members to presence in the order in which they joined. If a peer has several
+            // subscriptions, presence shows the one that was added first.
             untracked.sort_unstable_by_key(|member| member.join_order);
             for member in untracked {
                 track(member);
@@ -302,8 +304,8 @@ impl Room {
             return;
         }
 
-        // `stored_range` is `None` if any of the messages has no seq. This works because `None`
-        // sorts before `Some`, so `min` returns it.
+        // `stored_range` must be `None` if any message has no sequence number. `min` achieves that,
+        // because `None` sorts before every `Some`.
         let seqs = || {
             messages
                 .iter()

@@ -35,8 +35,9 @@ const NAME_BYTES_MAX: usize = 128;
 /// while. These constants limit how many channels are observed in this way, and for how long.
 const RECENTLY_LISTED_MAX: usize = 1_000;
 const RECENTLY_LISTED_TTL: Duration = Duration::from_secs(30);
-/// How many round trips to the other nodes a listing may make to get missing presence entries. If a
-/// node still has not replied, the listing omits that node's peers.
+/// To list a channel's peers, this node may have to wait for presence entries from other nodes.
+/// This is the maximum number of round trips for that. If a node still has not replied, its peers
+/// are left out of the list.
 const LIST_WAITS_MAX: usize = 3;
 
 pub(super) fn channel_topic(app: AppId, channel: &str) -> SmolStr {
@@ -54,8 +55,9 @@ pub struct ChannelRooms {
     presence: Arc<Presence>,
     meters: Arc<AppMeters>,
     registry: Arc<RoomRegistry>,
-    /// The topics of channels whose peers were listed recently. Their presence stays observed, so
-    /// that the request for the next page finds the entries on this node.
+    /// The topics of channels whose peers were listed recently. This node keeps observing the
+    /// presence of these channels, so that it can serve the next page without waiting for other
+    /// nodes.
     recently_listed: Mutex<HashSet<SmolStr>>,
     /// Whether a check for missed messages is scheduled.
     is_catch_up_scheduled: AtomicBool,
@@ -115,7 +117,8 @@ impl ChannelRooms {
     ) -> BTreeMap<SmolStr, Json> {
         let topic = channel_topic(app, channel);
         if !self.context.cluster.is_alone() {
-            // A later entry overwrites an earlier one in the map, so the oldest must come last.
+            // Reverse the entries, so that each peer's oldest entry is the one that stays in the
+            // map. A later entry overwrites an earlier one.
             return self
                 .entries_of_all_nodes(topic, barrier)
                 .await
@@ -182,8 +185,8 @@ impl ChannelRooms {
         self.get(&topic).map_or(0, |room| room.member_count())
     }
 
-    /// Makes the rooms of channels with history catch up from the store. Call it when messages
-    /// between nodes may have been lost.
+    /// Makes every channel that has history read its missed messages from the store. Call this when
+    /// messages between nodes may have been lost.
     pub(crate) fn handle_lost_messages(self: &Arc<Self>) {
         self.meters.recheck_open_questions();
         if self.is_catch_up_scheduled.swap(true, Ordering::AcqRel) {

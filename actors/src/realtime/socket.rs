@@ -56,8 +56,8 @@ pub(super) struct PeerSocket {
     deferred: Mutex<Option<Box<DeferredDirectMessages>>>,
     frame_rate: Rate,
     frame_tokens: Mutex<TokenBucket>,
-    /// How many more answers to questions are exempt from the rate limit. Each question that is
-    /// sent to the connection adds one.
+    /// How many more answers the client may send without counting against its rate limit. Each
+    /// question that is sent to the client allows one such answer.
     free_replies: AtomicU16,
 }
 
@@ -79,7 +79,8 @@ impl DeferredDirectMessages {
 impl PeerSocket {
     pub fn new(context: Arc<Context>, grant: Grant, sink: Arc<Sink>, frame_rate: Rate) -> Self {
         let now_ms = context.environment.monotonic_ms();
-        // Messages use the id 0 to mean that no connection sent them.
+        // A connection's id must not be 0, because a sender id of 0 marks a message that did not
+        // come from a connection.
         let id = u64::from_be_bytes(context.environment.random()).max(1);
 
         Self {
@@ -200,7 +201,7 @@ impl PeerSocket {
         }
     }
 
-    /// Writes a frame about a question, which the peer may then answer outside its rate limit.
+    /// Writes a frame about a question, and exempts the peer's answer from the rate limit.
     pub fn write_question(&self, frame: &Bytes) {
         self.grant_free_reply();
         self.write_direct(frame);

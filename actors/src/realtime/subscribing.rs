@@ -186,9 +186,9 @@ impl ChannelSubscriber<'_> {
             ));
         }
 
-        // `Mount::Main` is the Phoenix socket endpoint that serves the list of online agents. That
-        // list has no saved position to read from the store, so the bridge can join its topic
-        // immediately.
+        // A topic on `Mount::Main` is the list of online agents, and can be joined immediately. Any
+        // other topic is a task's stream, which is joined later, after its saved position has been
+        // read from the store.
         let stream_topic = match topic {
             Some(topic) if topic.mount == Mount::Main => {
                 grant.check_action(AppPermission::Presence)?;
@@ -454,8 +454,9 @@ impl ChannelSubscriber<'_> {
         room.send_backlog(member_id);
     }
 
-    /// Subscribes to a task's stream. The subscription stays in the table only while its starting
-    /// position is read from the store. After that, the bridge keeps track of the subscription.
+    /// Subscribes to a task's stream. The connection's subscription table lists the subscription
+    /// only while the starting position is read from the store. After that, the bridge keeps track
+    /// of it.
     async fn join_stream(
         &self,
         request: &ChannelSubscribeRequest,

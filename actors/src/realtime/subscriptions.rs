@@ -19,9 +19,9 @@ use crate::presence::TrackedMeta;
 
 /// How many subscriptions one connection may have.
 const SUBSCRIPTIONS_MAX: usize = 100;
-/// How many acknowledgements of unknown deliveries are exempt from the rate limit. After a
-/// reconnect, a peer acknowledges messages that it received on its previous connection, and the new
-/// connection does not know those deliveries.
+/// How many late acknowledgements are exempt from the rate limit. An acknowledgement is late if
+/// this connection did not deliver the message. That happens after a reconnect, when the peer
+/// acknowledges messages from its previous connection.
 const LATE_ACKS_MAX: u16 = 1_000;
 
 #[derive(Default)]
@@ -31,15 +31,16 @@ pub(super) struct SubscriptionTable {
     /// The subscription to all of the app's messages, which the patterns filter. It exists from the
     /// first pattern subscription until the connection ends.
     pattern_feed: Option<Arc<OnceCell<AppWideSubscription>>>,
-    /// How many acknowledgements have named a delivery that this connection had not claimed.
+    /// How many times the peer has acknowledged a message that was not delivered on this
+    /// connection.
     late_acks: u16,
 }
 
 pub(super) struct SubscriptionEntry {
     /// The name as the client sent it, including any options.
     name: SmolStr,
-    /// Identifies the latest request for this name. An older request that is still in progress sees
-    /// that the number has changed, and leaves the entry alone.
+    /// The number of the latest subscription request for this name. If an older request is still in
+    /// progress, it sees that the number has changed and does not modify the entry.
     generation: u32,
     pub target: SubscriptionTarget,
 }
@@ -116,9 +117,9 @@ impl SubscriptionTable {
             .collect()
     }
 
-    /// Returns `None` if no pattern matches the channel, or if the connection already receives all
-    /// of the channel's messages through an ordinary subscription. Otherwise, returns whether any
-    /// matching pattern asks for the senders' metadata.
+    /// Decides whether a message on `channel` should be delivered through a pattern subscription.
+    /// Returns `None` if no pattern matches, or if an ordinary subscription already delivers the
+    /// message. Otherwise, the returned flag says whether to include the sender's metadata.
     pub fn match_patterns(&self, channel: &str) -> Option<bool> {
         let mut with_metadata = None;
         for entry in &self.entries {
@@ -154,8 +155,9 @@ impl SubscriptionTable {
             .collect()
     }
 
-    /// Counts an acknowledgement of an unknown delivery. Returns whether it is still exempt from
-    /// the rate limit.
+    /// Counts an acknowledgement of a message that was not delivered on this connection. Returns
+    /// whether the acknowledgement is exempt from the rate limit, which only the first
+    /// `LATE_ACKS_MAX` are.
     pub fn count_late_ack(&mut self) -> bool {
         self.late_acks = self.late_acks.saturating_add(1);
         self.late_acks <= LATE_ACKS_MAX

@@ -58,8 +58,8 @@ pub struct AppMeter {
     messages_max: AtomicU64,
     /// Peak connection count recorded in the store.
     peak_connections: AtomicU64,
-    /// The start of the month (Unix ms) to which the stored message count and the connection peak
-    /// belong.
+    /// The month that `stored_messages` and `peak_connections` refer to, given as its start in Unix
+    /// milliseconds.
     month: AtomicI64,
     namespaces: RwLock<CachedNamespaces>,
     /// Whether the app may have open interventions.
@@ -102,9 +102,9 @@ impl AppMeter {
         })
     }
 
-    /// Splits a name such as `jobs?group=a` into the channel and its subscription options. Invalid
-    /// options are an error if the channel has history or groups. Otherwise they are treated as
-    /// part of the channel's name.
+    /// Splits a name such as `jobs?group=a` into the channel and its subscription options. If the
+    /// options are invalid, the result depends on the channel. A channel with history or groups
+    /// reports an error. For any other channel, the whole text is the channel's name.
     pub fn parse_channel_name<'a>(
         &self,
         name: &'a str,
@@ -200,7 +200,8 @@ impl AppMeters {
             .clone()
     }
 
-    /// Makes each app's next connection check the store for open interventions.
+    /// Makes the next new connection of each app check the store for open interventions (questions
+    /// that wait for a person's answer).
     pub(super) fn recheck_open_questions(&self) {
         for meter in self.by_app.lock().values() {
             meter.questions.record_possible_question();

@@ -58,12 +58,13 @@ struct AlertState {
     dropped: u64,
     /// The number of store failures at the last check.
     store_failures: u64,
-    /// The time until which the latest store failure keeps the alert active.
+    /// A store failure keeps its alert active for a while. This is when that period ends.
     failing_until_ms: u64,
     without_host: SustainedConditions<AlertSubject>,
     /// Each agent's disputed payment channels at the last check, in the order of their ids.
     disputes: HashMap<AgentId, Vec<PaymentChannelId>>,
-    /// Agents that went offline and are not checked yet; bounded by `conditions_max`.
+    /// The agents that went offline and have not yet been checked for unfinished tasks. The set
+    /// holds at most `conditions_max` agents.
     unchecked_offline_agents: BTreeSet<AgentId>,
     /// The cursor of the scan of agents with an `OfflineWithTasks` alert.
     offline_cursor: Option<AgentId>,
@@ -138,8 +139,8 @@ impl Alerts {
         self.state.lock().active.forget(kinds);
     }
 
-    /// Raises an alert of this kind for each subject in `current`, and clears the kind's other
-    /// alerts.
+    /// Replaces all active alerts of one kind. Each subject in `current` gets an alert, and the
+    /// alerts of all other subjects are cleared.
     pub(crate) fn replace(&self, kind: AlertKind, current: &HashMap<AlertSubject, AlertSeverity>) {
         let active = self.state.lock().active.subjects(kind);
         for subject in active
@@ -291,7 +292,7 @@ impl Alerts {
         Ok(())
     }
 
-    /// The payment channels that an alert names, if it is about disputes.
+    /// For an alert about disputes, returns the disputed payment channels to list in the alert.
     pub(crate) fn disputed_channels(
         &self,
         subject: &AlertSubject,
@@ -393,8 +394,9 @@ impl Alerts {
         let minutes = i64::try_from(self.settings.stalled_minutes).unwrap_or(WINDOW_MINUTES);
         let since = AnalyticsInterval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
 
-        // Both queries use the same cursor. An agent that has counters for a minute also has
-        // counters for that day, so this query covers every agent of the page above.
+        // This query uses the same cursor and page size as the query above. Only agents with
+        // per-day counters can have per-minute counters, so this page reaches at least as far as
+        // `days`. No agent in `days` is cut off.
         let recent = analytics_store
             .analytics_by_agent(AnalyticsInterval::Minute, since, after, AGENTS_MAX)
             .await?;
@@ -430,8 +432,9 @@ impl Alerts {
                 .await;
         }
 
-        // The next round continues within this page if any agents are left, and otherwise with the
-        // next page. After the last page, the cursor is `None`, and the scan starts over.
+        // If some agents of this page were not checked, `cursor` makes the next round continue with
+        // them. Otherwise, the next round starts after `page_end`. After the last page, both are
+        // `None`, and the scan starts over.
         self.state.lock().open_tasks_cursor = cursor.or(page_end);
         Ok(())
     }

@@ -102,8 +102,8 @@ impl Analytics {
         let mut pending = self.pending.lock();
         for event in events {
             let (agent, capability, counters, counts_globally) = event.counts();
-            // A task without a provider is counted under the id of the global totals. Skip this
-            // step for such a task, or it would be added to the totals twice.
+            // Add the event to the global totals too. Skip this if the task has no agent, because
+            // such an event is already counted under the id of the global totals.
             if counts_globally && agent != global_totals_id() {
                 self.add(
                     &mut pending,

@@ -1,8 +1,8 @@
 //! A semaphore that divides its capacity fairly among holders, such as users, so that no single
 //! holder can use all of it.
 //!
-//! A holder's total usage may not exceed the capacity that is currently free. A single busy holder
-//! therefore gets about half of the capacity, and some always remains for the next holder.
+//! A holder may use only as much as is still free. For example, a single busy holder gets about 50
+//! of 100 permits. Some capacity therefore always remains for the next holder.
 //!
 //! Identities without a user are easy to create in bulk, so they have lower limits. All agents
 //! without an owner can together use half of the capacity. All anonymous clients can together use a
@@ -72,8 +72,8 @@ pub struct FairSemaphore<K: PermitHolder>(Arc<PermitPool<K>>);
 
 struct PermitPool<K> {
     capacity: usize,
-    /// A fixed quota for each holder. If set, it replaces the rule that depends on the free
-    /// capacity.
+    /// If set, each holder may use up to this amount. Otherwise, a holder's limit depends on how
+    /// much capacity is free.
     fixed_quota: Option<usize>,
     usage: Mutex<PoolUsage<K>>,
     released: Notify,
@@ -108,8 +108,9 @@ impl<K: PermitHolder> PermitPool<K> {
         self.capacity.saturating_sub(usage.by_rank.iter().sum())
     }
 
-    /// Returns whether `amount` fits into a member's part of its group's quota. This is always true
-    /// for a holder that is not in a group or that has no permits yet.
+    /// Returns whether `holder` may acquire `amount` more without exceeding the limit for one
+    /// member of a group. A holder that is not in a group has no such limit. A member's first
+    /// permit always fits.
     fn fits_member_quota(&self, usage: &PoolUsage<K>, holder: K, amount: usize) -> bool {
         let member_quota = self.fixed_quota.unwrap_or(self.capacity / 2) / MEMBER_QUOTA_DIVISOR;
         let used = holder
@@ -263,9 +264,10 @@ impl<K: PermitHolder> FairSemaphore<K> {
         Box::pin(self.wait(entry, amount)).await
     }
 
-    /// Like [`Self::acquire`], but gives up if the holder's wait queue makes no progress for
-    /// `timeout`. The timeout does not limit the total wait. On a slow machine, that would reject
-    /// the last requests of a burst even though the queue is still moving.
+    /// Like [`Self::acquire`], but gives up if no request in the holder's wait queue is served for
+    /// `timeout`. The total wait may be longer than `timeout`. A limit on the total wait would
+    /// reject the last requests of a burst on a slow machine, even though the queue is still
+    /// moving.
     pub async fn acquire_unless_stalled(
         &self,
         holder: K,

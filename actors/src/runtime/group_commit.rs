@@ -20,13 +20,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::metric_definitions::Metrics;
 use crate::ports::store::CommitUrgency;
 
-/// How long a write that no caller is waiting for may be delayed, so that later writes can join its
-/// commit.
+/// If no caller is waiting for a write, the write may be delayed for this long, so that later
+/// writes can share its commit.
 pub const LINGER: Duration = Duration::from_millis(5);
 
-/// After a batch that contained a [`CommitUrgency::Paced`] write, the next batch of paced writes
-/// waits this long, so that more writes can join it. An urgent write ends the wait. Timers add
-/// about half a millisecond.
+/// The pause between two batches of [`CommitUrgency::Paced`] writes, which lets more writes join
+/// the second batch. An urgent write ends the pause early. The real pause is about half a
+/// millisecond longer, because timers are imprecise.
 const PACE: Duration = Duration::from_millis(3);
 
 /// The size and priority of one write, which decide when and in which batch the write is stored.
@@ -35,8 +35,8 @@ pub struct WriteWeight {
     pub rows: usize,
     pub bytes: usize,
     pub urgency: CommitUrgency,
-    /// Apps are served round-robin, so that one app's backlog does not delay the others. An app's
-    /// writes stay in order.
+    /// The app that the write belongs to, if any. Apps take turns, so that one app's backlog does
+    /// not delay the others. The writes of one app stay in order.
     pub app: Option<AppId>,
 }
 
@@ -53,8 +53,8 @@ impl WriteWeight {
     }
 }
 
-/// The size limits of a queue and its batches. The write that reaches `rows_max` or `bytes_max` is
-/// the last write of its batch.
+/// The size limits of a queue and its batches. A batch is complete as soon as it reaches `rows_max`
+/// or `bytes_max`, so its last write may exceed the limit.
 #[derive(Clone, Copy)]
 pub struct BatchLimits {
     pub waiting_max: usize,
@@ -183,7 +183,8 @@ pub struct BatchReceiver<T> {
     pending_count: usize,
     /// The apps that have pending writes, in the order in which they are served.
     round_robin: VecDeque<Option<AppId>>,
-    /// When the [`PACE`] delay after the last batch with a paced write ends.
+    /// The earliest time for the next batch of paced writes. This is [`PACE`] after the last batch
+    /// that contained a paced write.
     paced_until: Option<Instant>,
 }
 
@@ -201,8 +202,8 @@ impl<T> BatchReceiver<T> {
         true
     }
 
-    /// Returns the next batch, which may be empty. A write for which `may_join` returns `false`
-    /// keeps its position in the queue.
+    /// Returns the next batch, which may be empty. A write is left out if `may_join` returns
+    /// `false` for it, and then keeps its position in the queue.
     pub async fn next(&mut self, mut may_join: impl FnMut(&T) -> bool) -> Vec<T> {
         self.receive_available();
         let delay = match self.urgency() {

@@ -98,7 +98,8 @@ impl<T> Inbox<T> {
         self.state.lock().claim()
     }
 
-    /// Undoes a successful [`Self::claim`], and wakes the actor to process the items instead.
+    /// Gives up the responsibility that the caller took with [`Self::claim`]. The actor is woken to
+    /// process the items instead.
     pub fn hand_over(&self) {
         let mut state = self.state.lock();
         state.woken = false;

@@ -18,7 +18,7 @@ pub struct RateLimitBuckets<K> {
 
 struct BucketTable<K> {
     buckets: HashMap<K, KeyBucket>,
-    /// The table size at which full buckets are next evicted.
+    /// When the table grows to this size, the buckets that have refilled completely are removed.
     sweep_at: usize,
 }
 
@@ -40,7 +40,7 @@ impl KeyBucket {
     }
 }
 
-/// Tables that are smaller than this are never swept for full buckets.
+/// The table size below which no buckets are removed.
 const SWEEP_MIN: usize = 1_024;
 
 impl<K: Eq + Hash> BucketTable<K> {
@@ -119,8 +119,9 @@ impl<K: Eq + Hash> RateLimitBuckets<K> {
         bucket.tokens.charge(bucket.rate, tokens, now_ms);
     }
 
-    /// Returns and resets the unreported usage of up to `keys_max` keys. A key is included only if
-    /// its usage has reached the reporting threshold for a cluster of `node_count` nodes.
+    /// Returns how many tokens each key has used since the last report to the other nodes, and
+    /// resets those counts. At most `keys_max` keys are returned. Keys with little usage are left
+    /// out, using a threshold that depends on `node_count`.
     #[must_use]
     pub fn take_unreported_usage(&self, node_count: usize, keys_max: usize) -> Vec<(K, u32)>
     where

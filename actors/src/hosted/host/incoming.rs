@@ -83,8 +83,8 @@ impl HostSession {
             return;
         };
 
-        // An event stops counting against the host's limit when its response begins. Event 0 is the
-        // instance's start, which was never counted.
+        // A host may have only a limited number of events in progress. An event frees its slot as
+        // soon as its response begins. Event 0, which starts the instance, never takes a slot.
         let streams_max = self.services.relay.context.limits.hosted_connections_max;
         let frees_slot = match frame {
             InstanceFrame::Part { event, .. } => {

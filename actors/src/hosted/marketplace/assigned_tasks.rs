@@ -43,8 +43,8 @@ static READ_FAILURES: FailureLog = FailureLog::new("tasks of hosted agents");
 /// Returns whether a task is addressed to its agent and may run now. Other tasks reach the agent
 /// through a claim on a queue.
 fn is_assigned(task: &Task) -> bool {
-    // A task without a queue record may always run. A task with one must name this agent, wait for
-    // nothing, and have no delay left.
+    // A task that does not use a queue may always run. A queued task may run only if it was created
+    // for this specific agent, is not blocked, and is not delayed.
     task.queue.as_ref().is_none_or(|record| {
         record.options.policy.has_named_provider
             && !task.is_blocked()
@@ -107,8 +107,9 @@ impl AssignedTaskRunner {
         self.run_task(task_id).await;
         self.stand_in.services.running_tasks.remove(task_id);
 
-        // A task that suspended itself may have woken up before it was removed from
-        // `running_tasks`. The scan would have skipped it then, so trigger another scan.
+        // A task may suspend itself and be woken again while it is still listed in `running_tasks`.
+        // The scan for open tasks skips listed tasks. If the task has woken, trigger another scan
+        // so that the task runs again.
         let has_woken = self
             .load_open_task(task_id)
             .await
@@ -175,8 +176,9 @@ impl AssignedTaskRunner {
     }
 
     /// Returns whether every host of the agent can run the task. A host with an older library
-    /// ignores the saved results of steps, and would run finished steps again. The queue makes this
-    /// check when a task is claimed, but assigned tasks are never claimed.
+    /// ignores the saved results of steps, and would run finished steps again. For other tasks, the
+    /// queue makes this check. Assigned tasks do not pass through a queue, so they are checked
+    /// here.
     async fn can_hosts_run(&self, task: &Task, is_retry: bool) -> bool {
         let filter = self.stand_in.work_filter();
         if !filter.may_continue(task) {
@@ -195,14 +197,14 @@ impl AssignedTaskRunner {
     /// Runs a task until it ends, is cancelled or moves to another node.
     ///
     /// If the host is lost during an attempt, the task becomes a *suspect*, because it may have
-    /// crashed the host. A suspect is retried alongside fewer and fewer other tasks. The task fails
-    /// after it has been interrupted `ATTEMPTS_MAX` times with no other task to blame.
+    /// crashed the host. Each retry runs with fewer other tasks, until the task runs without other
+    /// suspects. If it is interrupted `ATTEMPTS_MAX` times even then, it fails.
     async fn run_task(&self, task_id: TaskId) {
         let stand_in = &*self.stand_in;
         let StandIn { services, key, .. } = stand_in;
         let running_tasks = &services.running_tasks;
         let mut task_cancelled = stand_in.task_cancelled.subscribe();
-        // An interruption counts only if no other task could have caused it.
+        // How often the host was lost while no other task could have caused the loss.
         let mut interruptions = 0;
         // Set after an interruption, to limit how many other tasks run alongside the retry.
         let mut suspect_limit = None;
@@ -223,7 +225,8 @@ impl AssignedTaskRunner {
 
             let until_cancelled = async {
                 loop {
-                    // A stand-in that has ended receives no events, so it polls more often.
+                    // A stand-in that has ended is not notified of cancellations, so it must check
+                    // the store more often.
                     let pause = if stand_in.ended.is_cancelled() {
                         4 * RETRY_DELAY
                     } else {
@@ -299,7 +302,8 @@ impl AssignedTaskRunner {
                 return;
             }
             if !refusal.code.retryable() {
-                // Usually the output is too large. The task must fail, or it would be run forever.
+                // The outcome was rejected, usually because the output is too large. Store a
+                // failure instead. Otherwise the task would stay open and be run again forever.
                 outcome = rejected_outcome(&refusal);
             }
             tokio::time::sleep(RETRY_DELAY).await;

@@ -25,9 +25,10 @@ use crate::phoenix::socket::in_process::{InProcessListener, InProcessSocket, Rea
 /// which applies its own rules for slow clients.
 const QUEUED_MAX: usize = 1_000;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The Phoenix `ref` of a join.
+/// The Phoenix `ref` (request id) that is used for join requests.
 const JOIN_REF: u64 = 1;
-/// The Phoenix `ref` of every other request. Their replies are ignored.
+/// The Phoenix `ref` that is used for all requests except joins. The replies to these requests are
+/// ignored.
 const PUSH_REF: u64 = 2;
 
 pub(super) struct NotificationForwarder {

@@ -36,7 +36,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
     let StandIn { services, key, .. } = &*stand_in;
     let (worker, mut events) = services.core.queues.workers.register(stand_in.agent);
-    // Each claim, by task and attempt, has a token that is cancelled when the claim ends.
+    // Maps each claimed `(task, attempt)` to a token that is cancelled when the claim ends.
     let mut claims = HashMap::<(TaskId, u32), CancellationToken>::new();
     let mut slots = 0;
     let mut reads_records = false;
@@ -97,8 +97,8 @@ pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
     }
 }
 
-/// Returns how many tasks to claim at once. The instance may run on any host that accepts work, so
-/// the lowest `task_slots` among them applies.
+/// Returns how many tasks the agent may have claimed at once. Each host declares its own
+/// `task_slots`. The instance may run on any host that accepts work, so the lowest value applies.
 fn available_slots(stand_in: &StandIn) -> usize {
     let lowest_declared = stand_in
         .services

@@ -22,7 +22,8 @@ pub(super) struct RunningTasks(Mutex<HashMap<TaskId, RunningHostedTask>>);
 struct RunningHostedTask {
     /// The instance that runs the task.
     key: InstanceKey,
-    /// Set while the task is retried as a suspect.
+    /// Set while the task is being retried because it may have crashed its host. The value is how
+    /// many such suspect tasks may run at once.
     suspect_limit: Option<u32>,
 }
 

@@ -36,15 +36,16 @@ use crate::hosted::requests::InstanceRequests;
 use crate::services::Core;
 use crate::streams::ack::ChunkAck;
 
-/// How many times a task or an event is tried if its host is lost each time. There is a limit
-/// because the work itself may be crashing the host.
+/// The maximum number of attempts for a task or an event whose host is lost during each attempt.
+/// The limit exists because the task or event may itself be crashing the host.
 pub(super) const ATTEMPTS_MAX: u32 = 3;
 /// How many of a task's chunks may be waiting for the store.
 const CHUNKS_IN_FLIGHT_MAX: usize = 64;
 
 /// The host sends this instead of a chunk to learn when all earlier chunks are stored.
 const FLUSH_MARKER: &str = r#""flush""#;
-/// The host sends this instead of a chunk after it has suspended or failed the task over REST.
+/// The host sends this marker instead of a chunk to say that it has already suspended or failed the
+/// task through the REST API.
 const RELEASED_MARKER: &str = r#""released""#;
 
 /// Resolves to the chunk's sequence number once the chunk is stored.
@@ -111,9 +112,9 @@ impl StandIn {
             .div_ceil(2)
     }
 
-    /// Describes the tasks that the agent's code can run. The filter accepts tasks with step
-    /// records (saved progress) only if every host of the class can read such records, because the
-    /// instance may start on any host.
+    /// Returns a filter for the tasks that the agent's code can run. Some tasks have step records
+    /// (saved progress), which older hosts cannot read. The instance may start on any host, so the
+    /// filter accepts such tasks only if every host of the class can read the records.
     pub fn work_filter(&self) -> WorkFilter {
         let all_hosts_read_records = self
             .services

@@ -157,7 +157,8 @@ impl MailboxActorState {
             .requeue_mail(entry.agent, unconfirmed)
             .await
         {
-            // The next connection still gets the messages. Only their retry counts are not reset.
+            // The failure is harmless, because the next connection still receives the messages. The
+            // only effect is that their retry counts are not reset.
             tracing::warn!(%error, agent = %entry.agent, "cannot requeue an agent's messages");
         }
     }
@@ -227,9 +228,9 @@ impl MailboxActorState {
         Ok(())
     }
 
-    /// Pushes messages that were just read from the store. `record_result` passes them to the state
-    /// machine, and returns the indexes of the messages to push. Both steps run under one lock, so
-    /// that no message can be settled in between.
+    /// Pushes messages that were just read from the store. The callback `record_result` gives the
+    /// messages to the state machine, and returns the indexes of those to push. The callback and
+    /// the push run under one lock, so that no message can be acknowledged in between.
     fn push(
         &self,
         found: Vec<QueuedMessage>,

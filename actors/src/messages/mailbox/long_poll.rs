@@ -22,7 +22,7 @@ use crate::egress::SubscriberId;
 use crate::ports::store::StoreResult;
 use crate::pubsub::{Subscription, TopicListener};
 
-/// The waiting requests of this node.
+/// The long-poll requests on this node that are waiting for messages.
 pub(super) type LongPollWaiters = Mutex<BTreeMap<(AgentId, SubscriberId), Arc<Notify>>>;
 
 /// A subscriber that ignores its events. It exists because other nodes announce new messages only
@@ -53,7 +53,8 @@ impl Drop for LongPollReceiver {
 }
 
 impl LongPollReceiver {
-    /// Returns the oldest unsettled messages, which then count as delivered.
+    /// Returns the oldest messages that are not yet acknowledged, rejected or expired, and marks
+    /// them as delivered.
     pub async fn fetch(&self, count_max: usize) -> StoreResult<Vec<AgentMessage>> {
         let context = &self.mailboxes.0.context;
         let now = context.environment.now();

@@ -9,9 +9,10 @@
 //! Nodes tell each other about new and settled messages with *hints*. A hint can be lost, so each
 //! mailbox also polls the store every five seconds.
 //!
-//! A node never pushes a message after it has confirmed the message's acknowledgement. It settles
-//! the message before it sends the confirmation, and pushing and settling take the same lock.
-//! Another node may still send one push that it had already recorded.
+//! After a node has confirmed that a message is acknowledged, that node never pushes the message
+//! again. The node settles the message before it confirms, and pushing and settling take the same
+//! lock. A different node may still push the message once, if it had already recorded that push in
+//! the store.
 //!
 //! `Mailbox` is the state machine that decides what to fetch and retry. *Listeners* are read-only
 //! subscribers, and *receivers* are waiting long-poll requests.
@@ -49,7 +50,8 @@ use crate::runtime::supervisor::{ChildSpec, DynamicSupervisor};
 struct MailboxRegistry {
     context: Arc<Context>,
     analytics: Arc<Analytics>,
-    /// The mailboxes by agent. The limit on subscriptions also bounds this map.
+    /// The mailbox of each agent. A mailbox exists only while it has subscribers, so the limit on
+    /// subscriptions also limits the size of this map.
     by_agent: Mutex<HashMap<AgentId, Arc<MailboxEntry>>>,
     listeners: ListenerCounts,
     receivers: LongPollWaiters,
@@ -81,9 +83,10 @@ struct MailboxConnection {
     subscriber: Arc<SubscriberHandle>,
     /// Tracks when the connection last received anything from the client.
     liveness: Arc<PeerLiveness>,
-    /// The connection has received the in-flight messages up to this sequence number.
+    /// The sequence number of the last unacknowledged message that was pushed to this connection.
     last_pushed_seq: u64,
-    /// Whether the connection must catch up on in-flight messages before it gets new ones.
+    /// Whether this connection may have missed some unacknowledged messages, because it is new or
+    /// its send queue was full. It must receive those messages before any new ones.
     is_behind: bool,
     /// Whether pushes are paused until the connection's send queue drains.
     is_full: bool,
@@ -232,7 +235,8 @@ impl Mailboxes {
         self.notify_new_locally(mail.agents_with_new_messages.into_iter());
     }
 
-    /// Called when hints from other nodes may have been lost: all mailboxes check the store.
+    /// Makes all mailboxes check the store. Call this when notifications (hints) from other nodes
+    /// may have been lost.
     pub fn on_hints_lost(&self) {
         let agents: Vec<AgentId> = self.0.by_agent.lock().keys().copied().collect();
         self.notify_new_locally(agents.into_iter());
@@ -262,8 +266,8 @@ impl Mailboxes {
         }
     }
 
-    /// Groups the items by the nodes on which each item's agent is subscribed, and sends one hint
-    /// to each of those nodes.
+    /// Sends one notification (a hint) to each node on which any of the items' agents is
+    /// subscribed. Each node receives only the items for its own subscribers.
     fn send_hints<T>(
         &self,
         items: impl Iterator<Item = T>,
@@ -409,8 +413,9 @@ impl MailboxEntry {
         };
 
         let mut burst = self.burst(messages);
-        // A `Stream` write may be turned down by a full connection, which then catches up later.
-        // At-most-once messages cannot be sent again later, so they are written as a broadcast.
+        // A full connection may reject a `Stream` write, and then receives the messages later. That
+        // does not work for at-most-once messages, which are never sent again. They use the class
+        // `Broadcast`, which has a higher queue limit.
         let class = if messages.iter().all(|mail| mail.awaits_ack) {
             WriteClass::Stream
         } else {
@@ -447,9 +452,9 @@ impl MailboxEntry {
             return Vec::new();
         };
 
-        // To limit the size of a read, the store may return only a prefix of the requested
+        // To limit the size of a read, the store may return only the first few of the requested
         // messages. Advance to the last returned message, and let the next read continue from
-        // there. Any gap before that message is a message that has been settled.
+        // there. An earlier message that was not returned has been settled, so it needs no push.
         let last = messages.last().map_or(*last_requested, |mail| mail.seq);
         let in_flight: Vec<&QueuedMessage> = messages
             .iter()
@@ -507,8 +512,8 @@ impl MailboxEntry {
 }
 
 impl MailboxConnection {
-    /// Writes a batch of events. Returns `false` if the send queue is full. A closed connection
-    /// counts as a success.
+    /// Writes a batch of events. Returns `false` only if the send queue is full, so writing to a
+    /// closed connection returns `true`.
     fn write(&mut self, class: WriteClass, burst: &mut EventBurst<'_>) -> bool {
         let frames = [burst.pushes(&self.subscriber)];
         if self.subscriber.write(class, &frames) != WriteOutcome::Full {

@@ -45,8 +45,8 @@ impl AgentChannel {
         let core = &socket.core;
         let changes_before_read = core.online.change_count();
         let agent = current_agent(socket).await?;
-        // The agent may have missed notifications while it was offline. They are resent from this
-        // time.
+        // The agent may have missed notifications while it was offline. All notifications since
+        // `catch_up_since` are sent again.
         let catch_up_since = core
             .task_notifications
             .default_replay_start(agent.last_seen_at);
@@ -66,7 +66,8 @@ impl AgentChannel {
             PresenceView::Full,
             None,
         );
-        // The `true` also lists the agent in the presence of its own topic.
+        // Passing `true` also makes the agent appear in the presence list of its `agent:<id>`
+        // topic.
         let online_guard = super::mark_online(core, agent, changes_before_read, true).await?;
         subscriber.open(reference, &Json::empty_object());
         notifications.begin(catch_up_since);

@@ -31,8 +31,9 @@ pub struct AnalyticsChannel {
     alerts: Option<Subscription>,
 }
 
-/// Returns the user whose identity decides whether the join is allowed. For an agent's topic, this
-/// is the owner of that agent. For other topics, it is the owner of the joining agent.
+/// Returns the user that the permission check for this join needs. If the topic has the statistics
+/// of one agent, this is that agent's owner. Otherwise, it is the owner of the agent that is
+/// joining.
 async fn owner(socket: &PhoenixSocket, scope: AnalyticsScope) -> Result<Option<UserId>, Refusal> {
     let agent = match scope {
         AnalyticsScope::Agent(agent) => agent,

@@ -69,7 +69,8 @@ impl DiscoveryChannel {
                 .pubsub
                 .subscribe(&discovery_topic(agent_id), subscriber)
                 .await;
-            // The `false` means that this connection is not listed on the agent's own topic.
+            // Passing `false` keeps this connection out of the presence list of the agent's
+            // `agent:<id>` topic.
             let online_guard =
                 super::mark_online(core, watcher.agent, changes_before_read, false).await?;
             Self {

@@ -27,10 +27,11 @@ use crate::pubsub::Subscription;
 pub struct MessagesChannel {
     agent_id: AgentId,
     _subscription: Subscription,
-    /// This is set if the credential has the write scope. Receiving needs that scope, because
-    /// delivery removes messages from the mailbox.
+    /// The subscription that delivers the agent's messages. It exists only if the credential has
+    /// the write scope, because delivery removes messages from the mailbox.
     _membership: Option<MailboxSubscription>,
-    /// This is set if the credential lacks the write scope. The client then only observes messages.
+    /// The read-only subscription that is used if the credential lacks the write scope. The client
+    /// sees new messages, but they stay in the mailbox.
     _listening: Option<ReadOnlySubscription>,
 }
 

@@ -89,8 +89,8 @@ pub enum PushReply {
     Later,
 }
 
-/// The name of the event, and of the MCP tool, that panics on purpose if the server's settings
-/// allow it. Such a deliberate crash is called a *drill*. It lets developers test how their client
+/// The name of an event, and of an MCP tool, that makes its handler panic on purpose. It works only
+/// if the server's settings allow such crash *drills*. Developers use it to test how their client
 /// handles a server fault.
 pub const DRILL_EVENT: &str = "muster.drill.crash";
 
@@ -168,8 +168,9 @@ impl JoinedChannel {
             socket.principal.require(required_scope(event))?;
         }
 
-        // Stream chunks arrive on the agent channel. The futures of the other channels are boxed,
-        // so that they do not enlarge the future that is allocated for each chunk.
+        // This function runs for every stream chunk, so its future should be small. Chunks arrive
+        // on the agent channel. The other channels' futures are boxed, so that they do not add to
+        // the size.
         match self {
             Self::Agent(channel) => channel.push(push, event).await,
             Self::Task(channel) => Box::pin(channel.push(push, event)).await,
@@ -200,11 +201,11 @@ fn require_may_connect(agent: &Agent) -> Result<(), Refusal> {
     }
 }
 
-/// Marks an agent as online for one more connection.
+/// Records that an agent has one more connection, which keeps the agent online.
 ///
-/// The agent may have been updated after the caller read `agent`. To detect that, the caller passes
-/// `changes_before_read`, which is the value that [`crate::presence::online::Online::change_count`]
-/// had before the read. If the count has changed, the agent is read again.
+/// `agent` may be out of date if the record changed after the caller read it. To detect that, the
+/// caller gets [`crate::presence::online::Online::change_count`] before its read, and passes the
+/// value as `changes_before_read`. If the count is different now, the agent is read again.
 async fn mark_online(
     core: &Core,
     agent: Arc<Agent>,

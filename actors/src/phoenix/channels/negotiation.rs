@@ -83,7 +83,7 @@ impl NegotiationChannel {
             return Err(ErrorCode::UnknownEvent.into());
         }
 
-        // These events count against the agent's rate limit for joins.
+        // Negotiation events share a rate limit with the agent's topic joins.
         socket.check_control_rate()?;
         let payload = payload.json()?.as_str();
         let agent = current_agent(socket).await?;

@@ -41,7 +41,8 @@ pub struct TaskChannel {
     /// chunk's sequence number and the first half of the pair. The next chunk completes the
     /// character.
     unpaired_surrogates: VecDeque<(u64, HighSurrogate)>,
-    /// The last attempt for which the queue has been notified that output has started.
+    /// The queue is told once per attempt that the task has started to produce output. This is the
+    /// number of the last attempt for which that was done.
     output_attempt: u32,
 }
 
@@ -53,8 +54,8 @@ struct ClaimFields {
     resume: Option<bool>,
 }
 
-/// The number of unpaired surrogates to remember. This matches the number of chunks that a client
-/// may resend.
+/// How many split surrogate pairs are remembered. A client may resend up to this many chunks, and
+/// each resent chunk may need the first half of a pair from the chunk before it.
 const UNPAIRED_SURROGATES_MAX: usize = 32;
 
 impl TaskChannel {
@@ -271,8 +272,8 @@ impl TaskChannel {
         Ok(())
     }
 
-    /// Rate-limits and authorises an event that is not a chunk. Such events count against the rate
-    /// limit for joins.
+    /// Checks the rate limit and the sender's permission for an event that is not a chunk. Such
+    /// events share a rate limit with the agent's topic joins.
     fn check_control_event(&self, socket: &PhoenixSocket, side: TaskSide) -> Result<(), Refusal> {
         socket.check_control_rate()?;
         self.joined.require_side(side)
@@ -323,7 +324,8 @@ impl TaskChannel {
             .find(|(seq, _)| seq + 1 == incoming.seq)
             .map(|(_, surrogate)| *surrogate);
         if previous_surrogate.is_none() && incoming.starts_with_low_surrogate() {
-            // The high surrogate may have arrived on another connection.
+            // This chunk starts with the second half of a UTF-16 surrogate pair. The first half may
+            // have arrived on another connection, so look it up in the task's stream.
             previous_surrogate = core
                 .task_channels
                 .high_surrogate_before(&self.joined, direction, incoming.seq)

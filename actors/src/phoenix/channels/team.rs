@@ -57,7 +57,8 @@ impl TeamChannel {
             .await;
         let subscription = core.pubsub.subscribe(subscriber.topic(), subscriber).await;
         let record = core.teams.get_for_member(team_id, agent).await?;
-        // Record that the agent works for the team. If that is new, notify the task queues.
+        // Record that the agent works for the team. If it did not before, notify the task queues,
+        // because the agent may now take the team's tasks.
         if core.teams.add_worker(team_id, agent).await? {
             core.queues.hints.agent_changed(agent);
         }

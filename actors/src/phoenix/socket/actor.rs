@@ -126,8 +126,8 @@ impl Actor for JoinHandlerActor {
         Ok(state)
     }
 
-    /// The work runs here instead of in `pre_start`, because only a crash after the start is
-    /// reported to the supervisor.
+    /// Runs the join's handlers. This is not done in `pre_start`, because a crash in `pre_start` is
+    /// not reported to the supervisor.
     async fn post_start(
         &self,
         myself: ActorRef<Wake>,
@@ -189,8 +189,9 @@ impl PhoenixSocket {
         } else if is_joined {
             join.subscriber.fail(ErrorCode::ChannelCrash.reason());
         } else {
-            // The join was replaced by a newer join, or the client is leaving it. The reply to the
-            // new join or to the leave tells the client that this join has ended.
+            // No error needs to be sent. Either a newer join has replaced this join, or the client
+            // is leaving the topic. The reply to that request tells the client that this join has
+            // ended.
             join.subscriber.close_silently();
         }
 

@@ -80,7 +80,8 @@ impl InProcessSocket {
         });
         socket_cell.get_or_init(|| Arc::downgrade(&socket));
 
-        // In-process sockets are excluded from the socket gauge.
+        // Starting the socket incremented the gauge of open sockets. Undo that, because in-process
+        // sockets are not counted.
         core.metrics.sockets.dec();
         runtime::spawn(flush_until_closed(socket.sink().clone(), listener));
         Some(Self {

@@ -49,8 +49,8 @@ pub(super) enum JoinMessage {
         /// The older join of the same topic that this join replaces. The receiver resolves when the
         /// older join has sent its reply.
         replaced_join: Option<(Arc<JoinActor>, oneshot::Receiver<()>)>,
-        /// Keeps the agent online from the end of the replaced join until this join has sent its
-        /// reply.
+        /// Keeps the agent online while this join replaces an older one. Without it, the agent
+        /// would briefly appear offline between the end of the old join and the reply to this one.
         online_hold: Option<OnlineHold>,
         cost: JoinCost,
         /// Counts towards the socket's in-flight limit.
@@ -250,8 +250,9 @@ impl JoinActor {
             }),
             JoinMessage::Leave { refs, permit } => Box::pin(async move {
                 let _held_until_reply = permit;
-                // A task stream sends its join reply after the join handler has returned. The reply
-                // to the leave must not overtake that reply.
+                // The join request may still be unanswered, because a task stream sends its reply
+                // after the join handler has returned. Wait for that reply, so that the client
+                // receives it before the reply to the leave.
                 if let Some(replied) = this.subscriber.when_join_replied() {
                     let _ = replied.await;
                 }
@@ -311,7 +312,7 @@ impl JoinActor {
     ) {
         let subscriber = &self.subscriber;
         let Some(channel) = channel else {
-            // The push followed a rejected join or a leave.
+            // The topic is not joined, because the join was rejected or the client has left.
             let response = super::unmatched_topic_error(NOT_JOINED).response();
             socket.reply(
                 (&Ref::NULL, reference),
@@ -347,8 +348,8 @@ impl JoinActor {
         reference: &Ref,
     ) {
         socket.remove_join(self.subscriber.id());
-        // The socket sends the reply itself if the join was rejected, has already been left or has
-        // been closed by the server.
+        // Normally, `subscriber.leave` sends the reply. It cannot if the join was rejected or has
+        // already ended, so the socket replies in those cases.
         if channel.is_none() || !self.subscriber.leave(reference) {
             socket.reply_to_leave(
                 (join_ref, reference),

@@ -25,7 +25,7 @@ use super::PhoenixSocket;
 use crate::connections::rejoins::{FREE_TOPICS_MAX, TopicHashes, hash};
 use crate::ports::store::StoreError;
 
-/// How a join is paid for.
+/// Whether a join still has to be counted (charged) against the agent's rate limit.
 pub(super) enum JoinCost {
     /// Already charged, or free.
     Paid,
@@ -89,9 +89,11 @@ impl JoinHistory {
             && join.retries <= FREE_RETRIES_MAX
     }
 
-    /// Forgets a first join that was rate-limited, so that its retry counts as the first join and
-    /// can still be free. This matters if the agent's old connection has not closed yet, because
-    /// the topic becomes a free rejoin only when that connection closes.
+    /// Removes a topic from the history after its first join was rate-limited. Only a topic's first
+    /// join can be free, so this lets the retry be free.
+    ///
+    /// For example, an agent reconnects before its old connection has closed. Rejoining a topic is
+    /// not free until the old connection closes, so the first try may be rate-limited.
     fn forget_join(&mut self, topic_hash: u64) {
         self.topics.remove(&topic_hash);
     }
@@ -166,9 +168,9 @@ impl PhoenixSocket {
             .inspect_err(|_| self.join_history().forget_join(hash(&task_topic(*task))))
     }
 
-    /// Updates the accounting once the outcome of a join is known. A rejoin is free only if it
-    /// succeeds, so a rejected rejoin is charged now. Every rejection is recorded, which makes the
-    /// retries free until one of them succeeds.
+    /// Updates the rate limit once a join has been accepted or rejected. A rejoin after a reconnect
+    /// is free only if it is accepted, so a rejected rejoin takes a token now. Every rejection is
+    /// also recorded, so that retries of the rejected join are free.
     pub(super) fn record_join_outcome(&self, cost: &JoinCost, topic: &str, was_accepted: bool) {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else {
             return;

@@ -64,8 +64,9 @@ pub struct PhoenixSocket {
     version: SerializerVersion,
     sink: Arc<Sink>,
     session: Mutex<JoinedTopics<Arc<JoinActor>>>,
-    /// The topics that this socket has asked to join. They determine whether another join counts
-    /// against the rate limit. This stays `None` except on the main socket endpoint.
+    /// The topics that this socket has asked to join. The history decides whether a later join
+    /// counts against the rate limit. It is kept only for sockets on the main WebSocket endpoint,
+    /// and is `None` for all others.
     join_history: Mutex<Option<Box<JoinHistory>>>,
     /// The rate limit for all messages on this socket.
     message_rate_limit: Mutex<TokenBucket>,
@@ -74,7 +75,8 @@ pub struct PhoenixSocket {
     /// The memory reserved for the large message that is being received.
     next_memory_permit: Mutex<Option<Box<FairPermit<Tenant>>>>,
     liveness: Arc<PeerLiveness>,
-    /// The shorter idle timeout that a worker has requested, or `u64::MAX`.
+    /// A worker can ask for a shorter idle timeout than usual. This is that timeout, or `u64::MAX`
+    /// if none was requested.
     silence_max_ms: AtomicU64,
     throttle: Throttle,
     running_actors: Mutex<RunningActors>,
@@ -104,7 +106,8 @@ impl Drop for InFlightPermit {
     fn drop(&mut self) {
         let max = self.socket.core.limits.requests_in_flight_per_socket_max;
         if self.socket.in_flight.fetch_sub(1, Ordering::Relaxed) == max {
-            // The event loop stopped reading at the limit, and can now continue.
+            // The socket was at its limit of requests, so its event loop had stopped reading. Wake
+            // the loop, because there is room again.
             self.socket.sink.wake();
         }
     }
@@ -173,8 +176,9 @@ impl PhoenixSocket {
         socket
     }
 
-    /// Shortens this socket's idle timeout. A worker whose event loop is blocked stops sending
-    /// heartbeats, and closing its socket keeps it from being assigned more tasks.
+    /// Shortens this socket's idle timeout. This detects a hung worker sooner, because a hung
+    /// worker stops sending heartbeats. Once its socket is closed, the worker is assigned no more
+    /// tasks.
     pub fn close_after_silence(&self, ms: u64) {
         self.silence_max_ms.store(ms, Ordering::Relaxed);
     }
@@ -279,8 +283,8 @@ impl PhoenixSocket {
                 None => SocketAction::Unmatched,
             },
             MessageRoute::TooManyJoins => {
-                // A join whose task has ended has nothing more to send, so it can be closed to free
-                // a slot.
+                // The socket has too many joins. Make room by closing a join whose task has ended,
+                // because such a join has nothing more to send.
                 let finished_join = session
                     .iter()
                     .find(|join| join.handle.subscriber.is_finished());
@@ -393,8 +397,8 @@ impl PhoenixSocket {
         let join = JoinActor::new(subscriber, self.core.metrics.clone());
         session.insert(name, message.join_ref.clone(), join.clone());
 
-        // The join is inserted before it starts, because a join that fails removes itself from the
-        // session.
+        // Release the lock only now that the join is in `session`. A join that fails removes itself
+        // from `session`, so it must be inserted before it starts.
         drop(session);
         let mut replaced_join = None;
         let mut online_hold = None;
@@ -540,8 +544,9 @@ impl ClientConnection for PhoenixSocket {
     fn end_if_idle(&self, now_ms: u64) {
         let silent_ms = now_ms.saturating_sub(self.liveness.last_active_at_ms());
         let limits = &self.core.limits;
-        // While backpressure pauses reading, the node cannot see a worker's heartbeats. The
-        // worker's shorter timeout therefore applies only while the node is reading.
+        // A worker can ask for a shorter timeout (`silence_max_ms`). That timeout applies only
+        // while the node is reading from the socket. While reading is paused, the node cannot see
+        // the worker's heartbeats.
         let is_reading =
             self.in_flight.load(Ordering::Relaxed) < limits.requests_in_flight_per_socket_max;
         let is_blocked = is_reading && silent_ms >= self.silence_max_ms.load(Ordering::Relaxed);

@@ -14,8 +14,9 @@ use super::PhoenixSocket;
 
 /// Longest delay of one push.
 const WAIT_MS_MAX: u64 = 1_000;
-/// The longest period during which every push may be delayed. Heartbeats queue behind the delayed
-/// pushes, so this must stay below the clients' heartbeat timeout, which is 10 seconds or more.
+/// The maximum time for which a socket's pushes may be delayed without a break. The client's
+/// heartbeats wait behind the delayed pushes. This must therefore stay below the clients' heartbeat
+/// timeout, which is 10 seconds or more.
 const CONTINUOUS_DELAY_MS_MAX: u64 = 5_000;
 
 /// When the current series of delayed pushes began, in monotonic milliseconds, or 0 if no push is
@@ -46,8 +47,8 @@ impl Throttle {
 }
 
 impl PhoenixSocket {
-    /// Delays a push until its rate limit allows it, unless that would take too long. `wait_ms`
-    /// takes the current time and returns the remaining wait.
+    /// Delays a push until its rate limit allows it, unless that would take too long. The callback
+    /// `wait_ms` is given the current time, and returns how much longer the push must wait.
     pub async fn throttle(&self, mut wait_ms: impl FnMut(u64) -> u64) {
         loop {
             let now_ms = self.core.environment.monotonic_ms();

@@ -152,8 +152,9 @@ impl Room {
 
             for (seq, message) in page {
                 deliverable.extend(order.skip_to(seq - 1, now_ms));
-                // The reorder buffer takes an old seq with a new timestamp as a sign that the
-                // channel's numbering has restarted. Passing the timestamp 0 avoids that check.
+                // Pass 0 as the message's timestamp. With the real timestamp, the reorder buffer
+                // could mistake an old sequence number for a sign that the channel's numbering has
+                // restarted.
                 deliverable.extend(order.receive(seq, 0, message, now_ms));
             }
             self.deliver(members, &deliverable);

@@ -81,9 +81,9 @@ impl<R: SessionRules> SessionActorState<R> {
         let registry = self.registration.registry.clone();
         let rules = &registry.rules;
 
-        // The cached record may be stale. If the command changes the record, the compare-and-set
-        // detects that. If the command changes nothing, there is no such check, so the record is
-        // read from the store and the command is decided again.
+        // The cached record may be stale. For a command that changes the record, the
+        // compare-and-set write detects that. A command that changes nothing makes no write. Such a
+        // command is therefore evaluated again, on a record that is freshly read from the store.
         let mut is_fresh = false;
         for _ in 0..ATTEMPTS_MAX {
             let record = match self.record.take() {

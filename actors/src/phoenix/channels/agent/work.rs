@@ -53,12 +53,13 @@ pub(super) const WORKER_EVENTS: [&str; 6] = [
 /// The state of a client that acts as a worker. It is created by the client's first worker event.
 pub(super) struct WorkerJoinState {
     worker: WorkerHandle,
-    /// A marker, which is a subscription that carries no events. All nodes can see that it exists,
-    /// and so learn that the agent has a pool of workers.
+    /// A subscription that carries no events and serves only as a marker. Every node can see that
+    /// the subscription exists, and so knows that this agent has connected workers.
     pool_marker: Option<Subscription>,
-    /// More markers, by topic. Some announce the handler versions whose tasks this worker can
-    /// continue. Others announce the capabilities for which the worker is *sticky*, which means
-    /// that it wants to get its earlier tasks back.
+    /// Subscriptions that serve only to tell other nodes something about this worker, keyed by
+    /// topic. One kind names a handler version whose tasks the worker can continue. The other kind
+    /// names a capability for which the worker is *sticky*, meaning that it wants its earlier tasks
+    /// back.
     markers: HashMap<String, Subscription>,
     sink: Arc<Sink>,
     message_bytes_max: usize,
@@ -99,9 +100,9 @@ impl ClientPush<'_> {
         let reply = self.reply_later(Json::clone);
         let tasks = self.socket.core.tasks.clone();
         let on_claimed = Reply::<AppliedEvent>::new(move |result| match result {
-            // The assignment is the description of the task that the worker receives. This task has
-            // data that must be loaded from the store, or is so damaged that it must be ended. Both
-            // need the store, so the assignment is built in a separate tokio task.
+            // Building the assignment (the description of the task for the worker) needs the store
+            // in two cases: some of the task's data must be loaded, or the task is damaged and must
+            // be ended. In those cases, build the assignment in a separate tokio task.
             Ok((job, _))
                 if job.task().is_some_and(|task| {
                     task.needs_loading() || must_end_task(task, job.checkpoint.as_ref())
@@ -180,8 +181,9 @@ impl ClientPush<'_> {
         let outcome = outcome.apply_size_limits(&self.socket.core.limits)?;
         attach_output(&core.context, caller.agent, task_id, &outcome.document).await?;
 
-        // A task either comes from a queue or is sent directly to an agent. Only a queued task has
-        // a claim, so the lookup below is needed only if this node does not know of a claim.
+        // A task either comes from a queue or is sent directly to an agent, and the two kinds end
+        // differently. If this node knows of a claim on the task, the task came from a queue.
+        // Otherwise, look up which kind it is.
         let is_known_claim = core
             .queues
             .calls
@@ -348,8 +350,8 @@ impl AgentChannel {
             push.socket.close_after_silence(silence_ms.unsigned_abs());
         }
 
-        // A pool is the set of workers that share one agent. A member of the pool receives
-        // assignments, so stop sending it the notifications that announce, offer and revoke tasks.
+        // This client is now a worker, and receives its tasks as assignments. It no longer needs
+        // the notifications that announce, offer and revoke tasks, so `join_pool` turns them off.
         self.notifications.join_pool();
         let WorkerJoinState {
             worker,
