@@ -32,8 +32,8 @@ const NAME_CHARS_MAX: usize = 128;
 /// How many instructions from tasks and schedules may be waiting in one conversation. The limit is
 /// needed because the conversation's row lists all open turns, and is rewritten for each new turn.
 const OPEN_INSTRUCTIONS_MAX: usize = 1_000;
-/// A restore from a backup raises each version to a multiple of this number, so that versions from
-/// before and after the restore can be told apart.
+/// Restoring the store from a backup raises every conversation's version to a multiple of this
+/// number. That shows whether a client got its version before or after the restore.
 const VERSIONS_PER_RESTORE: u64 = 1 << 24;
 
 /// The owner of conversations, which is either a client agent or one of that agent's end users.
@@ -58,8 +58,8 @@ impl ConversationOwner {
         })
     }
 
-    /// Returns the ids under which this owner's conversations are counted, which are the owner's id
-    /// and the client agent's id.
+    /// Returns the ids of the two counters that limit this owner's conversations. One counts the
+    /// owner's own conversations, and the other counts all conversations of the client agent.
     #[must_use]
     pub fn counter_ids(&self) -> [[u8; 16]; 2] {
         [self.id(), *self.client.as_bytes()]
@@ -119,8 +119,8 @@ pub struct Conversation {
     /// The turns that have not ended, oldest first. Only the first may run.
     pub open_turns: Vec<TaskId>,
     pub version: u64,
-    /// The version before the conversation's first change. Versions up to and including
-    /// `base_version` may belong to a deleted conversation with the same name.
+    /// The version at which this conversation started. If a client has a version of at most
+    /// `base_version`, its copy may be of an earlier, deleted conversation with the same name.
     pub base_version: u64,
     /// The version after the last `PATCH` request.
     pub patched_version: u64,
@@ -164,12 +164,14 @@ pub fn hash_turn_key(conversation: ConversationId, key: &str) -> [u8; 16] {
     derive_id(&[conversation.as_bytes(), key.as_bytes()])
 }
 
-/// The turns that came after a failed turn. If these turns include an instruction and the failed
-/// turn is retried, they move behind the retry so that they stay in the history.
+/// The turns that came after a failed turn that is being retried. A retry normally starts a new
+/// branch of the conversation, which leaves out these turns. If one of them is an instruction, such
+/// as a reminder, they all move behind the retry instead. They then stay in the history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowingTurns {
     pub first: TaskId,
-    /// The last of these turns. It is the conversation's head, and remains so.
+    /// The last of these turns. It is the conversation's head (the turn that new turns follow),
+    /// both before and after the move.
     pub head: TurnPosition,
 }
 
@@ -179,7 +181,8 @@ pub struct NewTurn {
     pub job: Job,
     /// The conversation to create if it does not exist yet.
     pub conversation: Conversation,
-    /// The turn to follow. `None` means the head, and `Some(None)` starts without history.
+    /// The turn that this turn follows. `None` means the conversation's head, which is its current
+    /// last turn. `Some(None)` means that the turn starts a new branch without any history.
     pub previous: Option<Option<TaskId>>,
     pub if_busy: TurnBusyPolicy,
     /// Whether the turn is a reminder, or a result that a task posted. The sender of these turns
@@ -346,8 +349,9 @@ impl Conversation {
         }
     }
 
-    /// Returns whether so many turns are open that the backend's instructions are rejected. The
-    /// remaining capacity is reserved for the user's messages.
+    /// Returns whether three quarters of the limit on open turns are in use. From then on,
+    /// instructions from the application's backend are rejected, so that there is still room for
+    /// the user's own messages.
     #[must_use]
     pub const fn is_nearly_full(&self, limits: &Limits) -> bool {
         self.open_turns.len() >= limits.open_turns_max - limits.open_turns_max / 4
@@ -474,8 +478,9 @@ impl Conversation {
         (job, entry)
     }
 
-    /// Moves a waiting instruction behind the head, after the head has started a new branch.
-    /// Returns the turn that the instruction now follows.
+    /// Moves a waiting instruction, such as a reminder, to the end of the conversation's current
+    /// branch. Call this after a new branch has started. Returns the turn that the instruction now
+    /// follows.
     pub fn move_to_end(&mut self, instruction: TaskId) -> Option<TurnPosition> {
         let previous = self.head?;
         self.open_turns.retain(|open| *open != instruction);

@@ -39,9 +39,10 @@ const TURNS_PER_MINUTE_DEFAULT: u32 = 20;
 const REQUESTS_MAX_DEFAULT: u32 = 500;
 const TASK_BYTES_MAX: usize = 16 * 1024;
 const JWKS_FIELD_BYTES_MAX: usize = 2_048;
-/// The target that stands for every capability.
+/// In the list of capabilities and agents that end users may use (`targets`), this entry allows
+/// every capability.
 const ANY_CAPABILITY: &str = "*";
-/// The capability of a turn for an agent that declares none.
+/// The capability that a turn gets if it is sent to an agent that declares no capabilities.
 pub const DEFAULT_CAPABILITY: &str = "chat";
 
 /// The settings that let an app's end users have conversations.
@@ -281,7 +282,8 @@ pub struct EndUser {
     pub settings: Arc<EndUserSettings>,
     /// The agent that the end user acts through.
     pub agent: Arc<Agent>,
-    /// The targets that the user's token allows. They further restrict the app's targets.
+    /// The capabilities and agents that the user's token allows. The user may use only those that
+    /// the app allows too.
     pub targets: Option<Vec<String>>,
     pub claims: Option<Json>,
     /// The tags from the user's token.
@@ -301,10 +303,10 @@ impl EndUser {
     ///
     /// Two kinds of task are excluded, even if they name this user:
     ///
-    /// * A child task, because it inherits its end user from a parent that may belong to another
-    ///   agent.
-    /// * A task that is not a turn and is not for one of the user's targets. The backend runs those
-    ///   tasks for its own purposes.
+    /// * A child task. It inherits its end user from its parent, and the parent may belong to
+    ///   another agent.
+    /// * A task that is not a conversation turn, and is for a capability or agent that the user may
+    ///   not use. The application's backend runs such tasks for its own purposes.
     #[must_use]
     pub fn owns(&self, task: &Task) -> bool {
         task.client == self.agent.id
@@ -352,8 +354,8 @@ impl EndUser {
         } = turn.task();
         let app_defaults = self.settings.task_defaults()?;
 
-        // If the user's target is an agent, a capability in the app's settings overrides the user's
-        // choice.
+        // The user may have chosen a specific agent. If so, and the app's settings name a
+        // capability, use that capability instead of the one in the user's request.
         let is_capability_fixed =
             provider_agent_id.is_some() && !app_defaults.capability.is_empty();
         Ok(TaskRequest {

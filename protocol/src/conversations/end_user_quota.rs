@@ -9,16 +9,16 @@ use crate::limits::{self, Limit};
 
 const STORED_BYTES_DEFAULT: u64 = 1 << 30;
 const OPEN_TURNS_DEFAULT: u64 = 1_000;
-/// By default, one end user may use at most this fraction (one eighth) of each quota of the app's
-/// owner.
+/// By default, one end user may use one eighth of each quota of the app's owner.
 const USERS_PER_QUOTA: u64 = 8;
-/// How long a count from the store stays valid. A count must expire, because it does not include
-/// what workers and other nodes add afterwards.
+/// How long a usage total that was counted in the store stays valid. The total must be counted
+/// again regularly, because this node does not see what workers and other nodes add.
 const COUNT_TTL_MS: u64 = 600_000;
-/// The assumed size of a turn's answer, until the next count.
+/// The assumed size of a turn's answer. The estimate uses this size until the real usage is next
+/// counted in the store.
 const ANSWER_BYTES: u64 = 64 * 1024;
-/// After counting in the store, the node pauses before it counts again. A count that takes at most
-/// this long causes no pause.
+/// A node waits for a while after a slow count in the store, before it counts again. A count that
+/// takes at most this long is not considered slow.
 const QUICK_COUNT_MS: u64 = 50;
 
 /// An end user's current usage, or an amount that is about to be added.
@@ -78,7 +78,8 @@ impl EndUserUsageEstimate {
         addition: EndUserUsage,
         now_ms: u64,
     ) -> bool {
-        // Allow for the answers to the turns that were added since the last count.
+        // Each turn that was added since the last count will get an answer, so add the assumed size
+        // of those answers.
         let bytes = addition.bytes + self.open_turns.added() * ANSWER_BYTES;
         // `is_near` is true once the additions since the last count would use more than a quarter
         // of the capacity that was left at that count.

@@ -482,9 +482,9 @@ impl TurnInput {
             }) if raw_files.len() == files.len() && (text.is_some() || !files.is_empty()) => {
                 (text.map(StreamPart::from_text), options, files)
             }
-            // The input has some other shape, so all of it becomes one data part. Add separate
-            // parts only for stored files. The data part already contains the content or URL of any
-            // other file.
+            // The input is not in a known format, so put all of it into one `data` part. Also add a
+            // `file` part for each file that is stored on this server. Other files need no part of
+            // their own, because the `data` part already has their content or URL.
             _ => {
                 let stored_files = files
                     .into_iter()
@@ -518,8 +518,8 @@ fn listed_files(input: &Json) -> Vec<StreamPart> {
         .unwrap_or_default();
     let parse_file = |json: &Json| {
         let part = StreamPart::parse(json, "files", &[PartKind::File]).ok()?;
-        // Skip a reference that was disguised with JSON escapes, because the permission check has
-        // not seen it.
+        // The permission check finds file references by their exact bytes, so it misses a reference
+        // that is written with JSON escapes. Skip such a reference, because it was never checked.
         let is_checked = FileReference::from_part(&part)
             .is_none_or(|reference| files_in(json).contains(&reference.file));
         is_checked.then_some(part)

@@ -40,10 +40,12 @@ pub struct StateAccessor {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct StoredState {
     pub task: TaskId,
-    /// The state's number since the last full state, or 0 if this state has no base.
+    /// How many states have been saved since the last state that was stored in full. It is 0 if
+    /// this state is itself stored in full.
     pub number: u32,
     pub base: Option<TaskId>,
-    /// The difference from the base. It is empty if the row is corrupt.
+    /// The difference between this state and the state of the turn `base`. It is empty if the
+    /// stored row is corrupt.
     pub delta: Vec<u8>,
 }
 
@@ -80,8 +82,8 @@ pub fn check_name(name: &str) -> Result<(), Refusal> {
     ))
 }
 
-/// Rebuilds the last state of a chain, in which each state is the base of the next. Returns `None`
-/// if a row is corrupt or missing.
+/// Rebuilds the last state in `chain`. Each state in the chain is stored as a difference from the
+/// state before it. Returns `None` if a row is corrupt or missing.
 #[must_use]
 pub fn decode_state(chain: &[StoredState]) -> Option<Vec<u8>> {
     let mut state = Vec::new();

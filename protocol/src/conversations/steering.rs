@@ -44,7 +44,8 @@ pub fn is_steering(task: &Task, message: &TaskMessage) -> bool {
     is_from_client && !is_answer
 }
 
-/// Returns whether this task's unread messages stay in its history instead of becoming a new turn.
+/// Returns whether the steering messages that this task did not read stay in the task's history.
+/// That is the case for a cancelled turn. For other turns, the unread messages start a new turn.
 #[must_use]
 pub fn keeps_unread_messages(task: &Task) -> bool {
     task.status == TaskStatus::Cancelled && task.conversation_if_turn().is_some()

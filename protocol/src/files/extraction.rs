@@ -71,8 +71,9 @@ impl DataUrlExtractor {
         write_string(&mut self.body, url);
     }
 
-    /// Returns the size to check against a limit. That is the size of the current string or the
-    /// size of everything before it, whichever is larger.
+    /// Returns the number of bytes to compare with the limit on a body's size. The string that is
+    /// being read may still be extracted, so it is measured separately from the body before it. The
+    /// result is the larger of the two sizes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let before = self.string_start.unwrap_or(self.body.len());

@@ -91,7 +91,8 @@ pub fn stored_type(declared: &str) -> String {
         .split_once('/')
         .is_some_and(|(kind, subtype)| is_token(kind) && is_token(subtype));
 
-    // curl sends the form type by default, so that type says nothing about the file.
+    // curl sends `application/x-www-form-urlencoded` by default, so that type says nothing about
+    // the file.
     if !is_valid
         || declared.len() > TYPE_BYTES_MAX
         || mime_type == "application/x-www-form-urlencoded"

@@ -91,12 +91,12 @@ pub struct Assigner<'a> {
     /// The number of claims and suspects of each worker. For a worker without a socket, the store
     /// reads these numbers only when a suspect might be assigned to that worker.
     loads: HashMap<WorkerKey, WorkerLoad>,
-    /// For each lane, the workers that are available for this batch's new jobs, because no older
-    /// job is waiting for them.
+    /// For each lane (queue), the workers that may take this batch's new jobs. A worker is listed
+    /// only if the lane has no older job for it.
     idle_workers: HashMap<Lane, WorkerRotation>,
     pub relations: TaskRelations,
-    /// The external events of the tasks that receive one in this batch or start waiting for one.
-    /// The store fills in this map.
+    /// The stored external events of each task that, in this batch, receives an event or starts
+    /// waiting for one. The store fills in this map.
     pub inboxes: HashMap<TaskId, EventInbox>,
     /// Tracks the limits that the owners' rules put on the batch's jobs.
     pub admission: RuleAdmission<'a>,
@@ -104,8 +104,9 @@ pub struct Assigner<'a> {
 }
 
 impl<'a> Assigner<'a> {
-    /// `stored_claim_counts` has the number of claimed jobs for each agent that
-    /// `batch.claim_counts` does not list.
+    /// Creates the assigner for a batch. The assigner needs to know how many jobs each agent has
+    /// claimed. `batch.claim_counts` has that number for some agents, and `stored_claim_counts`
+    /// must have it for the rest.
     #[must_use]
     pub fn new(
         batch: &'a Batch,
@@ -270,7 +271,8 @@ impl<'a> Assigner<'a> {
         Ok(attempt)
     }
 
-    /// Checks and counts a claim on a task that the worker has chosen itself.
+    /// Checks that a worker may claim the specific task that it asked for. If so, adds the claim to
+    /// the count for the worker's agent.
     fn check_and_count_claim(
         &mut self,
         task_id: TaskId,
@@ -345,8 +347,9 @@ impl<'a> Assigner<'a> {
         let is_overdue = job.state.cancellation.is_some()
             || job.state.due_at().is_some_and(|at| at <= batch.now);
 
-        // If a task names its provider and no worker of that agent is waiting here, the task is
-        // sent straight to the agent. Rules must not delay the task in that case.
+        // A task can be addressed to one agent. If none of that agent's workers is waiting for
+        // tasks here, the task bypasses the queue and is sent straight to the agent. So do not
+        // assign it, and do not let a rule delay it.
         let bypasses_queue = job.state.policy.has_named_provider && rotation.workers.is_empty();
         if job.state.phase != JobPhase::Queued
             || is_overdue
@@ -356,8 +359,9 @@ impl<'a> Assigner<'a> {
             return None;
         }
 
-        // In a handoff, one agent offers the task to another, which must accept it first. A turn
-        // can be claimed only if this transaction has locked its conversation.
+        // Two more kinds of job cannot be claimed yet. One is a task that was offered to an agent
+        // (a handoff), which has not accepted it. The other is a conversation turn whose
+        // conversation this transaction has not locked.
         let is_handoff_pending = job
             .record()
             .is_some_and(|record| record.handoff == Some(HandoffStage::Offered));
@@ -460,9 +464,9 @@ impl<'a> Assigner<'a> {
         })
     }
 
-    /// Returns the agents whose number of claims the store must read before these rows can be
-    /// assigned. That number is needed only if a row is a suspect, and is unknown only for workers
-    /// without a socket. The store reports it through [`Self::set_leased_load`].
+    /// Returns the agents whose claims the store must count before these rows can be assigned. The
+    /// count is needed only if a row's job is suspected of crashing a worker. It is already known
+    /// for workers with a socket. The store passes each count to [`Self::set_leased_load`].
     #[must_use]
     pub fn agents_with_unknown_load(
         &self,
@@ -489,7 +493,7 @@ impl<'a> Assigner<'a> {
         agents
     }
 
-    /// Sets the claims of an agent that has no socket, and therefore holds its tasks by lease.
+    /// Records how many jobs an agent has claimed without a socket, that is, with a lease.
     pub fn set_leased_load(&mut self, agent: AgentId, load: WorkerLoad) {
         self.loads.insert((agent, None), load);
     }
@@ -529,8 +533,9 @@ impl<'a> Assigner<'a> {
         *limit = self.rows_to_read(scan, rotation);
     }
 
-    /// Returns whether the store should read an agent's direct tasks next. It should when the scan
-    /// has reached the end of the lane for tasks that are addressed to that agent.
+    /// Returns whether the store should now read an agent's direct tasks, which are the tasks that
+    /// have no queue entry. They are read after a scan reaches the end of that agent's own lane
+    /// (queue).
     #[must_use]
     pub fn needs_direct_tasks(&self, cursor: &ScanCursor<'_>) -> bool {
         cursor.result.reached_end
@@ -606,9 +611,9 @@ impl<'a> Assigner<'a> {
 
     /// Returns whether a new job should be stored. Duplicates and rejected jobs are not stored.
     ///
-    /// A child is stored only if its parent accepted it, and the parent did not end later in this
-    /// batch. The retry of a child is the exception: it is also stored if the parent had already
-    /// ended before.
+    /// A child task is stored only if its parent accepted it, and only if the parent did not end
+    /// later in this batch. A retried child is also stored if its parent had already ended when the
+    /// retry arrived.
     fn is_accepted(&self, job: &Job) -> bool {
         if self.result.duplicates.contains(&job.id) || self.result.rejected.contains_key(&job.id) {
             return false;
@@ -652,9 +657,10 @@ impl<'a> Assigner<'a> {
     /// Returns the agents whose older leased jobs the store must load before [`Self::finish`].
     ///
     /// Each lease records how many jobs its agent was running, and `finish` updates that number.
-    /// Loading all older leases is expensive, so it is done only when the number affects who is
-    /// blamed for a crash. That is the case if the agent had exactly one job before, or has just
-    /// claimed a suspect.
+    /// The number decides whether a job is blamed when its worker crashes. Loading all older leases
+    /// is expensive, so they are loaded only if the update can change the blame. That is the case
+    /// if the agent had exactly one job before, or has just claimed a job that may have crashed a
+    /// worker.
     #[must_use]
     pub fn agents_with_stale_leases(&self) -> Vec<AgentId> {
         let is_stale = |(agent, new_load): &(AgentId, WorkerLoad)| {
@@ -738,9 +744,9 @@ fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     by_position.into_values().collect()
 }
 
-/// Checks that an event is allowed for a direct task. Applying the event turns the direct task into
-/// a queued task, so only events that need a queue entry are allowed. An event from a worker must
-/// come from the task's provider.
+/// Checks that an event may be applied to a direct task, which is a task without a queue entry.
+/// Applying an event gives the task a queue entry, so this function rejects the events that do not
+/// need one. An event from a worker must come from the agent to which the task is addressed.
 fn check_direct_event(task: &Task, event: &JobEvent) -> Result<(), Refusal> {
     match event {
         JobEvent::Claim(worker, _) if worker.agent == task.provider => {

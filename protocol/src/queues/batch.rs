@@ -75,7 +75,8 @@ pub struct ClaimHeartbeat {
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     pub now: Timestamp,
-    /// Since when this node has been reachable for workers without interruption.
+    /// When this node last became reachable for workers, and how long those workers get to
+    /// reconnect.
     pub serving: ServingPeriod,
     /// A random number that spreads out the delays before retries.
     pub jitter: u8,
@@ -83,7 +84,8 @@ pub struct Batch {
     /// The events to apply, in order.
     pub events: Vec<(TaskId, JobEvent)>,
     pub scans: Vec<LaneScan>,
-    /// Whether to check the limit counters whose waiting jobs may now be able to run.
+    /// Whether any limit counters are due to be checked. The check releases the jobs that were
+    /// waiting for those counters, if there is now capacity.
     pub has_due_counters: bool,
     /// The jobs to add, in order. Any error other than a duplicate idempotency key would fail the
     /// entire batch, so a job that the store might reject must not be included.
@@ -92,8 +94,9 @@ pub struct Batch {
     pub new_turns: Vec<NewTurn>,
     /// The schedules to run. A batch with schedules has no other work.
     pub firings: Vec<ScheduleFiring>,
-    /// For each lane that gets new tasks, the ids of the workers that may take those tasks, because
-    /// no older job is waiting for them. The worker that has been idle longest comes first.
+    /// For each lane (queue) that gets new tasks, the ids of the workers that may take those tasks.
+    /// A worker is listed only if the lane has no older job for it. The worker that has been idle
+    /// longest comes first.
     pub idle_workers: HashMap<Lane, Vec<u64>>,
     /// For each lane that gets new tasks, a lower bound on the positions of its queued jobs.
     pub min_positions: HashMap<Lane, i64>,
@@ -189,8 +192,8 @@ impl Batch {
 /// The result of a [`Batch`].
 #[derive(Clone, Debug, Default)]
 pub struct BatchResult {
-    /// The tasks that were skipped because they were locked. All other fields refer to the batch
-    /// that [`Batch::without`] returns for these tasks.
+    /// The tasks that were skipped because another transaction had locked them. The other fields
+    /// describe the batch without these tasks, as [`Batch::without`] returns it.
     pub deferred: HashSet<TaskId>,
     /// The result of each event: the task's attempt number afterwards, or the error.
     pub event_results: Vec<Result<u32, Refusal>>,
@@ -223,7 +226,8 @@ pub struct ConversationChanges {
     pub created: Vec<Conversation>,
     pub updated: Vec<Conversation>,
     pub new_turns: Vec<TurnEntry>,
-    /// Pairs of a stored turn and the new turn that becomes its predecessor.
+    /// The stored turns before which a new turn was inserted. Each pair has the id of the stored
+    /// turn, and then the id of the new turn.
     pub moved_turns: Vec<(TaskId, TaskId)>,
     /// The waiting instructions that move to a new branch of their conversation, in order, each
     /// with its new predecessor. An instruction is a turn that no user wrote, such as a reminder.

@@ -21,10 +21,12 @@ use crate::tasks::record::queue_record::Lane;
 const LANES_MAX: usize = 16;
 /// Maximum rows read per lane and transaction.
 const ROWS_MAX: usize = 256;
-/// A finishing request gives up on a lane after skipping this many rows.
+/// An HTTP request whose wait time is over stops scanning a lane after this many rows have failed
+/// to match it.
 const SKIPPED_ROWS_MAX: usize = 5_000;
-/// The number of batches after which a finishing request becomes overdue. Until then, the request
-/// also considers newly queued jobs, because its own scan may have made those jobs available.
+/// When an HTTP request's wait time is over, its lanes are scanned one last time. For this many
+/// batches, that scan also goes back for newly queued jobs, because the scan itself may have made
+/// those jobs available. After that, the request is *overdue*, and ignores new jobs.
 const GRACE_BATCHES: u64 = 8;
 /// Maximum time before skipped rows are rescanned.
 const SKIPPED_MS_MAX: u64 = 60_000;
@@ -36,8 +38,8 @@ pub struct LaneScan {
     pub from: LaneCursor,
     /// The ids of the workers to serve, longest idle first.
     pub workers: Vec<u64>,
-    /// The number of rows to read in addition to the workers' free slots, because earlier rows did
-    /// not match these workers.
+    /// How many extra rows to read, beyond one row per free slot. Extra rows are read when earlier
+    /// rows did not match these workers.
     pub extra_rows: usize,
 }
 
@@ -64,7 +66,8 @@ pub struct ScanResult {
     pub reached_end: bool,
 }
 
-/// The rows at the front of a lane that are known not to match one worker.
+/// For one worker, the rows at the front of a lane that the worker cannot claim. Later scans for
+/// that worker start after these rows.
 #[derive(Clone, Copy, Debug, Default)]
 struct SkippedRows {
     until: LaneCursor,
@@ -76,7 +79,8 @@ struct SkippedRows {
 #[derive(Debug, Default)]
 struct LaneState {
     worker_count: usize,
-    /// The ids of the workers with free slots, keyed by the tick at which each became idle.
+    /// The ids of the workers with free slots, longest idle first. The key is the value of
+    /// `ScanPlanner::tick` when the worker became idle.
     idle_workers: BTreeMap<u64, u64>,
     /// A lower bound on the keys of the queued jobs, or `None` if the lane is empty.
     min_key: Option<LaneCursor>,
@@ -88,13 +92,14 @@ struct LaneState {
     skipped: HashMap<u64, SkippedRows>,
     /// When the skipped rows were last forgotten.
     skipped_since_ms: u64,
-    /// The tick of the lane's last scan.
+    /// The value of `ScanPlanner::tick` when the lane was last scanned.
     last_scan_tick: u64,
     /// The number of rows that a rule's limit held back in the last scan. More such rows are likely
     /// to follow.
     limited_rows: usize,
-    /// Whether the next scan starts at the position of an overdue request. This flag alternates, so
-    /// that workers at earlier positions are still served by every second scan.
+    /// Whether the next scan starts at the position of an overdue request (an HTTP request that
+    /// should have been answered by now). That scan leaves out the workers at earlier positions.
+    /// The flag alternates, so that those workers still get every second scan.
     overdue_request_leads_next: bool,
 }
 
@@ -108,7 +113,8 @@ impl LaneState {
             .unwrap_or(LANE_START)
     }
 
-    /// Returns whether a finishing request still has to wait for a scan of this lane.
+    /// Returns whether this lane must be scanned before the worker gets its response. The worker is
+    /// an HTTP request whose wait time is over.
     fn must_scan_before_response(&self, worker_id: u64) -> bool {
         self.may_have_job_for(worker_id)
             && self
@@ -133,15 +139,16 @@ struct WorkerState {
     idle_since: u64,
 }
 
-/// Maps the worker id of each finishing request to the number of batches that were planned since
-/// the request's wait ended.
+/// The *finishing* requests, which are long-polling HTTP requests whose wait time is over. The key
+/// is the request's worker id. The value counts the batches that were planned since the wait ended.
 #[derive(Debug, Default)]
 struct FinishingRequests(HashMap<u64, u64>);
 
 impl FinishingRequests {
-    /// Returns whether the request has been finishing for too long. A newly queued job normally
-    /// makes a scan go back. An overdue request ignores new jobs, because its scan might otherwise
-    /// never end on a busy lane.
+    /// Returns whether the request is overdue, which means that its wait time ended more than
+    /// `GRACE_BATCHES` batches ago. Normally, a scan goes back to an earlier position when a job is
+    /// queued there. On a busy lane, that scan might never end. So an overdue request ignores newly
+    /// queued jobs.
     fn is_overdue(&self, worker_id: u64) -> bool {
         self.0
             .get(&worker_id)
@@ -302,8 +309,9 @@ impl ScanPlanner {
             .is_some_and(|state| state.min_key.is_none())
     }
 
-    /// Returns up to `count` workers that have free slots and for which no stored job of the lane
-    /// is waiting. The worker that has been idle longest comes first.
+    /// Returns up to `count` workers that may take a new job in this lane. Such a worker has a free
+    /// slot, and the lane has no stored job for it. The worker that has been idle longest comes
+    /// first.
     #[must_use]
     pub fn idle_workers(&self, lane: Lane, count: usize) -> Vec<u64> {
         let Some(state) = self.lanes.get(&lane) else {
@@ -433,10 +441,10 @@ impl ScanPlanner {
                     .is_some_and(|entry| entry.free_slots > 0 && entry.lanes.contains(&lane))
         };
 
-        // A scan for several workers normally starts at the earliest key that any of the workers
-        // needs. That would make an overdue request wait while the scan rereads rows. So if an
-        // overdue request may lead, the scan starts at that request's key, and leaves out the
-        // workers that need earlier rows.
+        // A scan serves several workers, and normally starts at the earliest key that any of them
+        // needs. An overdue request, which should have been answered by now, would then wait while
+        // the scan rereads old rows. So such a request can *lead* the scan. The scan then starts at
+        // the leader's key, and leaves out the workers that need earlier rows.
         let possible_leaders = self.finishing().filter(may_lead);
         let leader = possible_leaders.max_by_key(|worker_id| {
             (
@@ -504,9 +512,10 @@ impl ScanPlanner {
             }
         }
 
-        // Decide which workers need their own entry in `skipped`. If no row was skipped, the lane's
-        // `min_key` already records the progress. An overdue request always needs an entry, because
-        // the next queued job may lower `min_key`.
+        // Decide which workers must remember their own progress in `skipped`. If the scan skipped
+        // no row, the lane's `min_key` already records the progress for all workers. But `min_key`
+        // moves back when a job is queued, and an overdue request must not move back. So that
+        // request always gets its own entry.
         let has_skipped_rows = !started_at_front || result.first_unclaimed.is_some();
         let needs_own_progress = |worker_id: &&u64| {
             (has_skipped_rows || self.finishing.is_overdue(**worker_id))

@@ -59,11 +59,11 @@ pub struct TaskRelations {
     pub conversations: BTreeMap<ConversationId, Conversation>,
     /// The stored turns that new turns refer to, either as their predecessor or by idempotency key.
     pub referenced_turns: Vec<TurnEntry>,
-    /// The number of existing conversations, for each owner that creates a conversation in this
-    /// batch. The map has one count for the owner (usually an end user), and one for the owner's
-    /// client agent.
+    /// How many conversations already exist, for those who create a conversation in this batch.
+    /// Each new conversation needs two entries: one for its owner (usually an end user), and one
+    /// for its client agent.
     pub conversation_counts: HashMap<[u8; 16], usize>,
-    /// The version after which each new conversation begins.
+    /// The initial version number of each new conversation. Its first change gets the next number.
     pub base_versions: HashMap<ConversationId, u64>,
     pub steered_turn: Option<SteeredTurn>,
     /// The open turns that are instructions. The store reads them only for conversations that are
@@ -92,25 +92,26 @@ fn check_below_limit(count: usize, limit: Limit) -> Result<(), Refusal> {
     }
 }
 
-/// Returns whether a job ignores this signal. A user's new message can interrupt the open turns. It
-/// does not cancel an instruction that is still waiting, because the user has not seen the
-/// instruction and cannot have meant to cancel it.
+/// Returns whether a job ignores this signal. A user's new message can interrupt, and so cancel,
+/// the conversation's open turns. A waiting instruction, such as a reminder, ignores the
+/// interruption. The user has not seen that instruction, and so cannot have meant to cancel it.
 fn ignores_signal(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::Interrupt(_))
         && matches!(job.state.phase, JobPhase::BehindEarlierTask(_))
         && job.task().is_some_and(Task::is_instruction)
 }
 
-/// Returns whether the signal shows that a user's new turn is waiting for this scheduled turn. If
-/// so, the scheduled turn should move to the front of its queue, because it may be behind many
-/// other scheduled tasks.
+/// Returns whether a schedule started this turn, and a user's new turn is now waiting for it. (A
+/// user's new turn sends `CancelIfAsking` to the open turns.) The scheduled turn should then move
+/// to the front of its queue, so that the user does not wait behind many other scheduled tasks.
 fn delays_user_turn(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
 }
 
-/// Rejects a turn that would recreate a deleted conversation. A task may post a message, or a
-/// client may retry a turn, just as the conversation is being deleted. The deletion cancels the
-/// posting task, so a post is accepted only while that task is open.
+/// Rejects a turn that would recreate a deleted conversation. This can happen if a task posts a
+/// message, or a client retries a turn, just as the conversation is deleted. Deleting a
+/// conversation also cancels its tasks. So a task's message is accepted only if the task has not
+/// ended.
 fn check_not_recreating_conversation(
     jobs: &JobsById,
     turn: &NewTurn,

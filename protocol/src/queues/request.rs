@@ -381,8 +381,9 @@ impl ReleaseRequest {
     }
 }
 
-/// Validates the fields that renewals and releases share, and adds them to `wait`. If `wait` ends
-/// up containing only its inner action, returns that action unwrapped.
+/// Validates the fields that renewals and releases share, and adds them to `wait`. If `wait` then
+/// has nothing to store or wait for, returns the plain `wait.action`. Otherwise, returns
+/// `WorkerAction::Wait`.
 fn build_action(
     mut wait: WaitRequest,
     questions: Option<Vec<TaskQuestion>>,

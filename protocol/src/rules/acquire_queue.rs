@@ -25,9 +25,9 @@ const TICKETS_MAX: usize = 1_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireQueue(Vec<(u32, i64, i64)>);
 
-/// The owner of each ticket, stored as `(ticket number, hash of the task id, hash of the
-/// party)`. This is separate from [`AcquireQueue`], because nodes of older releases must still be
-/// able to read that type.
+/// Says who sent each waiting request, as `(ticket number, hash of the task id, hash of the
+/// party)`. A *party* is a group of requests, such as one customer's. This data is not part of
+/// [`AcquireQueue`], because older nodes could not read that type if its format changed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketOwners(Vec<(u32, u32, u32)>);
 
@@ -36,7 +36,8 @@ pub struct TicketOwners(Vec<(u32, u32, u32)>);
 pub struct AcquireTicket {
     pub number: u32,
     pub task: TaskId,
-    /// Set only under a `fair` rule.
+    /// The group, such as a customer, to which the request belongs. Groups take turns in the queue.
+    /// It is set only if the rule is `fair`.
     pub party: Option<[u8; 16]>,
 }
 
@@ -72,8 +73,10 @@ impl AcquireQueue {
                 .map(|(number, ..)| party_by_ticket.get(number).copied().unwrap_or(0))
         };
 
-        // Find the round-robin position. If this is the party's third request, for example, it goes
-        // just before the first request that is another party's fourth.
+        // Parties (groups of requests) take turns, so the queue has every party's first request,
+        // then every party's second request, and so on. Put the new request at the end of its
+        // round. For example, a party's third request goes just before the first fourth request of
+        // any party.
         let own_count = parties().filter(|party| *party == own_party).count();
         let mut counts: HashMap<u32, usize> = HashMap::new();
         let is_in_later_round = |party| {

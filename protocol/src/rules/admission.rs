@@ -34,15 +34,16 @@ use crate::tasks::record::amounts::MICROS_PER_UNIT;
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::queue_record::Lane;
 
-/// How soon a counter with capacity and waiting jobs is checked again. The check is needed because
-/// an admitted job may never be claimed.
+/// How soon a counter is checked again if it has both capacity and waiting jobs. A job that was let
+/// out of a wait lane may never be claimed, for example if no worker wants it. The check then gives
+/// the unused capacity to the next job.
 const RECHECK_MS: i64 = 1_000;
-/// How soon an exhausted concurrency limit is checked again. This check is only a safety net for
-/// claims of tasks whose stored data is corrupt. Normally, the end of a claim frees capacity at
-/// once.
+/// How soon an exhausted concurrency limit is checked again. Normally no check is needed, because
+/// capacity is freed as soon as a claim ends. The check only recovers the capacity of tasks whose
+/// stored data is corrupt.
 const EXHAUSTED_RECHECK_MS: i64 = 60_000;
-/// A wait lane pauses while the last job that it admitted is still waiting for a worker. This is
-/// the maximum length of that pause.
+/// After a wait lane lets a job return to its normal queue, the lane pauses until a worker claims
+/// that job. This is the maximum length of the pause.
 const ADMITTED_MS_MAX: i64 = 5_000;
 /// The maximum number of jobs that one batch reads from wait lanes.
 const ROWS_MAX: usize = 512;
@@ -63,8 +64,8 @@ pub struct RuleChanges {
     pub ended_claims: Vec<TaskId>,
     /// The new row of each changed counter. `None` deletes the row.
     pub counters: Vec<(LimitCounterId, Option<LimitCounterRow>)>,
-    /// The wait lanes that have received a job. If a lane already has a row, the row keeps its
-    /// `served_at`.
+    /// The wait lanes to which this batch has added a job. If such a lane is already stored, its
+    /// stored `served_at` is kept.
     pub filled_lanes: BTreeMap<Lane, WaitLane>,
     /// The wait lanes from which jobs were read. The store deletes the row of each lane that is now
     /// empty.
@@ -90,9 +91,11 @@ struct LoadedCounter {
     state: LimitCounterState,
     claims: u32,
     has_wait_lanes: bool,
-    /// The number of jobs that this batch has admitted, and that no worker has claimed yet.
+    /// The number of jobs that this batch has moved from wait lanes back to their normal queues,
+    /// and that no worker has claimed yet.
     admitted: u32,
-    /// Whether the next batch could admit more jobs, if the counter has capacity.
+    /// Whether more jobs may be waiting than this batch has looked at. If so, the next batch should
+    /// continue, provided that the counter has capacity.
     has_more: bool,
 }
 
@@ -207,9 +210,9 @@ impl<'a> RuleAdmission<'a> {
     /// Requests the counters that decide whether a job may be claimed, or that count its current
     /// claim.
     pub fn request_counters(&mut self, job: &Job, purpose: CounterPurpose) {
-        // Also read the counters of budgets that fail their tasks, although those budgets cannot
-        // delay the claim. The claim can then tell the worker that the budget has capacity, which
-        // saves the worker a request.
+        // Some budgets fail their tasks when spent, instead of delaying them. The claim does not
+        // depend on those budgets, but read their counters anyway. The claim can then tell the
+        // worker that the budget is not spent, so the worker does not have to ask.
         if let Some(applied_limits) = self.all_limits(job)
             && !had_claim(job)
         {
@@ -286,9 +289,10 @@ impl<'a> RuleAdmission<'a> {
             .all(|applied_limit| self.counters.contains_key(&applied_limit.counter_id))
     }
 
-    /// Adds a counter that the store has read, and returns whether the counter is blocking jobs. A
-    /// blocking counter may be used only under its lock. If it was read without the lock, it is
-    /// requested again.
+    /// Adds a counter that the store has read. Returns whether the counter is blocking jobs,
+    /// because it is exhausted or jobs are waiting for it. Such a counter may be used only while it
+    /// is locked. So if the store read it without locking it, the counter is requested again with a
+    /// lock.
     pub fn add_counter(&mut self, request: CounterRequest, stored: StoredLimitCounter) -> bool {
         let StoredLimitCounter {
             is_locked,
@@ -369,8 +373,8 @@ impl<'a> RuleAdmission<'a> {
     }
 
     /// Returns whether this job was chosen to ask the owner for a higher budget, but has not asked
-    /// yet. That happens if the job's worker and node were lost in between. The job must be allowed
-    /// to run again, so that it can ask.
+    /// yet. That happens if the job's worker and node were lost just after the job was chosen. The
+    /// job must then be allowed to run again, so that it can ask.
     fn has_yet_to_ask(&self, job: &Job, applied_limit: &AppliedLimit<'_>) -> bool {
         let question = self
             .counters
@@ -484,9 +488,9 @@ impl<'a> RuleAdmission<'a> {
         }
     }
 
-    /// Returns whether the job has lost a claim that the store may have counted. Also returns
-    /// `true` for any job that has just been cancelled. The server cancels jobs whose data is
-    /// corrupt, and cannot tell whether those jobs had a claim.
+    /// Returns whether the job's claim has ended, and may still be included in a stored counter. To
+    /// be safe, also returns `true` for every job that has just been cancelled. A job is cancelled
+    /// if its stored data is corrupt, and it is then unknown whether the job had a claim.
     pub fn has_lost_claim(&mut self, job: &Job) -> bool {
         let Some(applied_limits) = self.all_limits(job) else {
             return false;
@@ -605,7 +609,8 @@ impl<'a> RuleAdmission<'a> {
             .collect()
     }
 
-    /// Chooses which of a counter's first wait lanes to serve, and how many jobs to read from each.
+    /// Chooses which wait lanes may release jobs now that a counter has capacity, and how many jobs
+    /// to read from each lane. `lanes` are the first lanes that are waiting for the counter.
     pub fn choose_wait_lanes(
         &mut self,
         counter_id: LimitCounterId,
@@ -634,8 +639,9 @@ impl<'a> RuleAdmission<'a> {
             .and_modify(|counter| counter.has_more = true);
     }
 
-    /// Admits the first jobs of a wait lane as far as the rules allow. The store was asked for
-    /// `row_limit` jobs. Returns one signal for each job that leaves the wait lane.
+    /// Moves the first jobs of a wait lane back to their normal queue, as far as the rules allow.
+    /// `row_limit` is the number of jobs that the store was asked to read. Returns one signal for
+    /// each job that leaves the wait lane.
     pub fn admit_from_wait_lane(
         &mut self,
         mut row: WaitLane,
@@ -722,8 +728,9 @@ impl<'a> RuleAdmission<'a> {
             .filter(|(_, counter)| counter.is_locked)
         {
             let due_at = self.due_at(*id, counter);
-            // Drop an outdated question. Otherwise, the question would become valid again if the
-            // rule were changed back.
+            // Forget a request for a higher budget if the request has expired or the rule's limit
+            // has changed. Otherwise, changing the limit back would make the old request valid
+            // again.
             let state = LimitCounterState {
                 question: counter.state.open_question(self.now),
                 ..counter.state.clone()

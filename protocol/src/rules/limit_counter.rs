@@ -20,8 +20,8 @@ use crate::tasks::record::budget::RuleIncreaseRequest;
 
 pub type LimitCounterId = [u8; 16];
 
-/// How long an idle counter's row is retained. The time starts again whenever a check finds that
-/// the counter still has claims.
+/// How long the row of an unused counter is kept. If the counter turns out to still have claimed
+/// tasks after this time, the row is kept for the same time again.
 pub const IDLE_RETENTION_MS: i64 = 3_600_000;
 
 /// The maximum amount of a meter in one period. Amounts are in millionths.
@@ -67,9 +67,9 @@ impl LimitBound {
 pub struct LimitCounterState {
     /// The limit that applied when a job was last checked against this counter.
     ///
-    /// This is `None` for each owner's special counter, whose id is the owner's id. When a rule
-    /// changes, the store attaches all of the owner's waiting jobs to that counter, so that they
-    /// are checked again.
+    /// This is `None` for one special counter per owner, which enforces no limit and has the
+    /// owner's id as its id. When a rule changes, the store moves all of the owner's waiting jobs
+    /// to that counter. That causes those jobs to be checked against the new rules.
     pub bound: Option<LimitBound>,
     /// The amounts that have been used.
     pub window: UsageWindow,
@@ -109,7 +109,8 @@ impl LimitCounterState {
                     (cap.max - self.window.total(cap.period, now)) / MICROS_PER_UNIT;
                 remaining_starts.clamp(0, u32::MAX.into()) as u32
             }
-            // If no task has asked the owner for more yet, one task may run so that it can ask.
+            // The budget is spent. If the rule asks the owner for more budget, and nobody has asked
+            // yet, allow one task to run so that it can ask.
             Some(LimitBound::Use(cap)) if self.is_spent(now) => {
                 (cap.asks_owner && self.open_question(now).is_none()).into()
             }
@@ -143,8 +144,8 @@ impl LimitCounterState {
             .is_some_and(|cap| self.window.total(cap.period, now) >= self.effective_limit(cap, now))
     }
 
-    /// Returns the open question to the owner, unless it has expired or the limit has changed
-    /// since.
+    /// Returns the pending request that asks the owner to raise the budget. Returns `None` if that
+    /// request has expired, or if the limit has changed since the request was made.
     #[must_use]
     pub fn open_question(&self, now: Timestamp) -> Option<RuleIncreaseRequest> {
         let cap = self.cap().filter(|cap| cap.asks_owner)?;
@@ -173,8 +174,8 @@ impl LimitCounterState {
             .is_some_and(|asked| asked.question().id == question_id)
     }
 
-    /// Closes the open question, and raises the limit if the owner approved. Otherwise, the next
-    /// task asks again.
+    /// Closes the pending request for a higher budget. If the owner approved the request, raises
+    /// the limit. If not, the next task that finds the budget spent will ask again.
     pub fn close_question(&mut self, question_id: &str, is_approved: bool, now: Timestamp) {
         let Some(cap) = self.cap() else {
             return;

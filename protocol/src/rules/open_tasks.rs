@@ -24,14 +24,16 @@ pub const OPEN_TASKS_METER: &str = "\0open";
 pub struct OpenLimit<'a> {
     pub counter_id: LimitCounterId,
     pub owner: UserId,
-    /// `None` if the task's tag value has no limit. Its tasks are still counted, so that the count
-    /// is correct if a limit is added later.
+    /// The maximum number of open tasks. It is `None` if the rule limits only other values of its
+    /// `per` tag. The tasks are counted anyway, so that the count is correct if a limit is added
+    /// later.
     pub max: Option<u32>,
     rule_name: &'a str,
 }
 
 impl<'a> OpenLimit<'a> {
-    /// Returns `None` if this rule of the task's owner does not count the task.
+    /// Returns the counter in which the rule counts this task, or `None` if the rule does not count
+    /// the task.
     #[must_use]
     pub fn for_task(name: &'a str, rule: &Rule, task: &Task) -> Option<Self> {
         let owner = counting_owner(task)?;
@@ -51,8 +53,9 @@ impl<'a> OpenLimit<'a> {
     }
 }
 
-/// Returns the owner whose rules may count this task. Only submitted tasks count, so the result is
-/// `None` for children and for tasks that the server creates.
+/// Returns the user whose limits on open tasks apply to this task. The limits apply only to tasks
+/// that a client submitted. So the result is `None` for child tasks and for tasks that the server
+/// creates.
 #[must_use]
 pub fn counting_owner(task: &Task) -> Option<UserId> {
     // The server creates a task with a `trigger` to handle an incoming message, offer or vote. It

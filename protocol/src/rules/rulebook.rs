@@ -105,8 +105,9 @@ fn fair_tag<'a>(rules: &'a RuleSet, task: &Task) -> Option<&'a str> {
         .find(|per| task.tag(per).is_some())
 }
 
-/// Returns the party of the wait lane for these limits. If none of the rules has a `per` tag, all
-/// parties share one wait lane, and the result is `None`.
+/// Returns the party of the wait lane for the jobs that have these limits. A *party* is a group of
+/// jobs, such as one customer's, that takes turns with other groups. Returns `None` if none of the
+/// rules has a `per` tag, because the jobs of all parties then share one wait lane.
 #[must_use]
 pub fn party_of_wait_lane(limits: &[AppliedLimit<'_>]) -> Option<[u8; 16]> {
     limits.iter().find(|limit| limit.rule.per.is_some())?.party
@@ -130,8 +131,9 @@ pub fn limits_from_rule<'a>(
     let tag_value = rule.per.as_ref().and_then(|per| task.tag(per));
     let tag_value = tag_value.as_deref();
 
-    // Tasks are counted even if their tag value has no limit, so that the count is correct if a
-    // limit is added later.
+    // A rule may limit running tasks for only some values of its tag. Count the tasks with other
+    // values too, against a limit of `u32::MAX`. The count is then correct if a real limit is added
+    // later.
     let running_bound = rule
         .limits_running()
         .then(|| LimitBound::Running(rule.running_for(tag_value).unwrap_or(u32::MAX)));
@@ -185,9 +187,9 @@ pub fn limits_from_rule<'a>(
 
 /// Returns the id of the wait lane for the jobs of `lane` that have these limits.
 ///
-/// The id also depends on the tags that the rules match. So if a rule changes, this function
-/// returns a new id for a waiting job. The caller then knows that the jobs in the old wait lane may
-/// no longer have the same limits.
+/// The id is also derived from the tags that the rules match. So after a rule changes, a waiting
+/// job's computed id differs from the id of the lane that it is in. The caller uses that difference
+/// to detect that the lane's jobs may no longer all have the same limits.
 #[must_use]
 pub fn wait_lane_id<'a>(lane: Lane, limits: impl Iterator<Item = &'a AppliedLimit<'a>>) -> Lane {
     let mut hash_input = Vec::from(lane);

@@ -48,12 +48,14 @@ impl WaitLane {
     }
 }
 
-/// Maps a counter and a party to the position after which the party's next lane is inserted. That
-/// position is the greater of the counter's lowest position and the party's highest position.
+/// Says where to insert a wait lane among the lanes that wait for the same counter. The key is the
+/// counter and the lane's party (its group, such as a customer). The value is the position after
+/// which the lane is inserted. That is the position of the party's last lane, or of the counter's
+/// first lane if that is greater.
 pub type InsertPositions = HashMap<(LimitCounterId, Option<[u8; 16]>), i64>;
 
-/// Moves each of these lanes, which are new or have just been served, behind the other lanes of its
-/// party.
+/// Moves each of these wait lanes behind the other lanes of its party (its group, such as a
+/// customer). Call this for lanes that are new or have just released jobs.
 pub fn move_back<'a>(
     lanes: impl Iterator<Item = &'a mut WaitLane>,
     mut insert_positions: InsertPositions,

@@ -65,9 +65,10 @@ impl UsagePeriod {
         }
     }
 
-    /// Returns how much longer than one period an acquired amount counts. The worker uses the
-    /// amount a little after acquiring it, so an external service's own rate limit, such as a model
-    /// API's, counts it a little later.
+    /// Returns the extra time for which a reserved (acquired) amount counts, beyond one period. A
+    /// worker reserves an amount shortly before it calls an external service, such as a model's
+    /// API. That service therefore starts counting the amount later than this server does. The
+    /// extra time keeps the worker within the service's own rate limit.
     #[must_use]
     pub fn margin_ms(self) -> i64 {
         if let Self::Sliding(ms) = self {
@@ -78,8 +79,9 @@ impl UsagePeriod {
     }
 }
 
-/// Pairs of a time in Unix milliseconds and an amount, oldest first. Merged entries take the latest
-/// of their times, so that no amount expires too early.
+/// Pairs of a time in Unix milliseconds and the amount used at that time, oldest first. When
+/// entries are merged to save space, the merged entry gets the latest of their times. So no amount
+/// expires too early.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UsageWindow(Vec<(i64, i64)>);
 

@@ -20,9 +20,9 @@ use crate::limits::{Limits, check_document};
 use crate::tasks::record::TaskRequest;
 use crate::tasks::record::tags::Tags;
 
-/// How long a schedule is kept after its last run time. A run may also be at most this late. The
-/// two limits are equal on purpose: if a program declares a one-time schedule again after its
-/// deletion, the run is too late to happen a second time.
+/// How long a schedule is kept after its last run time. This is also the longest that a run may be
+/// late, and the two must be equal. A program may declare a one-time schedule again after the
+/// server has deleted it. The run is then too late to start, so it does not happen twice.
 pub(super) const RETENTION_MS: i64 = 7 * DAY_MS;
 const TEN_YEARS_MS: i64 = 3_660 * DAY_MS;
 
@@ -75,7 +75,7 @@ pub struct ScheduleRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScheduleDefinition {
     pub timing: ScheduleTiming,
-    /// The time beyond which a new declaration cannot postpone the pending run.
+    /// Declaring the schedule again can postpone its pending run, but not beyond this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_at: Option<Timestamp>,
     pub if_busy: ScheduleIfBusy,

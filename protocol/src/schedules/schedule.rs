@@ -191,8 +191,9 @@ impl Schedule {
         times.map(|time| time.plus_ms(self.spread_offset_ms()))
     }
 
-    /// Returns the latest time for a debounced run. A run is debounced if each new declaration of
-    /// the schedule postpones it. Returns `None` if the run has started or the schedule is paused.
+    /// Returns the latest time to which the pending run can be postponed. (Declaring a schedule
+    /// with `after_ms` again postpones its run.) Returns `None` if there is no such limit, if the
+    /// run has started, or if the schedule is paused.
     #[must_use]
     pub fn latest_at(&self) -> Option<Timestamp> {
         if self.next_time.is_none() || self.is_paused {
@@ -201,7 +202,8 @@ impl Schedule {
         self.definition.latest_at
     }
 
-    /// Whether a debounced run has reached its latest time without starting.
+    /// Returns whether the pending run has been postponed as far as `latest_at` allows, and that
+    /// time has come.
     #[must_use]
     pub fn is_overdue(&self, now: Timestamp) -> bool {
         self.latest_at()
@@ -227,7 +229,8 @@ impl Schedule {
         }
 
         self.definition = declared.definition.clone();
-        // The new declaration postpones a debounced run, but not beyond the earlier `latest_at`.
+        // Declaring the schedule again postpones its pending run, but not beyond the `latest_at`
+        // that was set before.
         if let Some(latest_at) = latest_at
             && let Some(requested_time) = declared.next_time
         {

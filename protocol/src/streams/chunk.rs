@@ -111,8 +111,9 @@ impl NewCheckpoint {
     }
 }
 
-/// A part that the server writes instead of a worker. It is a `wait`, an `answer`, or the `step`
-/// part of a task that has begun to wait.
+/// An entry that the server, and not a worker, adds to a task's output stream. It is a `wait` part
+/// (questions for the client), an `answer` part, or the `step` part that ends the output of a task
+/// that begins to wait.
 ///
 /// The part is first stored together with the change to the task. The node that writes the stream
 /// then appends the part, before that node accepts another chunk or reader.
@@ -148,8 +149,9 @@ impl ServerPart {
             .ok()
     }
 
-    /// Converts the part to a chunk. `resuming_attempt` is the attempt that has declared that it
-    /// continues the earlier output instead of restarting it.
+    /// Converts the part to a chunk. A new attempt normally restarts the output, unless its worker
+    /// has asked to continue the earlier output. `resuming_attempt` is the number of the attempt
+    /// that has asked for that.
     #[must_use]
     pub fn into_chunk(self, resuming_attempt: u32) -> NewChunk {
         NewChunk {
@@ -177,9 +179,9 @@ pub struct ChunkClaim {
 }
 
 impl ChunkClaim {
-    /// A special value that belongs to no worker. Sending an empty chunk with this value makes the
-    /// stream's writer append the pending [`ServerPart`]s. The empty chunk is acknowledged after
-    /// those parts.
+    /// A special claim that belongs to no worker. Send an empty chunk with this claim to make the
+    /// stream's writer append all pending [`ServerPart`]s. When the empty chunk is acknowledged,
+    /// those parts are in the stream.
     pub const CATCH_UP: Self = Self {
         attempt: 0,
         resume: true,
@@ -246,12 +248,14 @@ const RESTART_FIELD: &str = "\"restart\":true,";
 const KEEP_SEQ_FIELD: &str = "\"keep_seq\":";
 const PART_FIELD: &str = "\"part\":";
 
-/// The fields at the front of a body, which are read without parsing the rest.
+/// The first few fields of a chunk's JSON body. They can be read without parsing the rest of the
+/// body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkHeader {
     pub attempt: u32,
-    /// Set if the chunk restarts the stream. The value is the last seq that readers should not
-    /// discard, or 0.
+    /// Set if the chunk restarts the stream, which makes readers discard the output of the
+    /// unfinished step. The value is the sequence number of the last chunk to keep, or 0 if none is
+    /// kept.
     pub restart: Option<u64>,
     pub kind: PartKind,
 }
@@ -304,9 +308,9 @@ fn take_number<N: std::str::FromStr>(rest: &mut &[u8], name: &str) -> Option<N> 
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-/// Returns the payload of the `stream.restart` event that must precede a chunk, if any. A reader
-/// that understands parts always gets `keep_seq`. Other readers get it only if some output survives
-/// the restart.
+/// If this chunk restarts the stream, returns the payload of the `stream.restart` event to send
+/// before the chunk. The payload's `keep_seq` is the last chunk that the reader should keep. If
+/// nothing is kept, the field is left out, unless `reads_parts` is set.
 #[must_use]
 pub fn restart_before(seq: u64, body: &Json, reads_parts: bool) -> Option<Json> {
     let header = ChunkHeader::parse(body);
@@ -344,9 +348,9 @@ pub struct Chunk {
     pub idempotency_key: Option<SmolStr>,
 }
 
-/// The start of the body of a [`Chunk::lost`] placeholder. A worker's chunk never starts like this,
-/// because the server sorts the fields of a worker's part, and these fields are not in sorted
-/// order.
+/// How the body of a [`Chunk::lost`] placeholder begins. A worker cannot imitate this prefix. The
+/// server sorts the fields of every part that a worker sends, and the fields here are deliberately
+/// unsorted.
 const LOST_CHUNK_PREFIX: &str =
     r#"{"part":{"type":"data","name":"chunks_lost","id":"lost","data":{}},"#;
 
@@ -402,7 +406,8 @@ impl Chunk {
         let mut out = Vec::with_capacity(new.output_bytes() + new.metadata.as_bytes().len() + 120);
         let pending_surrogate = if is_restart { None } else { pending_surrogate };
 
-        // A chunk without text passes the pending surrogate on to the next text chunk.
+        // A chunk that is not text cannot complete a split character. Keep the pending first half
+        // (the surrogate) for the next text chunk.
         let (content, pending_surrogate) = if header.kind == PartKind::Text {
             new.content.join_after(pending_surrogate)
         } else {
@@ -443,8 +448,8 @@ impl Chunk {
     /// If the chunk's text ended with the first half of a UTF-16 surrogate pair, returns that half.
     /// The next chunk needs it to complete the character.
     pub(super) fn trailing_surrogate(&self) -> Option<HighSurrogate> {
-        // The surrogate is the body's last field, and is a string. Any other body ends with the
-        // metadata object, and so has no quote before its closing brace.
+        // If there is a surrogate, it is a string in the body's last field, so the body ends with
+        // `"}`. All other bodies end with the `metadata` object, and so with `}}`.
         let (before, digits) = self
             .body
             .as_bytes()

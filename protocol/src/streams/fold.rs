@@ -34,11 +34,12 @@ pub struct PartFolder {
     index_by_identity: HashMap<PartIdentity, usize>,
     /// The number of leading parts that survive a restart.
     committed_count: usize,
-    /// The state of each committed part before the unfinished step extended it, by the part's
-    /// index. A restart rolls these parts back.
+    /// For each part that an unfinished step has extended, the part's state at the end of the last
+    /// finished step. The key is the part's index. A restart of the stream restores these states.
     savepoints: BTreeMap<usize, Savepoint>,
-    /// The index after the last step, wait or answer. A text part before this index is never
-    /// extended. This is `None` unless the folder was created with [`Self::splitting`].
+    /// Text parts before this index are never extended, so later text starts a new part. The index
+    /// moves forward at each `step`, `wait` or `answer` part. It is `None` unless the folder was
+    /// created with [`Self::splitting`].
     split_at: Option<usize>,
     /// Parts to append after all others once the task has ended.
     trailing_parts: Vec<StreamPart>,
@@ -85,9 +86,9 @@ fn part_of(chunk: &Chunk) -> Option<StreamPart> {
 }
 
 impl PartFolder {
-    /// Creates a folder that starts a new part when text continues after a step, wait or answer.
-    /// Chat clients need this behaviour for restarts, because they can discard a complete part, but
-    /// not the end of one.
+    /// Creates a folder that never extends a text part across a `step`, `wait` or `answer` part,
+    /// and starts a new part instead. Chat clients need this when the stream restarts and the
+    /// unfinished step is discarded. They can remove a whole part, but cannot shorten one.
     #[must_use]
     pub fn splitting() -> Self {
         Self {
@@ -131,7 +132,8 @@ impl PartFolder {
         discarded
     }
 
-    /// Like [`Self::add`], for a caller that has already handled the chunk's restart.
+    /// Like [`Self::add`], but does not check whether the chunk restarts the stream. The caller
+    /// must already have called [`Self::restart`] if it does.
     pub fn append(&mut self, chunk: &Chunk) -> Option<FoldedChunk> {
         self.last_seq = chunk.seq;
         self.bytes += output_bytes(chunk);
@@ -195,7 +197,7 @@ impl PartFolder {
         index
     }
 
-    /// The parts up to `keep_seq`, from which a new attempt continues.
+    /// Returns the parts of all finished steps. A new attempt continues from these parts.
     #[must_use]
     pub fn into_committed_parts(mut self) -> Vec<StreamPart> {
         self.restart();
@@ -224,7 +226,8 @@ impl PartFolder {
         self.parts
     }
 
-    /// Sets extra parts, which come from no chunk, for [`Self::into_final_parts`] to append.
+    /// Sets extra parts that are not in the stream. [`Self::into_final_parts`] appends them to its
+    /// result.
     pub fn set_trailing_parts(&mut self, parts: Vec<StreamPart>) {
         self.trailing_parts = parts;
     }
@@ -321,8 +324,9 @@ fn missing_results(parts: &[StreamPart]) -> Vec<StreamPart> {
         .collect()
 }
 
-/// Tracks the text that survives restarts. A reader that does not understand parts discards
-/// everything at a restart, so this text has to be sent to it again.
+/// Collects the text of finished steps, which is kept when a new attempt restarts the stream. A
+/// reader that does not understand parts discards all text at a restart. So the kept text must be
+/// sent to that reader again.
 #[derive(Debug, Default)]
 pub struct CommittedText {
     text: String,
@@ -349,9 +353,9 @@ impl CommittedText {
         }
     }
 
-    /// Returns the body of a restart's first chunk, with the surviving text inserted before the
-    /// chunk's own content. The chunk keeps its seq, so a reader that resumes or removes duplicates
-    /// gets the surviving text exactly once.
+    /// Takes the body of the chunk that restarts the stream, and inserts the text of the finished
+    /// steps before the chunk's own content. The chunk keeps its sequence number. So a reader that
+    /// resumes, or drops duplicate chunks, still gets the inserted text exactly once.
     #[must_use]
     pub fn prepend_to(&self, body: &Json) -> Json {
         #[derive(Deserialize)]

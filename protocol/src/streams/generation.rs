@@ -5,12 +5,13 @@
 
 use crate::base::json::Json;
 
-/// A sequence number that no stream reaches. To wait for the end of a task without receiving any
-/// chunks, the libraries resume from a number this high.
+/// A sequence number that no stream ever reaches. The client libraries resume from a number this
+/// high when they want no chunks, and only want to learn when the task ends.
 const BEYOND_ALL_CHUNKS: u64 = 1 << 48;
 
-/// Returns whether a reader that resumes after the seq `after` may have received chunks that a
-/// restore has undone.
+/// Returns whether a resuming reader must discard its chunks and read the stream from the start.
+/// That is necessary if the database was restored from a backup, and the reader may have chunks
+/// that the restore undid. `after` is the sequence number of the reader's last chunk.
 #[must_use]
 pub fn must_start_over(
     after: Option<u64>,

@@ -27,7 +27,8 @@ use crate::base::time::Timestamp;
 #[derive(Debug, PartialEq, Eq)]
 pub enum LogRead<'a> {
     Chunks(Vec<&'a Chunk>),
-    /// The next chunks are only in the store: read them from the cursor through `upto`.
+    /// The next chunks are not in memory. Read them from the store, up to and including the
+    /// sequence number `upto`.
     Stored {
         /// Last seq that is not in memory.
         upto: u64,
@@ -131,7 +132,8 @@ impl StreamLog {
         is_next
     }
 
-    /// At the end of the stream, flushes an unpaired high surrogate as U+FFFD in a final chunk.
+    /// Call this when the stream ends. If the text ended with half of a character (an unpaired
+    /// surrogate), appends a final chunk with the replacement character U+FFFD.
     pub fn flush_surrogate(&mut self, now: Timestamp) -> Option<Chunk> {
         self.pending_surrogate?;
         Some(self.append(NewChunk::empty(), now))
@@ -175,7 +177,8 @@ impl StreamLog {
         self.seqs_by_key.get(key).copied()
     }
 
-    /// Whether some chunks, and therefore their keys, are only in the store.
+    /// Returns whether some older chunks are no longer in memory. Their idempotency keys must then
+    /// be looked up in the store.
     #[must_use]
     pub fn has_chunks_only_in_store(&self) -> bool {
         self.first_in_memory() > 1
@@ -249,7 +252,8 @@ impl StreamLog {
         LogRead::Chunks(chunks)
     }
 
-    /// First seq in memory; one past the last when memory holds none.
+    /// Returns the sequence number of the oldest chunk in memory. If no chunk is in memory, returns
+    /// the number that the next chunk will get.
     #[must_use]
     pub fn first_in_memory(&self) -> u64 {
         self.chunks
@@ -263,7 +267,7 @@ impl StreamLog {
         self.last_seq
     }
 
-    /// Seq up to which the store has confirmed.
+    /// Returns the sequence number of the last chunk that the store has confirmed as durable.
     #[must_use]
     pub fn durable_seq(&self) -> u64 {
         self.durable_seq
@@ -301,10 +305,10 @@ const AFTER_SEQ_ALIASES: [&str; 6] = [
     "lastEventId",
 ];
 
-/// Parses the resume position (`after_seq`) from the payload with which a client joins a stream's
-/// topic. A payload that is not an object has no position. If an alias of `after_seq` has a value
-/// that is not a seq, the alias is ignored, because the client may use that name for something
-/// else.
+/// Parses the position from which a client wants to resume a stream. The position is the field
+/// `after_seq`, or an alias of that field, in the payload with which the client joins the stream's
+/// topic. Returns `None` if the payload is not an object. An alias with an invalid value is
+/// ignored, because the client may use that name for something else.
 ///
 /// # Errors
 /// Fails with `invalid_payload` if `after_seq` is not a non-negative integer.

@@ -62,8 +62,8 @@ impl PartKind {
         Self::parse(std::str::from_utf8(&rest[..memchr::memchr(b'"', rest)?]).ok()?)
     }
 
-    /// Returns whether protocol endpoints close the open text parts when a part of this kind
-    /// arrives.
+    /// Returns whether a part of this kind ends the text before it. The endpoints for chat
+    /// protocols then put any further text into a new part.
     pub(crate) const fn ends_text(self) -> bool {
         matches!(self, Self::Step | Self::Wait | Self::Answer)
     }
@@ -327,8 +327,8 @@ impl StreamPart {
         }
     }
 
-    /// Extends the part with a later chunk. The text is appended, `extra` is merged for each
-    /// protocol, and the other fields are overwritten.
+    /// Extends the part with a later chunk. The chunk's text is appended, and its `extra` object is
+    /// merged into the part's. All other fields of the chunk overwrite the part's fields.
     pub(crate) fn extend(&mut self, later: Self) {
         if let Some(text) = later.text {
             self.text.get_or_insert_default().push_str(&text);
@@ -340,7 +340,8 @@ impl StreamPart {
     }
 }
 
-/// Sets a field. Objects are merged this many levels deep.
+/// Sets a field. If the old and the new value are both objects, they are merged, down to a depth of
+/// `levels`.
 fn merge_field(fields: &mut PartFields, name: String, value: Json, levels: u8) {
     let objects = match fields.get(&name) {
         Some(old) if levels > 0 => Some((old.parse::<PartFields>(), value.parse::<PartFields>())),

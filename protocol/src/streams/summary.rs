@@ -41,8 +41,8 @@ impl StreamSummary {
         }
 
         self.last_seq = chunk.seq;
-        // Take the maximum for these two fields instead of this chunk's value, because the
-        // placeholder for a lost chunk has no attempt and no part number.
+        // Do not simply copy this chunk's attempt and part number. The chunk may be a placeholder
+        // for a lost chunk, which has neither. So take the maximum of the old and the new value.
         self.attempt = self.attempt.max(header.attempt);
         self.server_parts = self
             .server_parts
@@ -60,8 +60,9 @@ pub(super) fn output_bytes(chunk: &Chunk) -> usize {
         .max(1)
 }
 
-/// Returns whether the output up to and including this chunk survives a restart. That is the case
-/// if the chunk finishes a step, or if the server wrote it directly after the last surviving chunk.
+/// Returns whether a restart of the stream keeps the output up to and including this chunk. That is
+/// the case if the chunk finishes a step. It is also the case if the server wrote the chunk, and
+/// the chunk directly follows `keep_seq`, the last chunk that was kept so far.
 pub(super) fn survives_restart(chunk: &Chunk, kind: PartKind, keep_seq: u64) -> bool {
     kind.is_written_by_server() && keep_seq + 1 == chunk.seq || ends_step(chunk, kind)
 }

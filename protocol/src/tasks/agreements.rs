@@ -14,14 +14,15 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::Json;
 use crate::money::negotiation::agreement::AgreementDocument;
 
-/// The only negotiated term that the server enforces. A discount that was agreed for one capability
-/// must not be used for another.
+/// The part of an agreement's terms that says which capability the price is for. The server
+/// enforces this term, so that a discount for one capability cannot be used for another capability.
+/// The server ignores all other terms.
 #[derive(Deserialize)]
 struct AgreedWork {
     capability: String,
 }
 
-/// Returns the capability that the terms of a negotiation name, if any.
+/// Returns the `capability` field of a negotiation's terms, if the terms have that field.
 #[must_use]
 pub fn agreed_capability(terms: &Json) -> Option<String> {
     terms.parse::<AgreedWork>().ok().map(|work| work.capability)

@@ -138,12 +138,12 @@ pub struct ChannelChunk {
 /// The state of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChannelStreamState {
-    /// The first sequence number, which is 0 or 1, once it is known. It is 1 if the first chunk to
-    /// arrive is numbered 1, and 0 if chunk 0 has arrived.
+    /// The number from which the sender counts its chunks, which is 0 or 1. It becomes 0 when chunk
+    /// 0 arrives. It becomes 1 if chunk 1 is the first chunk to arrive. Until then, it is `None`.
     pub base_seq: Option<u64>,
     /// The highest sequence number, or `None` if there are no chunks.
     pub last_seq: Option<u64>,
-    /// The number of chunks, which is also the arrival number of the newest chunk.
+    /// The number of stored chunks.
     pub chunks: u64,
     /// The total decoded size of the chunks.
     pub bytes: u64,

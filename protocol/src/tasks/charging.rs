@@ -38,8 +38,8 @@ impl Task {
         let previous_total = std::mem::replace(&mut charges.charged, total);
         let amount = total.micros() - previous_total.micros();
 
-        // The fee is calculated from the totals, because the fee of a small charge would round down
-        // to zero.
+        // The fee of a small charge would round down to zero. So compute the fee for the new total,
+        // and subtract the fee for the previous total.
         let fee =
             self.payment.fee_for(total).micros() - self.payment.fee_for(previous_total).micros();
         let escrow = LedgerAccount::Escrow {

@@ -56,8 +56,7 @@ pub struct ChunkRequest {
 }
 
 impl ChunkRequest {
-    /// Returns the id of the task that the chunk is for. A malformed id causes the same error as
-    /// the id of a task that belongs to another agent.
+    /// Returns the id of the task that the chunk is for.
     ///
     /// # Errors
     /// Fails with `invalid_payload` if the id is missing, and with `unauthorized` if it is

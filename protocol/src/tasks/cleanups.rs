@@ -30,17 +30,18 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
 
-/// This limit and the next two bound the size of the transaction that ends a task. That transaction
-/// must not fail, so the limits are checked earlier, when a cleanup is registered.
+/// The maximum size of one cleanup's input. All of a task's cleanups are submitted by the
+/// transaction that ends the task, and that transaction must not fail for being too large. So this
+/// limit and the next two are checked earlier, when a cleanup is registered.
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 const PENDING_MAX: usize = 1_000;
 const TOTAL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The number of bytes that each cleanup counts towards `TOTAL_BYTES_MAX`, in addition to its
 /// input.
 const OVERHEAD_BYTES: usize = 256;
-/// A *sticky* handler prefers to stay on one worker process. If a cleanup's handler is sticky, the
-/// cleanup is reserved for a while for the worker process that ran the original task. This is the
-/// reservation time if the original task did not set one.
+/// The default time for which a sticky cleanup is reserved for one worker process. A cleanup is
+/// *sticky* if its handler prefers the process that ran the original task. The default applies if
+/// the original task has no reservation time of its own.
 const STICKY_MS_DEFAULT: i64 = 30_000;
 
 /// Identifies a cleanup within a task and that task's retries.
@@ -274,8 +275,9 @@ pub struct CleanupView {
     pub task_id: Option<TaskId>,
 }
 
-/// Rejects a retry that would continue at the failed step after a cleanup was submitted. The retry
-/// would rely on a resource that the cleanup may have released.
+/// Fails if any cleanup of a failed task was submitted. Call this before a retry that continues at
+/// the failed step. Such a retry would rely on resources that earlier steps acquired, and the
+/// cleanup may have released those resources.
 pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else {
         return Ok(());

@@ -10,9 +10,8 @@ use super::record::{Task, TaskOutcome, TaskStatus};
 use crate::base::json::Json;
 use crate::step_records::record::RecordPage;
 
-/// The placeholder that the store returns for a corrupt document. The leading space is deliberate.
-/// The server trims the JSON that clients send, so a client's copy of this error never equals the
-/// placeholder.
+/// The placeholder that the store returns for a corrupt document. The leading space keeps a client
+/// from sending an identical document, because the server trims all JSON that clients send.
 pub const PLACEHOLDER: &str =
     r#" {"type":"store_damaged","message":"a stored record of this task is damaged"}"#;
 

@@ -273,7 +273,8 @@ impl NotificationCursor {
         }
     }
 
-    /// Returns the time up to which every notification was received.
+    /// Returns the cursor's cutoff time. The recipient has received every notification from before
+    /// that time.
     #[must_use]
     pub const fn complete_until(&self) -> Timestamp {
         self.until
@@ -401,8 +402,9 @@ pub struct RecentTaskChange {
     pub at: Timestamp,
     /// The agent that ended the task, if any.
     pub ended_by: Option<AgentId>,
-    /// The time at which the task was assigned to the provider. If this is set, the change is sent
-    /// only if the provider was notified of that assignment.
+    /// When the task was assigned to the provider. If this is set, the change is sent only to a
+    /// provider that was told about the assignment. A provider that never heard of the task does
+    /// not need to hear that it has ended.
     pub assigned_at: Option<Timestamp>,
 }
 

@@ -26,7 +26,9 @@ pub fn first_position(now: Timestamp) -> i64 {
     now.unix_ms() * 1_000
 }
 
-/// The lowest position in a lane, and one group's highest position at each priority.
+/// The positions that are needed to place one group's new job in a lane (queue). `lowest` is the
+/// position of the lane's first job. `highest` has the position of the group's last job at each
+/// priority.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GroupPositions {
     pub lowest: Option<i64>,
@@ -41,8 +43,8 @@ impl GroupPositions {
         self.lowest.unwrap_or_else(|| first_position(now))
     }
 
-    /// Assigns a position to a new job. The job goes behind those jobs of its group that are at
-    /// least as urgent.
+    /// Assigns a position to a new job. The job goes behind its group's jobs that have the same or
+    /// a more urgent priority.
     pub fn assign(&mut self, priority: Priority, now: Timestamp) -> i64 {
         let group_highest = self.highest[..=priority as usize]
             .iter()
@@ -57,8 +59,8 @@ impl GroupPositions {
         position
     }
 
-    /// Returns the less urgent priorities at which the group has jobs. A new job at `priority`
-    /// overtakes those jobs.
+    /// Returns the priorities of the group's jobs that a new job at `priority` would overtake.
+    /// These are the less urgent priorities at which the group has any jobs.
     #[must_use]
     pub fn overtaken_by(&self, priority: Priority) -> Vec<Priority> {
         let is_overtaken =
@@ -120,8 +122,9 @@ pub fn fairness_group(task: &Task, audience: QueueAudience, fair_tag: Option<&st
     let lane = audience.lane(&task.capability);
     let is_scheduled = task.schedule().is_some();
     let end_user = task.external_client.as_ref().filter(|_| !is_scheduled);
-    // Several owners can submit to the lanes in the first arm. In other lanes, tasks are grouped by
-    // the value of `fair_tag` (a tag that the owner chose), or else by end user, or else by client.
+    // The first arm handles the lanes that several owners can submit to, and groups tasks by owner.
+    // Other lanes group tasks by the first of these that the task has: a value for `fair_tag` (a
+    // tag that the owner chose), an end user, or a client.
     let group = match (audience, fair_tag.and_then(|name| task.tag(name)), end_user) {
         (QueueAudience::Anybody | QueueAudience::Provider(_) | QueueAudience::Handler(_), ..) => {
             derive_id(&[&lane, &quota_key(task)])

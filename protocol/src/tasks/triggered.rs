@@ -41,8 +41,9 @@ impl TriggeredTask<'_> {
             } else {
                 1
             },
-            // The server resets a default number of tries when a task makes progress. Mark a single
-            // try as explicit, so that it is never reset.
+            // If the task must not be repeated, mark its limit of one try as explicit. The server
+            // gives a task its tries back when the task makes progress, but not if the limit is
+            // explicit.
             explicit_options: Some(ExplicitOptions {
                 tries: !self.may_repeat,
                 deadline: false,

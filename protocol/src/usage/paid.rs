@@ -19,7 +19,8 @@ use crate::tasks::record::amounts::PAID_METER;
 /// A task whose budget limits payments.
 #[derive(Clone, Copy, Debug)]
 pub struct Payer {
-    /// The id of the family's first task.
+    /// A task and its retries form a *family*, and share one total of payments. This is the id of
+    /// the family's first task.
     pub family: TaskId,
     pub owner: [u8; 16],
 }
@@ -27,8 +28,8 @@ pub struct Payer {
 #[derive(Debug, Default)]
 pub struct PaymentBudgets {
     pub payers: HashMap<TaskId, Payer>,
-    /// The total of each family in millionths, which includes prices that are in escrow or have
-    /// been paid.
+    /// How much each family (a task and its retries) has spent, in millionths. The total includes
+    /// prices that are still in escrow.
     pub family_totals: BTreeMap<TaskId, i64>,
 }
 
@@ -49,8 +50,8 @@ pub fn possible_payers(task: &Task) -> impl Iterator<Item = TaskId> {
     })
 }
 
-/// If this task is a retry and has a limit on payments, returns the task that it retries. The retry
-/// joins the family of that earlier task.
+/// If this task is a retry and its budget limits payments, returns the id of the task that it
+/// retries. The two tasks share one total of payments.
 #[must_use]
 pub fn retried_payer(task: &Task) -> Option<TaskId> {
     task.paid_limit()?;
@@ -58,7 +59,8 @@ pub fn retried_payer(task: &Task) -> Option<TaskId> {
 }
 
 impl PaymentBudgets {
-    /// Returns pairs of task id and family id for the tasks whose budgets count this task's price.
+    /// Returns the tasks whose budgets this task's price counts against. Each item has such a
+    /// task's id, and then the id of its family (the task and its retries).
     #[must_use]
     pub fn budgets_covering(&self, task: &Task) -> Vec<(TaskId, TaskId)> {
         let payers = possible_payers(task).filter_map(|id| Some((id, self.payers.get(&id)?)));
@@ -98,9 +100,9 @@ impl PaymentBudgets {
         }
     }
 
-    /// Returns one of these tasks whose limit is exceeded. If several are, prefers a task whose
-    /// budget is configured to fail. Waiting for another budget to be raised would then be
-    /// pointless.
+    /// Returns one of the `payers` whose limit on payments is exceeded, if any. Prefers a payer
+    /// whose budget fails tasks instead of making them wait. If such a budget is exceeded, the task
+    /// fails anyway, so waiting for another budget would be pointless.
     #[must_use]
     pub fn first_exceeded(&self, payers: Vec<Task>) -> Option<Task> {
         let sum = |task: &Task| {

@@ -24,9 +24,9 @@ use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::RuleIncreaseRequest;
 
 const STEP_CHARS_MAX: usize = 200;
-/// The wait that a worker is given when a rule's limit is exhausted. The libraries release a task
-/// that must wait this long, instead of waiting in the handler. The task then stays queued until
-/// the rule has capacity.
+/// How long a worker is told to wait when a rule's limit is exhausted. This wait is long enough
+/// that the client libraries release the task instead of waiting in the handler. The task then
+/// stays queued until the rule has capacity.
 pub const RELEASE_WAIT_MS: i64 = 2_500;
 /// The longest wait before a worker has to try again. Waits are capped because the rule may change.
 const WAIT_MS_MAX: i64 = 60_000;
@@ -95,8 +95,8 @@ impl MeterCounter<'_> {
     }
 }
 
-/// Returns the question with which this task must ask the owner to raise a rule's budget, if any. A
-/// task asks only one such question at a time.
+/// Returns the question with which this task must ask the owner to raise a rule's budget, if the
+/// task has to ask. If several rules' budgets are spent, the task asks about one at a time.
 fn open_budget_question(
     task: &Task,
     counters: &mut [MeterCounter<'_>],
@@ -113,8 +113,8 @@ fn open_budget_question(
     })
 }
 
-/// The root task whose budget covers a task, and how much its tree has used of each meter in that
-/// budget.
+/// The budget that covers a task and its descendants. `root` is the task that has the budget, and
+/// `used` is how much that task and its descendants have used.
 pub struct TreeBudget {
     pub root: Task,
     pub used: MeterAmounts,
@@ -191,9 +191,10 @@ impl UsageReport {
 
     /// Returns the task whose budget this report counts against, if any.
     ///
-    /// A worker of another owner is restricted in two ways. It cannot spend a budget after it has
-    /// lost or finished the task. And if the task has a price, the worker cannot spend an
-    /// ancestor's budget, because the buyer pays only the price.
+    /// Two restrictions apply if the worker and the task's client have different owners. First, the
+    /// report counts against no budget once the worker has lost or finished the task. Second, if
+    /// the task has a price, the report does not count against an ancestor's budget. The client
+    /// pays that price, and not for the worker's usage.
     #[must_use]
     pub fn budget_root(&self, task: &Task, agent: AgentId) -> Option<TaskId> {
         let root = task.budget_task_id()?;
@@ -282,9 +283,10 @@ impl UsageReport {
         }
     }
 
-    /// Returns the verdict if a rule delays or rejects an `acquire` request. A delayed request
-    /// joins the queue of only one counter, namely the counter where it waits longest. In the other
-    /// counters' queues, the request would reserve capacity that it cannot use yet.
+    /// Checks an `acquire` request against the rules. Returns a verdict if a rule delays or rejects
+    /// the request. If several counters delay the request, it joins only the queue of the counter
+    /// with the longest wait. Joining the other queues would hold up other requests for capacity
+    /// that this request cannot use yet.
     fn check_rules(
         &self,
         ticket: AcquireTicket,
@@ -298,9 +300,10 @@ impl UsageReport {
                 continue;
             };
 
-            // If the budget asks for approval, ignore the requested amount, and block only once the
-            // budget is spent. The owner is asked only at that point, so a request that was blocked
-            // earlier would never be approved.
+            // A budget that asks the owner for more does so only once it is fully spent. If we
+            // blocked a request merely because its amount does not fit, the owner would never be
+            // asked, and the request would wait forever. So ignore the requested amount for such a
+            // budget.
             let requested = if cap.asks_owner {
                 0
             } else {
@@ -339,9 +342,10 @@ impl UsageReport {
         for (index, MeterCounter { state, .. }) in counters.iter_mut().enumerate() {
             match longest_wait.filter(|(_, blocking_index, _)| *blocking_index == index) {
                 Some((wait_ms, _, requested)) => {
-                    // A short wait is enough if the queue will keep the task waiting. The queue
-                    // does that only for the rules of the task's client, and not for the rules of
-                    // the worker's owner.
+                    // A worker that is told to wait releases its task. If the rule then keeps the
+                    // task queued until there is capacity, a short wait is enough. Only the rules
+                    // of the task's client keep a task queued. The rules of a worker with a
+                    // different owner do not.
                     let will_stay_queued = state.is_spent(now) && self.foreign_owner.is_none();
                     let wait_ms = wait_ms.min(if will_stay_queued {
                         RELEASE_WAIT_MS

@@ -9,11 +9,12 @@
 
 use std::collections::HashMap;
 
-/// Matches are looked up by key. A key is the text from a comma to the first comma that is at least
-/// this far away.
+/// The minimum length of a *key*, which is a piece of text that is used to find matching ranges in
+/// the two texts. A key starts at a comma, and ends at the first comma that is at least this many
+/// bytes later.
 const KEY_BYTES_MIN: usize = 32;
-/// The shortest range to copy. Copying a shorter range would save few bytes, because the edit
-/// itself takes 24.
+/// The shortest range that is worth copying from the base text. Each copy takes 24 bytes to encode,
+/// so a shorter range would save little.
 const COPY_BYTES_MIN: usize = 64;
 /// Bytes are compared in blocks of this size, for speed.
 const BLOCK_BYTES: usize = 128;

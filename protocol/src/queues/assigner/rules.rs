@@ -24,9 +24,9 @@ use crate::tasks::lifecycle::machine::claim_lost;
 use crate::tasks::lifecycle::state::JobPhase;
 use crate::tasks::position::LaneCursor;
 
-/// Returns whether an event can give a worker a new claim, which is the right to run the job. An
-/// ordinary call from a worker can do so too, if the worker's previous claim has expired, or if the
-/// task names the worker's agent as its provider.
+/// Returns whether an event can give a worker a new claim, which is the right to run the job.
+/// `Claim` is not the only such event. An ordinary call from a worker can revive that worker's
+/// expired claim. It can also create a claim if the task is addressed to the worker's agent.
 const fn can_start_claim(event: &JobEvent) -> bool {
     matches!(
         event,
@@ -57,9 +57,9 @@ impl Assigner<'_> {
             }
         }
 
-        // To prevent deadlocks, every node locks counters in the same order. That order holds only
-        // within one request. So if any counter must be locked now, also request the counters that
-        // the batch will need later.
+        // Each request locks its counters in a fixed order, which prevents deadlocks. A second
+        // request could break that order. So if any counter must be locked now, add the counters
+        // that the batch will need later to the same request.
         if self.admission.has_requests() {
             let claimed_jobs = jobs.iter().filter(|job| job.state.active_claim().is_some());
             for job in claimed_jobs.chain(self.batch.added_jobs()) {
@@ -117,8 +117,9 @@ impl Assigner<'_> {
         }
     }
 
-    /// Removes the job from each row whose limit counters another transaction has locked, as if the
-    /// job itself were locked. Returns the queue position of the first such row.
+    /// Skips the rows whose job needs a limit counter that another transaction has locked. The job
+    /// of each such row is set to `None`, which is how a locked job is represented. Returns the
+    /// queue position of the first skipped row.
     pub fn skip_rows_with_locked_counters(
         &mut self,
         rows: &mut [(LaneCursor, Option<Job>)],
@@ -173,8 +174,8 @@ impl Assigner<'_> {
             return Ok(());
         }
 
-        // The job moves to a wait lane. If the task names its provider, the task is sent to that
-        // provider again when it leaves the wait lane.
+        // Move the job to a wait lane, where it stays until the limit has capacity. A task that is
+        // addressed to one agent is then sent to that agent again.
         if job.state.phase == JobPhase::Queued {
             job.apply_signal(
                 self.admission.move_to_wait_lane(job, exhausted_limit),
@@ -197,8 +198,8 @@ impl Assigner<'_> {
             return false;
         };
 
-        // A job that has already waited for a rule goes to the front of the wait lane. The job had
-        // been allowed to leave that lane, but another job used the capacity first.
+        // If the job has waited for a rule before, put it at the front of the wait lane. It had
+        // already reached the front once, but another job used the free capacity first.
         job.goes_first = job.state.waits.rule.is_some();
         job.apply_signal(
             self.admission.move_to_wait_lane(job, exhausted_limit),
@@ -219,8 +220,9 @@ impl Assigner<'_> {
                 .get(task_id)
                 .is_some_and(|job| job.state.phase != JobPhase::Queued)
         };
-        // `admitted` is the last job that left the wait lane. The lane pauses while that job is
-        // still queued, so forget the job once it has left the queue.
+        // `admitted` is the last job that left the wait lane. The lane releases no more jobs while
+        // that job is still waiting for a worker. Once that job has left its queue, clear
+        // `admitted` so that the lane can continue.
         for lane in &mut lanes {
             lane.admitted.take_if(has_left_queue);
         }

@@ -75,8 +75,9 @@ impl Assigner<'_> {
             if let Some(worker) = named_worker {
                 conversation.last_worker = Some(worker.inherited());
             } else if let Some(earlier_worker) = &mut conversation.last_worker {
-                // The new worker has no name. The empty name matches no worker, so the next turn is
-                // reported as having moved to another worker.
+                // The new worker has no name, so clear the stored name. An empty name matches no
+                // worker. The worker of the next turn is therefore told that the conversation has
+                // moved.
                 earlier_worker.name.clear();
             }
         }

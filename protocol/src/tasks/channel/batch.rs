@@ -66,10 +66,10 @@ impl ChannelTaskInfo {
 #[derive(Debug, Default)]
 pub struct ChannelChunkBatch {
     pub tasks: HashMap<TaskId, ChannelTaskInfo>,
-    /// Streams that have not started may be absent.
+    /// The state of each stream. A stream that has no chunks yet may be missing from the map.
     pub streams: HashMap<(TaskId, ChannelDirection), ChannelStreamState>,
-    /// The hashes of the already stored chunks that have the same sequence numbers as the new
-    /// chunks.
+    /// The hashes of stored chunks, for detecting duplicates. The store loads a chunk's hash only
+    /// if a new chunk has the same sequence number.
     pub stored_digests: HashMap<(TaskId, ChannelDirection, u64), Checksum>,
     /// The tasks that these chunks start, with their start times.
     pub started_tasks: Vec<(TaskId, Timestamp)>,

@@ -96,14 +96,15 @@ enum SentChunkContent {
 }
 
 impl SentChunk {
-    /// Whether the chunk starts with a low surrogate.
+    /// Whether the chunk starts with the second half of a UTF-16 surrogate pair.
     #[must_use]
     pub fn starts_with_low_surrogate(&self) -> bool {
         matches!(&self.content, SentChunkContent::Text(piece) if piece.starts_with_low_surrogate())
     }
 
-    /// Builds the chunk to store, prepending the high surrogate with which the previous chunk
-    /// ended.
+    /// Builds the chunk to store. If the previous chunk ended with the first half of a UTF-16
+    /// surrogate pair, pass that half as `previous_surrogate`. It is added to the start of this
+    /// chunk.
     #[must_use]
     pub fn into_chunk_after(self, previous_surrogate: Option<HighSurrogate>) -> ChannelChunk {
         let (bytes, is_base64) = match self.content {
@@ -111,7 +112,8 @@ impl SentChunk {
             SentChunkContent::Text(piece) => {
                 let (text, trailing_surrogate) = piece.join_after(previous_surrogate);
                 let mut bytes = text.into_bytes();
-                // Store the trailing surrogate for the node that receives the next chunk.
+                // The chunk may end with half of a character. Store that half too, so that the node
+                // that receives the next chunk can complete the character.
                 bytes.extend(
                     trailing_surrogate
                         .into_iter()
@@ -241,7 +243,7 @@ impl ChannelChunk {
     }
 }
 
-/// Parses a stream's checksum and size, or fails with `invalid_payload` and the field.
+/// Parses a stream's checksum and size. Fails with `invalid_payload` if a field is invalid.
 pub fn parse_trailer(payload: &str) -> Result<StreamTrailer, Refusal> {
     #[derive(Deserialize)]
     struct Push {
@@ -265,7 +267,7 @@ pub fn parse_trailer(payload: &str) -> Result<StreamTrailer, Refusal> {
     })
 }
 
-/// Parses a progress report, or fails with `invalid_payload` and the field.
+/// Parses a progress report. Fails with `invalid_payload` if a field is invalid.
 pub fn parse_progress(payload: &str, limits: &Limits) -> Result<TaskProgress, Refusal> {
     #[derive(Deserialize)]
     struct Push {
@@ -316,12 +318,12 @@ pub fn parse_result(payload: &str) -> Result<TaskOutcome, Refusal> {
     parse_object(payload).map(CompleteRequest::into_outcome)
 }
 
-/// Parses the provider's error, or fails with `invalid_payload` and the field.
+/// Parses the provider's error. Fails with `invalid_payload` if a field is invalid.
 pub fn parse_error(payload: &str) -> Result<TaskOutcome, Refusal> {
     parse_object(payload).map(FailRequest::into_outcome)
 }
 
-/// Parses the client's cancellation reason, or fails with `invalid_payload` and the field.
+/// Parses the client's cancellation reason. Fails with `invalid_payload` if a field is invalid.
 pub fn parse_cancel_reason(payload: &str) -> Result<Option<String>, Refusal> {
     parse_object(payload).map(CancelRequest::reason)
 }

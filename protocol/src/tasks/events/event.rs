@@ -57,8 +57,8 @@ pub(super) const QUERY_HEADER: &str = "muster-callback-query";
 /// The hash of an event's idempotency key.
 pub type EventKey = [u8; 16];
 
-/// Maps each event name that a task waits for to the number of the newest such event that the
-/// worker has seen.
+/// The events that a task waits for. Each key is an event name. Its value is the number of the
+/// newest event with that name that the worker has seen.
 pub type AwaitedEvents = BTreeMap<String, u32>;
 
 pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
@@ -135,9 +135,10 @@ impl NewEvent {
         })
     }
 
-    /// Creates the event for a change to a negotiation or a vote. The empty `headers` make the
-    /// event count as a callback. That hides the event's body from a client whose owner is not the
-    /// worker's owner.
+    /// Creates the event for a change to a negotiation or a vote. The body must be hidden from a
+    /// task's client if the client and the worker have different owners. The body of a callback is
+    /// already hidden in that way. So this event gets empty `headers`, which make it count as a
+    /// callback.
     #[must_use]
     pub fn from_deal_change(deal_id: [u8; 16], revision: u64, result: Option<&Json>) -> Self {
         let name = format!("{DEAL_PREFIX}{}", uuid::Uuid::from_bytes(deal_id));

@@ -26,7 +26,8 @@ pub struct EventInbox {
     /// Maps event names to the number of the newest event with that name. The store loads only the
     /// names that a worker asks to wait for in this transaction.
     pub last_number_by_name: HashMap<String, u32>,
-    /// The retry that has inherited the task's events.
+    /// The id of the task's retry, if the task was retried. The retry has inherited the task's
+    /// events.
     pub retry: Option<TaskId>,
 }
 
@@ -90,7 +91,8 @@ impl EventInbox {
         Ok(EventArrival::New(self.last_number))
     }
 
-    /// Returns an awaited name for which there is an event that the worker has not seen.
+    /// Looks for an awaited event that has arrived, but that the worker has not seen yet. Returns
+    /// that event's name.
     #[must_use]
     pub fn name_with_unseen_event<'a>(&self, awaited: &'a AwaitedEvents) -> Option<&'a String> {
         let is_unseen = |name: &String, last_seen: u32| {

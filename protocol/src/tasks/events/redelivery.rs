@@ -38,9 +38,9 @@ pub fn callback_name(record: &StepRecord) -> Option<&str> {
 /// Compares the step records of an earlier task with the records that its retry inherits.
 struct RetryComparison<'a> {
     earlier_records: &'a [StepRecord],
-    /// The numbers of the step records that the retry inherits. An unfinished step counts as
-    /// inherited if it runs again with the same idempotency key, because the service then sends no
-    /// new callback.
+    /// The numbers of the step records that the retry inherits. Also includes an unfinished step
+    /// that will run again with the same idempotency key. The external service treats that second
+    /// run as a duplicate, and sends no new callback.
     inherited_numbers: HashSet<u32>,
     /// Maps an event's number to the step record of the `receive` call that consumed the event.
     /// Contains only the calls that the retry runs again.
@@ -48,8 +48,9 @@ struct RetryComparison<'a> {
 }
 
 impl RetryComparison<'_> {
-    /// Iterates over the steps and child calls that could have passed the callback URL to a
-    /// service. These are the ones that had not ended when the handler first fetched the URL.
+    /// Iterates over the steps and child calls that could have passed the callback URL to an
+    /// external service. A step that ended before the handler first fetched the URL could not have
+    /// known the URL, and is left out.
     fn steps_with_access_to_url(&self, name: &str) -> impl Iterator<Item = &StepRecord> {
         let url_steps = self
             .earlier_records
@@ -78,9 +79,9 @@ impl RetryComparison<'_> {
             Some(receiver) => {
                 candidates.any(|record| is_repeated(record) && receiver.order > Some(record.began))
             }
-            // The handler never received this callback, so any completed candidate could have
-            // caused it. The callback is certainly stale only if the retry repeats all of those
-            // steps.
+            // The handler never received this callback, so we cannot tell which of the completed
+            // steps in `candidates` caused it. Treat the callback as stale only if the retry
+            // repeats all of those steps.
             None => {
                 let mut completed = candidates
                     .filter(|record| record.status == StepStatus::Completed)

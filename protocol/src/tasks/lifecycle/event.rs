@@ -67,7 +67,7 @@ pub enum WorkerAction {
     Output { resume: bool },
     /// Returns the job to the queue.
     Release {
-        /// The time until this worker may claim the job again.
+        /// How long this worker must wait before it may claim the job again.
         delay_ms: Option<i64>,
         message: Option<String>,
     },
@@ -79,7 +79,7 @@ pub enum WorkerAction {
         retry: Option<bool>,
         retry_in_ms: Option<i64>,
     },
-    /// Fails the job with this error as if it had run out of tries, even if tries are left.
+    /// Fails the job permanently with this error, even if the job has tries left.
     GiveUp(Json),
     /// Reports that the worker passed the job to a host process, and then lost that host. The
     /// worker itself is still alive.
@@ -104,8 +104,9 @@ pub struct WaitRequest {
     pub steps: Option<Arc<StepWrites>>,
     /// How much more time the task needs. A default deadline is extended to allow for it.
     pub needs_ms: Option<i64>,
-    /// Set if the task should wake as soon as any one of its waits ends. The value lists the ids of
-    /// the questions for which the worker has not seen an answer.
+    /// If set, the task wakes as soon as the first thing that it waits for happens, such as an
+    /// answer or the end of a child. The list contains the ids of the questions that the worker
+    /// believes are still unanswered.
     pub until_any: Option<Vec<String>>,
     /// Whether a steering message (an extra instruction from the client) also wakes the task. This
     /// applies only if `until_any` is set.
@@ -136,8 +137,8 @@ impl WaitRequest {
         }
     }
 
-    /// Returns whether the request uses a feature that was introduced together with step records.
-    /// Nodes of older releases would misinterpret the request.
+    /// Returns whether the request needs a node whose release supports step records. Older nodes
+    /// would misinterpret the fields that are checked here.
     #[must_use]
     pub fn requires_step_record_support(&self) -> bool {
         self.steps.is_some()
@@ -159,8 +160,8 @@ pub enum Signal {
     /// to answer all of those questions.
     CancelIfAsking(Json),
     /// Like `Cancel`, but sent to a conversation's open turns when a new turn interrupts them. A
-    /// waiting turn ignores this signal if its message came from the backend or from a task, as a
-    /// reminder does.
+    /// turn that is still waiting ignores this signal if the application's backend or another task
+    /// created that turn. So a scheduled reminder, for example, is not cancelled.
     Interrupt(Json),
     /// The task may start, because the earlier turns or the previous cleanup task have ended.
     PredecessorsEnded,
@@ -178,8 +179,8 @@ pub enum Signal {
     DescendantAsks(TaskId, bool),
     /// Forwards a descendant's questions, and their expiry time, to the root task.
     Ask(Vec<TaskQuestion>, Timestamp),
-    /// Carries an answer from a descendant's question to the root task's copy of the question, or
-    /// in the other direction.
+    /// Copies an answer between a descendant task and its root task. Both tasks have a copy of the
+    /// descendant's question, and either copy can be answered.
     Answer(Box<TaskAnswer>, AnsweredBy),
     /// This descendant has ended with open questions.
     WithdrawQuestions(TaskId),
@@ -188,7 +189,7 @@ pub enum Signal {
     BlockedByRule { lane: Lane, rule: String },
     /// The rules now allow the task to start, so it returns to its normal queue.
     AllowedByRules,
-    /// A task has stopped because the budget of the task that receives this signal is spent.
+    /// Tells the task that owns a budget that `task` has stopped, because the budget is spent.
     StoppedByBudget {
         task: TaskId,
         /// How many times the budget had been raised when the task stopped.
@@ -197,11 +198,10 @@ pub enum Signal {
     },
     /// The client has changed the task's budget to these totals.
     ChangeBudget(MeterAmounts),
-    /// A descendant's price was refunded to this owner. The refund may make room in a budget that
-    /// was spent.
+    /// A descendant's price was refunded to the owner with this id. The refund lowers the amount
+    /// spent, so an exhausted budget may have money left again.
     Refunded([u8; 16]),
-    /// A rule's budget is spent. This task was chosen to ask its client whether to raise that
-    /// budget.
+    /// Tells the task to ask its client whether to raise a rule's budget, which has been spent.
     AskToRaiseRule(RuleIncreaseRequest),
     /// The question about a rule's budget no longer needs an answer.
     ExpireRuleQuestion,
@@ -317,8 +317,8 @@ pub enum JobEvent {
     /// A client retries one of the task's children. The retry is stored in the same transaction.
     AddRetriedChild(TaskId),
     /// An external event, such as a webhook, arrives for the task. The state machine ignores this
-    /// variant. The transaction stores the external event, and then sends [`Signal::ExternalEventStored`] to
-    /// wake the task.
+    /// variant. The transaction stores the external event, and then sends
+    /// [`Signal::ExternalEventStored`] to wake the task.
     ExternalEvent(Arc<NewEvent>),
     Signal(Signal),
 }
@@ -400,8 +400,9 @@ impl JobEvent {
         }
     }
 
-    /// Returns whether this event usually leaves the stored task unchanged. That is true for events
-    /// that only keep a claim alive, only check timeouts, or are stored in another table.
+    /// Returns whether this event usually leaves the stored task unchanged. Examples are events
+    /// that only keep a claim alive or only check timeouts. An external event is another example,
+    /// because it is stored in a separate table.
     #[must_use]
     pub fn is_housekeeping(&self) -> bool {
         match self {
@@ -445,13 +446,15 @@ pub enum JobEffect {
     /// The task's delay or backoff is over, or the turns before it have ended.
     BecameAvailable,
     Claimed(AgentId),
-    /// The server revoked the claim of this agent and attempt. This effect is used only for a claim
-    /// with a lease. If the worker has a socket, the socket's node notifies the worker instead.
+    /// The server revoked a claim. Contains the claim's agent and attempt number, and the reason.
+    /// This effect is emitted only for a worker without a socket. A worker with a socket is
+    /// notified by the node that serves the socket.
     Revoked(AgentId, u32, ClaimEndReason),
     /// This agent lost or released the job. Muster counts these incidents, called strikes, for each
     /// agent.
     Strike(AgentId),
-    /// The job is available again from this time, with an optional explanation.
+    /// The job is back in its queue. Contains the agent whose claim ended, the reason, the time
+    /// from which the job can be claimed again, and an optional explanation.
     Requeued(AgentId, ClaimEndReason, Timestamp, Option<String>),
     Reassigned {
         provider: AgentId,
@@ -480,8 +483,8 @@ pub enum JobEffect {
     },
     /// The task has ended with open questions of its own.
     QuestionsWithdrawn,
-    /// This question no longer accepts an answer. The task does not fail yet, because a replay of
-    /// its handler may show that the answer is no longer needed.
+    /// The question with this id has expired, and no longer accepts an answer. The task does not
+    /// fail yet, because its handler may no longer need the answer when it runs again.
     QuestionExpired(String),
     /// This agent's claim has ended, and the task waits without a worker.
     Parked(AgentId),
@@ -491,7 +494,7 @@ pub enum JobEffect {
     BlockedByRule(String),
     /// A task that has waited for a rule is back in its queue.
     AllowedByRules,
-    /// These tasks no longer have to wait for this task's budget.
+    /// These tasks had stopped because this task's budget was spent. They may now continue.
     Resumed(Vec<TaskId>),
     /// Add this entry to the task's output stream.
     Part(ServerPart),

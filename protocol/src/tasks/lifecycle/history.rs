@@ -81,7 +81,8 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
     // If the task is addressed to one agent, its first claim is shown as `task_started`.
     let is_start = job.state.policy.has_named_provider && job.state.is_first_attempt();
     for effect in &job.effects {
-        // This is set if a replay did not reach some recorded steps, for example after a deploy.
+        // A handler that runs again (a replay) can skip steps that an earlier attempt recorded, for
+        // example because its code has changed. If that happened, get the message that reports it.
         let skipped_steps_message = if let JobEffect::Steps(_, writes) = effect {
             writes.skipped_steps_message()
         } else {

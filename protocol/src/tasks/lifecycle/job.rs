@@ -91,7 +91,7 @@ pub struct Job {
     pub state: JobState,
     pub subject: JobSubject,
     pub placement: QueuePlacement,
-    /// The task as it was submitted, if it is not stored yet.
+    /// For a new task that is not stored yet: a copy of the task as it was submitted.
     pub as_created: Option<Arc<Task>>,
     /// The size of the task's input. It is set even if the input itself was not loaded.
     pub input_bytes: usize,
@@ -101,30 +101,32 @@ pub struct Job {
     pub is_changed: bool,
     /// Whether the claim's socket or lease has changed.
     pub has_claim_liveness_changed: bool,
-    /// Whether to put the job at the front of its lane. Without this flag, only a job that has been
-    /// claimed before goes to the front.
+    /// Whether to put the job at the front of its lane (queue). A job that has been claimed before
+    /// goes to the front even if this is `false`.
     pub goes_first: bool,
     /// The ledger entry that pays the provider or refunds the client, if the task has just ended.
     pub settlement: Option<LedgerEntry>,
     /// The ledger entries for the worker's new usage charges. They are posted before the
     /// settlement.
     pub charges: Vec<LedgerEntry>,
-    /// The last sequence number of the task's stream, if the stream exists and was loaded. If this
-    /// is set for a new task, the stream is created together with the task.
+    /// The sequence number of the last chunk in the task's output stream. It is `None` if the
+    /// stream does not exist or was not loaded. Setting it on a new task makes the store create the
+    /// stream together with the task.
     pub last_seq: Option<u64>,
     /// In a cluster, the node that will own the stream which is created with a new task.
     pub stream_owner: Option<SmolStr>,
     pub checkpoint: Option<Checkpoint>,
     /// The step records that a new task copies from the task that it retries.
     pub inheritance: Option<Arc<InheritedRecords>>,
-    /// The name of a turn's conversation, if this transaction has locked the conversation.
+    /// The name of the conversation to which the task belongs. It is set only if this transaction
+    /// has locked that conversation.
     pub conversation_name: Option<String>,
     /// Whether one of the rules that apply to the task has a budget.
     pub has_rule_budget: bool,
     /// Whether the transaction found that every rule that applies to the task has budget left.
     pub are_rule_budgets_unspent: bool,
-    /// Whether this is a direct task that another agent offered to the provider (a handoff), and
-    /// that the provider accepted.
+    /// Whether the task is an accepted handoff. In a *handoff*, one agent offers a task directly to
+    /// another agent, which must accept it.
     pub is_accepted_handoff: bool,
     /// Whether the job's new claim belongs to a different worker process than its previous claim.
     pub has_changed_worker: bool,
@@ -273,7 +275,8 @@ impl Job {
         }
     }
 
-    /// Creates the job for a direct task, whose state follows from its status alone.
+    /// Creates the job for a direct task, which is a task that bypasses the queues. Such a task has
+    /// no stored queue state, so the job's state is derived from the task's status.
     #[must_use]
     pub fn direct(task: Task) -> Self {
         let mut state = JobState::new(
@@ -365,8 +368,9 @@ impl Job {
         self.wait_for_predecessors_if(must_wait);
     }
 
-    /// If `must_wait` is set, blocks a new task until the earlier turns or cleanup tasks have
-    /// ended. In either case, copies the task to `as_created`.
+    /// Finishes setting up a new task, and saves a copy of the task in `as_created`. If `must_wait`
+    /// is set, the task is first blocked until the tasks before it have ended. Those are earlier
+    /// conversation turns or earlier cleanup tasks.
     pub fn wait_for_predecessors_if(&mut self, must_wait: bool) {
         let JobSubject::Task(task) = &mut self.subject else {
             return;
@@ -391,9 +395,9 @@ impl Job {
         self.task()?.conversation_if_turn()
     }
 
-    /// Converts a progress report with `input_needed` into a request that asks a question, if the
-    /// task is a conversation turn. The report's message becomes the question's prompt. Returns
-    /// `None` if the event needs no conversion.
+    /// In a conversation turn, a worker may request input by sending a progress report with
+    /// `input_needed`. This function converts such a report into a question for the client. The
+    /// report's message becomes the question's prompt. Returns `None` for any other event.
     #[must_use]
     pub fn convert_input_request(&self, event: &JobEvent) -> Option<JobEvent> {
         let JobEvent::WorkerCall(worker, attempt, action) = event else {
@@ -490,9 +494,10 @@ impl Job {
                         "a task with children cannot be reassigned",
                     ));
                 }
-                // A refund may make room in a spent budget. So set the budget to the totals that it
-                // already has. Like any budget change, this wakes the stopped tasks and withdraws
-                // the request for more budget.
+                // After a refund, a spent budget may have money left again. Any change to a budget
+                // wakes the tasks that the budget stopped, and withdraws the request for more
+                // budget. To get those effects, "change" the budget to the totals that it already
+                // has.
                 JobEvent::Signal(Signal::Refunded(owner))
                     if *owner == position::owner_of(task)
                         && task.paid_limit().is_some()
@@ -658,8 +663,8 @@ impl Job {
                     if has_audience_changed && record.recent_workers.first() != Some(provider) {
                         record.replay = None;
                         self.state.completed_steps = None;
-                        // These three lists name the earlier tasks whose work this retry had
-                        // inherited.
+                        // The retry no longer inherits any work. So clear the lists of the earlier
+                        // tasks that the work came from.
                         record.continues.clear();
                         record.continues_in_part.clear();
                         record.replaces.clear();

@@ -153,8 +153,9 @@ fn route_event(
         ) => {
             sockets::apply(state, effects, now, jitter, event);
         }
-        // If there is no claim, the output may still come from a provider that the task names,
-        // because that provider does not need a claim.
+        // Accept this event from the agent that has the claim. If there is no claim, accept the
+        // event only for a task that is addressed to one specific agent, because that agent can
+        // write output without a claim.
         (JobEvent::OutputRejected(agent, reason), claim)
             if claim.map_or(state.policy.has_named_provider, |claim| {
                 claim.agent == *agent
@@ -187,8 +188,9 @@ fn route_event(
         (&JobEvent::Reassign { provider, by }, None) => {
             state.policy.has_named_provider = true;
             state.claim = None;
-            // A task that a rule blocks is in a wait lane of its old queue. The task must leave
-            // that lane, because it is moving to the new provider's queue.
+            // If a rule blocks the task, the task is in a wait lane that belongs to its old queue.
+            // Take the task out of that lane, because the task is moving to the new provider's
+            // queue.
             parking::leave_wait_lane(state, effects);
             effects.push(JobEffect::Reassigned { provider, by });
         }
@@ -217,7 +219,7 @@ fn route_event(
     Ok(())
 }
 
-/// Returns whether the event is an error if the job has already ended.
+/// Returns whether this event must be rejected when the job has already ended.
 const fn requires_open_job(event: &JobEvent) -> bool {
     matches!(
         event,

@@ -162,9 +162,9 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<TaskPeriod> {
             _ => continue,
         };
 
-        // If the task is parked while it waits for an answer, the new period describes the same
-        // wait as the question's period. Remove the question's period, so that the wait is shown
-        // once.
+        // A task that is parked with an open question would get two periods for the same wait: one
+        // for the question and one for being parked. Remove the question's period, so that the wait
+        // is shown once.
         periods.pop_if(|question| event == "parked" && is_open_question(question));
         for period in periods
             .iter_mut()

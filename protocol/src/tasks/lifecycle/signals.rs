@@ -42,8 +42,9 @@ pub fn caused_by(job: &Job, effect: &JobEffect) -> Vec<(TaskId, Signal)> {
                 let answer = with_question_id(answer, original_id(&answer.question).to_owned());
                 vec![(*asking_task, Signal::Answer(answer, *by))]
             }
-            // The task's own question was answered, so close the root task's copy. A question about
-            // a budget also comes here, because its `descendant` is the task itself.
+            // The task's own question was answered, so close the root task's copy of the question.
+            // This arm also handles a question about a budget, for which `descendant` is the task's
+            // own id.
             _ => {
                 let answer = with_question_id(answer, forwarded_id(job.id, &answer.question));
                 question_signals(job, links, Signal::Answer(answer, *by))
@@ -98,9 +99,9 @@ fn with_question_id(answer: &TaskAnswer, question_id: String) -> Box<TaskAnswer>
     })
 }
 
-/// Returns the signals for a change to a task's questions. The root task receives
-/// `signal_for_root`. The other ancestors are told only whether the task has open questions, so
-/// that they can pause their deadlines.
+/// Returns the signals that tell a task's ancestors that the task's questions have changed. The
+/// root task receives `signal_for_root`. The other ancestors are told only whether the task has
+/// open questions, because their deadlines are paused while it does.
 fn question_signals(
     job: &Job,
     links: &TaskLinks,

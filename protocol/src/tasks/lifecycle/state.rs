@@ -34,8 +34,9 @@ pub enum JobPhase {
     Delayed(Timestamp),
     Queued,
     Claimed,
-    /// A conversation turn or a cleanup task is waiting for the tasks before it to end. The time is
-    /// the end of the job's own delay, which still applies afterwards.
+    /// The task is waiting for earlier tasks to end. This happens to a conversation turn or a
+    /// cleanup task. Even after those tasks have ended, the task cannot be claimed before the given
+    /// time.
     #[serde(rename = "held")]
     BehindEarlierTask(Timestamp),
     /// The task has no worker, and is waiting for answers, children, an event or a time.
@@ -183,9 +184,9 @@ pub struct JobState {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "steering")]
     pub steering_messages: Vec<MessageId>,
-    /// The settings (tags, token claims and budget) of whoever sent the newest steering message. If
-    /// the task ends with unread steering messages, those messages become a new conversation turn
-    /// with these settings.
+    /// The tags, token claims and budget of the sender of the newest steering message (an extra
+    /// instruction from the client). If the task ends without reading those messages, they start a
+    /// new conversation turn. That turn uses these settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steered_by: Option<Box<SenderSettings>>,
     /// When a signal marked the task as cancelled, and the error to end it with.
@@ -198,8 +199,8 @@ pub struct JobState {
     /// task had no step records.
     #[serde(default, skip_serializing_if = "is_default")]
     pub completed_steps: Option<u32>,
-    /// The name of the tag by which jobs are grouped for fair queueing. Jobs with different values
-    /// are interleaved.
+    /// The name of the tag that groups jobs for fair queueing. Jobs with the same value for this
+    /// tag form a group, and the groups take turns in the queue.
     #[serde(default, skip_serializing_if = "is_default")]
     pub fair_tag: Option<String>,
     /// When the store was last restored while this job was open.
@@ -264,7 +265,8 @@ impl JobState {
         }
     }
 
-    /// Returns whether the newest attempt is the first one that the store knows of.
+    /// Returns whether the current attempt is the task's first. Its number is not always 1, because
+    /// a restore from a backup skips attempt numbers.
     #[must_use]
     pub const fn is_first_attempt(&self) -> bool {
         self.attempt_floor.is_multiple_of(RESTORE_ATTEMPT_GAP)
@@ -301,9 +303,9 @@ impl JobState {
         }
     }
 
-    /// Restarts the claim's timeouts at the end of the node's last outage, so that a worker does
-    /// not lose its claim because the server was down. Has no effect if the worker has called since
-    /// the outage.
+    /// Gives the worker more time after a server outage. The claim's timeouts are counted from the
+    /// end of the outage, so that the worker does not lose its claim because the server was down.
+    /// Has no effect if the worker has called since the outage.
     pub fn restart_timeouts_after_outage(
         &mut self,
         ServingPeriod { since, grace_ms }: ServingPeriod,
@@ -341,8 +343,9 @@ impl JobState {
             _ => false,
         };
 
-        // Always count a tick, even if no timeout is due yet. The same transaction may first mark
-        // the task as cancelled, and the tick then ends the attempt.
+        // Assume that a `Tick` may end the attempt, even if no timeout is due yet. An earlier event
+        // in the same transaction may mark the task as cancelled, and the tick would then end the
+        // attempt.
         let may_time_out = || *event == JobEvent::Tick || self.due_at().is_some_and(|at| at <= now);
         may_end || self.active_claim().is_some() && may_time_out()
     }
@@ -356,9 +359,9 @@ impl JobState {
             .count() as u32
     }
 
-    /// Returns `None` unless this job is a suspect, which means that it may have crashed a worker.
-    /// Otherwise, returns how many suspects, including this job, may run together on one worker.
-    /// See [`super::suspects`].
+    /// Returns how many suspects, including this job, may run together on one worker. A *suspect*
+    /// is a job that may have crashed a worker (see [`super::suspects`]). Returns `None` if this
+    /// job is not a suspect.
     #[must_use]
     pub fn suspect_limit(&self) -> Option<u32> {
         let shared_losses = self

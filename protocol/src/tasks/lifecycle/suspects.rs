@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 /// The number of groups into which the suspects of one lost worker are split.
 const SUSPECT_GROUPS: u32 = 4;
 
-/// Returns how many suspects may run on one worker, for a job that was lost together with `others`
-/// other jobs. The result includes the job itself.
+/// When a worker is lost, each of its jobs becomes a *suspect*. Given that the worker ran one job
+/// and `others` more jobs, returns how many of those suspects may now run together on one worker.
 #[must_use]
 pub fn suspect_limit_after_loss(others: u32) -> u32 {
     ((others + 1) / SUSPECT_GROUPS).max(1)
@@ -29,19 +29,21 @@ pub struct WorkerLoad {
     pub claims: u32,
     /// How many of the claimed jobs are suspects.
     pub suspects: u32,
-    /// The smallest group size that any of those suspects allows.
+    /// How many suspects this worker may run at once. Each suspect has its own limit, and this is
+    /// the smallest of those limits.
     #[serde(skip)]
     limit: Option<u32>,
 }
 
 impl WorkerLoad {
-    /// Counts a set of jobs, given each job's suspect limit. The limit is `None` for a job that is
-    /// not a suspect.
+    /// Builds the load of a worker from its jobs. `limits` has one item per job. The item is the
+    /// job's `suspect_limit`, which is `None` unless the job is suspected of crashing a worker.
     pub fn from_suspect_limits(limits: impl IntoIterator<Item = Option<u32>>) -> Self {
         limits.into_iter().fold(Self::default(), Self::with_job)
     }
 
-    /// Adds one job. `limit` is set if that job is a suspect.
+    /// Adds one job to the load. `limit` is the job's `suspect_limit`, which is `None` unless the
+    /// job is suspected of crashing a worker.
     #[must_use]
     pub fn with_job(self, limit: Option<u32>) -> Self {
         Self {
@@ -61,13 +63,15 @@ impl WorkerLoad {
         }
     }
 
-    /// Returns whether the worker may also take a job with this suspect limit.
+    /// Returns whether the worker may take one more job. `limit` is how many suspects (jobs that
+    /// may have crashed a worker) can run together with the new job, counting the job itself. It is
+    /// `None` if the new job is not a suspect, and the answer is then always yes.
     #[must_use]
     pub fn can_take(self, limit: Option<u32>) -> bool {
         limit.is_none_or(|own| self.suspects < own.min(self.limit.unwrap_or(own)))
     }
 
-    /// Returns the larger of each count in two loads.
+    /// Combines two loads by taking the maximum of each count.
     #[must_use]
     pub fn peak(self, other: Self) -> Self {
         Self {
@@ -77,8 +81,8 @@ impl WorkerLoad {
         }
     }
 
-    /// Returns how many other jobs could have crashed the worker. `limit` is the suspect limit of
-    /// the job in question.
+    /// For one job of a lost worker, returns how many of the worker's other jobs could have caused
+    /// the crash. `limit` is that one job's `suspect_limit`.
     ///
     /// If that job is already a suspect, only other suspects count. Their number shrinks with each
     /// loss, so the faulty job is eventually the only suspect, and starts to use up its tries.

@@ -40,8 +40,8 @@ pub enum IfSpent {
 pub struct Budget {
     pub amounts: MeterAmounts,
     pub if_spent: IfSpent,
-    /// The highest totals that the end user may approve. A request for more is sent to the owner
-    /// instead.
+    /// The highest budget that the end user may approve. If an increase would go above these
+    /// amounts, the task's owner is asked instead.
     #[serde(default, skip_serializing_if = "is_default")]
     pub user_max: Option<MeterAmounts>,
 }
@@ -79,15 +79,15 @@ pub struct BudgetState {
     /// The id and expiry time of the open question about this task's own budget.
     pub question: Option<(String, Timestamp)>,
     pub rule_question: Option<RuleQuestion>,
-    /// When a request for more budget was declined. If the answer was forwarded from the root task,
-    /// the task fails when its timeouts are next applied.
+    /// When a request for more budget was declined. The task must then fail. If the refusal came
+    /// through the root task, the failure is deferred until this task's timeouts are next applied.
     #[serde(skip_serializing_if = "is_default")]
     pub declined_at: Option<Timestamp>,
 }
 
 impl BudgetState {
-    /// Returns the earliest time at which a budget question expires or a declined request must fail
-    /// the task.
+    /// Returns when the budget next needs attention. That is when a question about the budget
+    /// expires, or when an increase was declined (which fails the task), whichever is earlier.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
         let rule_question_expiry = match self.rule_question {
@@ -109,8 +109,8 @@ fn approval_question(id: String, prompt: String, to: Respondent, task: TaskId) -
         to: Some(to),
         ..TaskQuestion::input(id, Some(prompt))
     };
-    // Give the question the form of a forwarded copy, as if a descendant had asked it. The task's
-    // worker ignores forwarded questions, so it does not mistake this question for its own.
+    // Make the question look like a copy of a descendant's question. The task's worker ignores such
+    // copies, so it will not mistake the server's question for one that the handler asked.
     question.forwarded(task)
 }
 
@@ -132,7 +132,10 @@ fn invalid_field(field: &'static str, message: &str) -> Refusal {
 }
 
 impl Budget {
-    /// Checks that a child's budget limits every meter that the inherited budget limits, because the child's budget replaces the inherited one. The limit on prices is exempt, since it is never replaced.
+    /// Checks a budget that a child task sets for itself. That budget replaces the inherited
+    /// budget, so it must limit every meter (such as `tokens`) that the inherited budget limits.
+    /// The meter for prices may be left out, because an inherited limit on prices always stays in
+    /// force.
     pub fn check_replaces(&self, inherited: &Self) -> Result<(), Refusal> {
         let unlimited_meter = inherited
             .amounts

@@ -47,8 +47,8 @@ impl QueueRecord {
             Some("urgent") => Priority::Urgent,
             Some("idle") => Priority::Idle,
             None | Some("normal") => Priority::Normal,
-            // Accept any value if the request names a provider, because those clients may use
-            // `priority` for their own purposes.
+            // If the request names a provider, treat an unknown value as normal priority. Clients
+            // that send tasks to a specific provider may use `priority` for their own purposes.
             Some(_) if has_named_provider => Priority::Normal,
             Some(_) => {
                 return Err(invalid_field(

@@ -40,9 +40,10 @@ pub struct Payment {
     /// rejects a second task with the same hash, so a repeated request never puts money in escrow
     /// twice. This field is written to the store, but is not loaded from it.
     pub request_hash: Option<RequestHash>,
-    /// Whether the price is left out of the client's usage. This is set while the cluster has nodes
-    /// of an older release, because those nodes would not subtract the price from the usage after a
-    /// refund. This field is written to the store, but is not loaded from it.
+    /// Whether to leave the price out of the client's usage totals. This is set while the cluster
+    /// has nodes of an older release. Those nodes do not lower the usage after a refund, so a
+    /// refunded price would stay counted. This field is written to the store, but is not loaded
+    /// from it.
     pub is_unmetered: bool,
 }
 
@@ -100,7 +101,8 @@ impl Payment {
         self.price > Some(Amount::ZERO)
     }
 
-    /// Returns the platform's fee for a part of the price, rounded down.
+    /// Returns the platform's fee on `part`, which is a portion of the task's price. The fee is
+    /// rounded down.
     #[must_use]
     pub fn fee_for(&self, part: Amount) -> Amount {
         let price = self.price.unwrap_or_default().micros().max(1);

@@ -8,8 +8,8 @@ use crate::base::time::{DAY_MS, Timestamp};
 /// The longest allowed time from a task's creation to its deadline.
 pub const DEADLINE_MS_MAX: i64 = 365 * DAY_MS;
 
-/// The default time to the deadline, counted from the end of the task's delay. A task that names
-/// its provider has no default deadline.
+/// The default time until a task's deadline. If the task has a start delay, this time begins when
+/// the delay ends. A task that is addressed to one specific agent has no default deadline.
 pub const DEADLINE_MS_DEFAULT: i64 = 7 * DAY_MS;
 
 /// A job's timeouts and retry limit.
@@ -66,8 +66,9 @@ impl JobPolicy {
     }
 
     /// Returns whether the client sees the task return to `pending` when a worker loses or releases
-    /// it. If the task names its provider and sets no lease, it stays `in_progress` while it moves
-    /// between the provider's processes.
+    /// the task. This is true for most tasks. It is false for a task that is addressed to one agent
+    /// and has no lease. Such a task stays `in_progress` while it moves between that agent's
+    /// processes.
     #[must_use]
     pub const fn are_claims_visible(&self) -> bool {
         !self.has_named_provider || self.lease_ms.is_some()

@@ -14,13 +14,14 @@ use super::tags::{POST_CHAIN, tag_id};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 
-/// A chain may grow to this length regardless of its usage.
+/// The number of posts that a chain may contain before its usage is checked against the budget.
 const UNCHECKED_POSTS_MAX: u32 = 3;
 
-/// A sequence of turns in which each turn was posted by the task before it.
+/// A sequence of conversation turns that started each other. A task posted a message, which started
+/// a turn. That turn posted another message, which started the next turn, and so on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PostChain {
-    /// The task with the budget, at which the chain started.
+    /// The task that owns the budget from which the chain started.
     origin: TaskId,
     budget: MeterAmounts,
     /// The number of posts from the origin to this turn.
@@ -28,7 +29,8 @@ pub struct PostChain {
 }
 
 impl PostChain {
-    /// Starts a chain, for a turn that is posted by a task under this budget.
+    /// Starts a chain. Call this when a task that has a budget posts a message, and so starts a new
+    /// conversation turn.
     #[must_use]
     pub const fn new(origin: TaskId, budget: MeterAmounts) -> Self {
         Self {

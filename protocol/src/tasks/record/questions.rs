@@ -42,14 +42,15 @@ pub enum Respondent {
 }
 
 /// Describes which questions the sender of a text message may answer. A text message does not say
-/// which question it answers. The question is chosen later, in the transaction that applies the
-/// message, so the result of the access check must be passed along.
+/// which question it answers, so access cannot be fully checked when the message arrives. These
+/// permissions are passed to the transaction that later picks the question.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnswerPermissions {
     /// The sender's role in the task that receives the message.
     pub respondent: Respondent,
-    /// The ids of the descendants' questions for which the sender also has the role `respondent`.
-    /// For any other descendant's question, the sender counts as `Client`.
+    /// A root task also lists its descendants' questions. These are the ids of the descendants'
+    /// questions that the sender may answer in the role `respondent`. For the descendants' other
+    /// questions, the sender has only the role `Client`.
     pub forwarded_question_ids: Vec<String>,
 }
 
@@ -260,8 +261,8 @@ pub enum AnsweredBy {
 }
 
 impl TaskAnswer {
-    /// Returns a hash of the value and the error, which distinguishes a repeated answer from a
-    /// different one.
+    /// Returns a hash of the answer's value and error. If a question is answered twice, the hash
+    /// shows whether the second answer is only a repeat of the first.
     #[must_use]
     pub fn fingerprint(&self) -> u64 {
         fingerprint(&Json::from_value(&(&self.value, &self.error)))
@@ -290,8 +291,8 @@ impl TaskAnswer {
     }
 }
 
-/// Returns a hash that is equal for documents that differ only in spacing, escapes or the order of
-/// their fields. The hash fits in a signed SQL integer.
+/// Hashes a JSON document. Spacing, escapes and the order of fields do not affect the hash. The
+/// hash fits in a signed SQL integer.
 #[must_use]
 pub fn fingerprint(document: &Json) -> u64 {
     /// A larger document is hashed without normalisation, because parsed JSON takes many times the

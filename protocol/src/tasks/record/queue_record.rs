@@ -190,18 +190,19 @@ pub struct QueueRecord {
     pub links: TaskLinks,
     #[serde(default, skip_serializing_if = "is_default")]
     pub waits: TaskWaits,
-    /// Set if the task has step records, either from an attempt that has ended or from the task
-    /// that it retries.
+    /// Set if the task has step records (stored results of steps) that its next worker must replay.
+    /// The records come from an earlier attempt, or from the task that this task retries.
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "recorded")]
     pub replay: Option<ReplayRequirements>,
-    /// If this task is a retry, the earlier tasks that it resumes from where they stopped, newest
-    /// first. All of their children count as this task's children, even if no step record refers to
-    /// a child.
+    /// If this task is a retry, the earlier tasks that it continues from the point where they
+    /// stopped. The newest comes first. The children of those tasks count as this task's children,
+    /// whether or not a step record mentions them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues: Vec<TaskId>,
-    /// The earlier tasks that this retry continues only up to a chosen step (the `from` option),
-    /// newest first. They are older than all tasks in `continues`.
+    /// The earlier tasks from which this retry keeps only the steps before a chosen step (the
+    /// `from` option). The newest comes first. All of these tasks are older than the tasks in
+    /// `continues`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues_in_part: Vec<TaskId>,
     /// The earlier tasks whose work was discarded, because a retry started from scratch. This task
@@ -220,8 +221,8 @@ pub struct QueueRecord {
     pub has_forwarded_options: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Box<ScheduledBy>>,
-    /// Set on a turn that a task with a budget started by posting a message, either directly or
-    /// through other turns. See [`PostChain`].
+    /// Set on a conversation turn that was started by a message from a task with a budget. It is
+    /// also set on the turns that this turn starts in the same way. See [`PostChain`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub post_chain: Option<Box<PostChain>>,
     /// Whether the task's content was erased together with its conversation.
@@ -230,13 +231,14 @@ pub struct QueueRecord {
     /// Whether this turn was created from steering messages that the previous turn did not read.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_follow_up: bool,
-    /// The tags that the backend set, as opposed to the tags from an end user's token. This is
-    /// stored only for a turn that an end user created from another turn, for example by
+    /// The tags that the application's backend set, without the tags from an end user's token. This
+    /// field is set only if an end user created this turn from another turn, for example by
     /// regenerating an answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend_tags: Option<Tags>,
-    /// The tags and budget of whoever sent the latest steering message. A retry inherits unread
-    /// steering messages. If those messages later become a new turn, that turn gets these tags and
+    /// The tags and budget of the sender of the latest steering message (an extra instruction from
+    /// the client). They are stored here for a retry, which inherits the unread steering messages.
+    /// If the retry does not read those messages either, they start a new turn with these tags and
     /// this budget.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steering_limits: Option<Box<SenderSettings>>,
@@ -252,7 +254,7 @@ pub struct QueueRecord {
     /// Set if the task is paid by usage. Its price is then the maximum that the worker may charge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub charges: Option<Charges>,
-    /// Whether each claim of this child wakes its parent.
+    /// Whether to wake the parent task each time a worker claims this task.
     #[serde(default, skip_serializing_if = "is_default")]
     pub wakes_parent: bool,
     /// Whether the task may have registered cleanups. If not, the store skips looking for them when
@@ -333,9 +335,10 @@ impl QueueRecord {
         self.has_forwarded_options = is_forwarded;
     }
 
-    /// Records who replaced the task's options. A request that a backend forwards from an end user
-    /// replaces only some options. The remaining options may be the backend's secrets, so a
-    /// forwarded request never makes hidden options visible to the end user.
+    /// Records who replaced the task's options, which decides whether the end user may see the
+    /// options. `is_forwarded` means that the backend passed on an end user's request. Such a
+    /// request replaces only some options, and the other options may be the backend's secrets. So
+    /// options that were hidden before stay hidden.
     pub(crate) fn record_options_change(&mut self, by: Respondent, is_forwarded: bool) {
         let were_visible =
             self.has_forwarded_options || self.options_by == Some(Respondent::Client);
@@ -384,7 +387,8 @@ impl QueueRecord {
     }
 }
 
-/// The id of a lane. For a task that names its provider, it is the provider's id.
+/// The id of a lane, which is one queue. The lane of the tasks that are addressed to one agent uses
+/// that agent's id.
 pub type Lane = [u8; 16];
 
 /// The schedule that has started a task.

@@ -122,8 +122,8 @@ impl TaskRequest {
         }
     }
 
-    /// Makes the request available to the same agents as an earlier task, unless the request
-    /// specifies its own audience.
+    /// Copies the capability of the task `earlier`, and the choice of agents that may run it. If
+    /// this request specifies its own audience, that audience is kept.
     pub fn copy_target_from(&mut self, earlier: Task) {
         self.capability = earlier.capability;
         match earlier

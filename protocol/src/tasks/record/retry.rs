@@ -126,9 +126,10 @@ impl QueueRecord {
         self.replaces = earlier_task_ids.collect();
     }
 
-    /// Carries over any increase of the budget's limit on prices (`@paid`). The payments of `old`
-    /// also count against the retry, so the retry needs the increased limit. Does nothing if the
-    /// retry was submitted with a different limit.
+    /// If the limit on prices (`@paid`) in the budget of `old` was raised, raises the retry's limit
+    /// too. The retry needs the higher limit, because the payments of `old` count against the
+    /// retry's budget. Does nothing if the retry was submitted with a different limit than `old`
+    /// was.
     fn inherit_paid_limit(&mut self, old: &Task) {
         let Some((budget, limit)) = self.options.budget.as_ref().zip(old.paid_limit()) else {
             return;

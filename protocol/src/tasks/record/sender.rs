@@ -28,8 +28,8 @@ impl SenderSettings {
     /// Applies these settings to a turn that was derived from another turn. The turn keeps its own
     /// tags and budget, except where these settings replace them.
     pub fn apply_to(&self, turn: &mut Task) {
-        // Find out who set the options before replacing the token claims. For a task from an older
-        // release, the claims are the only evidence.
+        // Decide who set the options now, before the token claims are replaced. Older releases did
+        // not record this, so for their tasks it must be inferred from the claims.
         let options_by = if turn.has_end_users_options() {
             Respondent::Client
         } else {

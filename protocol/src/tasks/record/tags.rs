@@ -27,7 +27,8 @@ const DERIVED_TAGS: [&str; 3] = [CAPABILITY, USER, CONVERSATION];
 pub const ERROR_TYPE: &str = " error";
 /// An internal tag for the name of the step in which a task failed.
 pub const FAILED_STEP: &str = " step";
-/// An internal tag for the conversation turns in one `PostChain`.
+/// An internal tag that links the conversation turns of one `PostChain`, in which each turn started
+/// the next by posting a message.
 pub const POST_CHAIN: &str = " chain";
 
 const TAGS_MAX: usize = 8;
@@ -126,8 +127,9 @@ pub fn error_tag_ids(error: &Json) -> BTreeSet<[u8; 16]> {
         .collect()
 }
 
-/// Removes the quotes from one value of a `name=value` list. Returns `None` if the value seems to
-/// contain another tag, as in `acme plan=pro`, or if the list was split inside the quotes.
+/// Removes the quotes from one value in a comma-separated list of `name=value` pairs. Returns
+/// `None` if the value looks malformed. That is the case if it seems to contain a second tag, as in
+/// `acme plan=pro`, or if its closing quote is missing.
 fn unquote_list_value(text: &str) -> Option<&str> {
     for quote in ['"', '\''] {
         let inside = text

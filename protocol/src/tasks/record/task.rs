@@ -38,7 +38,8 @@ pub struct TaskParties {
     pub provider: AgentId,
     /// Whether the task goes through a queue, so that a worker must claim it.
     pub is_queued: bool,
-    /// Any reader of the parent's stream may read this task's stream too.
+    /// The parent task, if any. Whoever may read the parent's stream may also read this task's
+    /// stream.
     pub parent: Option<TaskId>,
 }
 
@@ -50,7 +51,8 @@ pub struct Task {
     /// The user who owned the client agent when the task was created. That user is notified of the
     /// task's changes.
     pub client_owner: Option<UserId>,
-    /// [`NOBODY`] while the task is queued for any eligible worker.
+    /// The agent that runs the task. It is the placeholder [`NOBODY`] while the task waits in a
+    /// queue for any eligible worker.
     pub provider: AgentId,
     pub capability: String,
     pub input: Json,
@@ -97,9 +99,10 @@ impl Task {
         }
     }
 
-    /// Returns whether this copy of the task may replace the `cached` copy. A copy with a final
-    /// status always may. Otherwise, `updated_at` decides. That comparison is safe across nodes,
-    /// because the store increases `updated_at` with every change.
+    /// Returns whether this copy of the task may replace the `cached` copy. A copy that has ended
+    /// always replaces the cached one. Otherwise, the copy with the later `updated_at` wins.
+    /// Different clocks on different nodes do not matter, because the store increases `updated_at`
+    /// with every change.
     #[must_use]
     pub fn supersedes(&self, cached: &Self) -> bool {
         self.status.is_final() || !cached.status.is_final() && self.updated_at >= cached.updated_at
@@ -189,7 +192,8 @@ impl Task {
     pub fn has_end_users_options(&self) -> bool {
         match self.queue.as_ref().and_then(|record| record.options_by) {
             Some(author) => author == Respondent::Client,
-            // Older releases did not record the author, but only an end user's task has claims.
+            // Older releases did not record who set the options. Assume the end user if the task
+            // has token claims, because only an end user's task has them.
             None => self.claims.is_some(),
         }
     }
@@ -327,8 +331,8 @@ impl Task {
         Some((record.options.budget.as_ref()?, &record.waits.budget))
     }
 
-    /// Returns whether the task is open, and its budget is configured to make tasks wait, instead
-    /// of fail, when the budget is spent.
+    /// Returns whether tasks wait, instead of failing, when this task's budget is spent. Always
+    /// returns `false` once this task has ended.
     #[must_use]
     pub fn waits_if_spent(&self) -> bool {
         !self.status.is_final()
@@ -337,7 +341,8 @@ impl Task {
                 .is_some_and(|(budget, _)| budget.if_spent != IfSpent::Fail)
     }
 
-    /// Returns the limit on prices in the task's own budget, in millionths.
+    /// Returns how much this task's own budget allows to be paid for tasks (the `@paid` meter), in
+    /// millionths.
     #[must_use]
     pub fn paid_limit(&self) -> Option<i64> {
         self.budget()
@@ -383,7 +388,8 @@ impl Task {
         }
     }
 
-    /// If the server created this task to handle a message, offer or vote, describes that cause.
+    /// Returns the incoming message, offer or vote that this task handles, if the server created
+    /// the task for one.
     #[must_use]
     pub fn trigger(&self) -> Option<Trigger> {
         self.queue.as_ref()?.trigger
@@ -402,8 +408,8 @@ impl Task {
             .is_some_and(|record| record.has_cleanups)
     }
 
-    /// Returns whether the task's client may also be its worker. This is allowed for children,
-    /// cleanups and tasks that handle a message, offer or vote.
+    /// Returns whether the agent that submitted this task may also run it. This is allowed only for
+    /// child tasks, cleanup tasks, and tasks that handle an incoming message, offer or vote.
     #[must_use]
     pub fn may_run_on_own_client(&self) -> bool {
         self.parent().is_some() || self.trigger().is_some() || self.cleanup().is_some()

@@ -53,9 +53,9 @@ pub struct OpenQuestion {
     /// When the question expires. This is `None` for a copy of a descendant's question, because the
     /// descendant tracks the expiry.
     pub expires_at: Option<Timestamp>,
-    /// Set if the question expired while the task was waiting for a worker. The question then
-    /// accepts no answer. The task fails if its next worker parks it without withdrawing the
-    /// question.
+    /// When the question expired, if the task was waiting for a worker at that time. An expired
+    /// question accepts no answer. The next worker can still withdraw the question. If that worker
+    /// instead keeps waiting for the answer, the task fails.
     #[serde(default, skip_serializing_if = "is_default")]
     pub expired_at: Option<Timestamp>,
 }
@@ -91,8 +91,9 @@ pub struct TaskWaits {
     /// transaction loads the entries that it needs.
     #[serde(skip_serializing_if = "is_default")]
     pub has_stored_answers: bool,
-    /// The client's messages that must not be delivered as steering messages, because they were
-    /// used as answers or have become a new turn of the conversation.
+    /// The ids of the client's messages that have already been used, either as an answer or to
+    /// start a new conversation turn. These messages must not also be delivered to the worker as
+    /// extra instructions (steering).
     #[serde(skip_serializing_if = "is_default")]
     pub answering_messages: Vec<MessageId>,
     /// How many times the task has asked questions.
@@ -141,7 +142,9 @@ pub struct TaskWaits {
     /// When the task's deadline was paused, if it is paused now.
     #[serde(skip_serializing_if = "is_default")]
     pub paused_at: Option<Timestamp>,
-    /// How far the deadline has been postponed, by earlier pauses and for sleeps.
+    /// The number of milliseconds that are added to the task's deadline. This is the length of all
+    /// finished pauses, plus any extra time that the task was given because it or a descendant had
+    /// to sleep.
     pub paused_ms: i64,
     /// Whether the task was cancelled because an ancestor failed.
     #[serde(skip_serializing_if = "is_default")]
@@ -221,8 +224,9 @@ impl TaskWaits {
                 .any(|question| !question.is_answerable_by(Respondent::Client))
     }
 
-    /// Returns whether the task has open questions of its own. Copies of its descendants' questions
-    /// do not count, and can be recognised because they have no expiry time.
+    /// Returns whether the task has open questions of its own, and not only copies of its
+    /// descendants' questions. Only the task's own questions have an expiry time, so it is enough
+    /// to check for one.
     #[must_use]
     pub fn has_own_open_questions(&self) -> bool {
         self.expires_at().is_some()

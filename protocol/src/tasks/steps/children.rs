@@ -15,8 +15,8 @@ use crate::tasks::record::{Task, TaskRequest, TaskStatus};
 
 const CHILDREN_MAX: usize = 100;
 
-/// A larger output is left out of a [`ChildOutcome`], because one response may contain a thousand
-/// outcomes.
+/// The maximum size of the output in a [`ChildOutcome`]. A larger output is left out, because one
+/// response may contain a thousand outcomes.
 pub const CHILD_OUTPUT_BYTES_MAX: usize = 8 * 1024;
 
 /// The status and result of a child task.

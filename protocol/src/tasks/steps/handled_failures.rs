@@ -34,9 +34,9 @@ pub(super) fn handled_calls(records: &[StepRecord]) -> HashSet<u32> {
         .collect();
     newest_first.sort_by_key(|record| Reverse(record.began));
 
-    // For each enclosing step, keep the newest operation, and the newest operation outside that
-    // operation's `map`. Whichever call is checked below, at least one of the two is unrelated to
-    // it.
+    // The check below needs, for each failed call, the newest sibling operation that is not in the
+    // same `map` as that call. Two operations per enclosing step are enough to find it: the newest
+    // one, and the newest one that is not in the same `map` as the first.
     let mut newest_by_parent: HashMap<Option<u32>, Vec<&StepRecord>> = HashMap::new();
     for record in newest_first {
         let found = newest_by_parent.entry(record.parent).or_default();

@@ -91,8 +91,9 @@ fn find_step<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecor
     }
 }
 
-/// Rejects a retry without a `from` step if another step ran after the failure, for example in a
-/// `finally` block. That step may have undone work that the retry would rely on.
+/// Fails if a step ran after the task's failure, for example in a `finally` block. That step may
+/// have undone work that a retry would rely on. The caller must then choose where to restart, with
+/// `from`.
 fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     let Some(cleanup) = records.iter().find(|record| record.cleanup) else {
         return Ok(());
@@ -115,8 +116,8 @@ enum RecordAction {
     Dropped,
 }
 
-/// Returns the action for a record that is not affected by the retry point, which is the step that
-/// the caller chose with `from`.
+/// Returns what the retry does with a record by default. The default applies unless the caller
+/// chose to restart from a step (`from`) that affects this record.
 fn default_action(record: &StepRecord, task_status: TaskStatus) -> RecordAction {
     match (record.kind, record.status) {
         (StepKind::Handler, _) => RecordAction::Dropped,
@@ -130,8 +131,9 @@ fn default_action(record: &StepRecord, task_status: TaskStatus) -> RecordAction 
     }
 }
 
-/// Returns the action for a record when the retry starts at the step `first`. Returns `None` unless
-/// the record is that step, encloses it or comes after it.
+/// Returns what the retry does with `record` if the caller chose to restart from the step `first`.
+/// That choice affects `first` itself, the steps that enclose it, and the steps that come after it.
+/// Returns `None` for any other record.
 fn action_for_retry_point(
     record: &StepRecord,
     first: &StepRecord,
@@ -215,8 +217,9 @@ impl RetryRequest {
                 {
                     RecordAction::Reopened
                 }
-                // The enclosing step did not complete, so its code may run again. This record's
-                // wait ended together with the old task, so the record cannot simply be kept.
+                // This record is still waiting for something, but that wait ended with the old
+                // task. The enclosing step did not complete, so the retry may reach this operation
+                // again. The record therefore cannot be copied unchanged.
                 _ if is_parent_closed == Some(false) && record.status == StepStatus::Waiting => {
                     default_action(record, status)
                 }

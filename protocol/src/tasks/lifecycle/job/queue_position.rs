@@ -21,8 +21,9 @@ impl Job {
         matches!(self.state.phase, JobPhase::BlockedByRule(_))
     }
 
-    /// Returns whether the job's only change was to enter or leave a wait lane. Nobody needs to be
-    /// notified of that change, unless the task names its provider.
+    /// Returns whether the job's only change was to enter or leave a wait lane (the queue for tasks
+    /// that a rule blocks). Nobody needs to be notified of such a move. The exception is a task
+    /// that is addressed to one specific agent, for which this returns `false`.
     #[must_use]
     pub fn has_only_changed_lanes(&self) -> bool {
         let is_move = |effect: &JobEffect| {
@@ -43,7 +44,8 @@ impl Job {
         )
     }
 
-    /// Returns the lane in which the job is stored, which is its wait lane while a rule blocks it.
+    /// Returns the lane (queue) in which the job is stored. While a rule blocks the job, this is a
+    /// separate wait lane. Otherwise, it is the job's normal lane.
     #[must_use]
     pub const fn entry_lane(&self) -> Lane {
         if let JobPhase::BlockedByRule(lane) = self.state.phase {

@@ -17,13 +17,14 @@ use crate::tasks::record::queue_record::ReplayRequirements;
 const ANSWERS_IN_RECORD_MAX: usize = 64;
 
 impl Job {
-    /// Records that the task has step records, of which `completed_count` have completed. If more
-    /// steps have completed than before, the task has made progress, so its default tries are
-    /// reset.
+    /// Records that `completed_count` of the task's steps have completed. If that is more than
+    /// before, the task has made progress. The task then gets all of its tries back, unless the
+    /// client set the number of tries explicitly.
     ///
-    /// `last_writing_attempt` is the newest attempt that has written a step record. If the current
-    /// attempt wrote a record, later workers must support this worker's handler version. Older code
-    /// might not recognise the record, and would run the step again.
+    /// `last_writing_attempt` is the newest attempt that has written a step record. If that is the
+    /// current attempt, the task from now on requires a worker that supports the current attempt's
+    /// handler version. An older handler might not recognise the record, and would run the step
+    /// again.
     pub fn record_step_progress(
         &mut self,
         completed_count: u32,

@@ -43,9 +43,9 @@ impl Job {
         name: &str,
         previous: Option<&LastWorker>,
     ) {
-        // A retry with inherited steps (`replay`) continues an earlier task's work, and so does a
-        // cleanup, which is a task that runs after another task has ended. Both count as having
-        // run.
+        // Two kinds of task count as having run even on their first attempt, because they continue
+        // another task's work. One is a retry that inherited steps (`replay`). The other is a
+        // cleanup, which runs after another task has ended.
         let has_run = !self.state.is_first_attempt()
             || self
                 .record()
@@ -76,9 +76,9 @@ impl Job {
     /// Returns the time until which this queued job is reserved for `worker`.
     #[must_use]
     pub fn sticky_until(&self, worker: &LastWorker) -> Option<Timestamp> {
-        // A new task enters its queue only after the tasks before it have ended, such as the tasks
-        // for earlier messages of its conversation. Before the first attempt, nothing else pauses
-        // the deadline, so `paused_ms` is the length of that wait.
+        // Find out how long a new task waited for earlier tasks, such as the earlier turns of its
+        // conversation. That wait pauses the task's deadline, and nothing else pauses the deadline
+        // before the first attempt. So `paused_ms` is the length of the wait.
         let blocked_ms = if self.state.attempt == 0 {
             self.state.waits.paused_ms
         } else {

@@ -26,9 +26,9 @@ const QUESTION_EXPIRY_MS: i64 = 7 * DAY_MS;
 /// A budget remembers, and later wakes, at most this many stopped tasks.
 const STOPPED_TASKS_MAX: usize = 2_000;
 
-/// Records that a task has stopped because this task's budget is spent, and asks for more budget if
-/// `question` is given. `grants_seen` is how often the budget had been raised when the task
-/// stopped.
+/// Handles the news that this task's budget is spent, and has stopped either this task or a
+/// descendant. Remembers the stopped task. If `question` is given, also asks the client for more
+/// budget. `grants_seen` is how many times the budget had been raised when the task stopped.
 pub(super) fn on_task_stopped(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,

@@ -38,7 +38,8 @@ pub(super) fn apply_answer(
     }
 
     if !is_approved {
-        // This timestamp makes the task fail when its timeouts are next applied, or sooner.
+        // Record the refusal. The task does not fail here, but at the latest when its timeouts are
+        // next applied.
         budget.declined_at = Some(now);
     }
 }

@@ -46,8 +46,7 @@ pub(super) fn begin(
     state.phase = JobPhase::Claimed;
     state.claim = Some(JobClaim::new(worker.agent, socket_id, liveness, now));
 
-    // Forget what happened during the previous attempt: its rejected output, its handler version,
-    // and whether a budget increase or a client's extra instruction (steering) arrived.
+    // Reset the fields that describe the previous attempt.
     state.output_rejection = None;
     state.version = None;
     state.waits.was_budget_raised = false;
@@ -78,9 +77,9 @@ pub(super) fn find_for_caller(
         Some(socket) => claim.socket == Some(socket.id),
         None => newest_attempt == 1,
     };
-    // If the task names its provider, any process of that provider may act on the task. The
-    // exception is when the caller and the claim have different sockets, which proves that another
-    // process owns the claim.
+    // A task can be addressed to one specific agent, its named provider. Any process of that agent
+    // may then act on the task. The exception is a caller whose socket differs from the claim's
+    // socket, because the claim then clearly belongs to another process.
     let both_have_sockets = worker.socket.is_some() && claim.socket.is_some();
     let is_open_to_any_process = state.policy.has_named_provider && !both_have_sockets;
     if attempt.is_some() || is_attempt_obvious || is_open_to_any_process {
@@ -95,8 +94,8 @@ pub(super) fn find_for_caller(
     ))
 }
 
-/// Adds the effect that tells the worker that its claim is being revoked, if the claim has a lease.
-/// If the worker has a socket instead, the socket's node notifies the worker.
+/// Adds an effect that tells the worker that its claim is revoked. This is needed only for a claim
+/// with a lease. A worker with a socket is notified by the node that serves the socket.
 pub(super) fn announce_revocation(
     state: &JobState,
     effects: &mut Vec<JobEffect>,

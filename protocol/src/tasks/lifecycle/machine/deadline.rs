@@ -46,8 +46,9 @@ pub(super) fn extend_with_ancestors(
     effects.push(JobEffect::NeedsTime(needs_ms));
 }
 
-/// Extends the deadline, so that the full default time remains after `needs_ms` have passed. A
-/// deadline that the client has set explicitly is never extended.
+/// Extends the deadline for a task that must wait for `needs_ms`. When that wait is over, the task
+/// still has the whole default time (`DEADLINE_MS_DEFAULT`) left. A deadline that the client has
+/// set explicitly is never extended.
 pub(super) fn extend(state: &mut JobState, now: Timestamp, needs_ms: i64) {
     if let Some(remaining_ms) = remaining_ms(state, now)
         && !state.policy.explicit_options().deadline
@@ -56,8 +57,9 @@ pub(super) fn extend(state: &mut JobState, now: Timestamp, needs_ms: i64) {
     }
 }
 
-/// Notifies the ancestors of a long sleep. A worker requests more time only when a sleep comes
-/// close to its own task's deadline, but an ancestor's deadline may be much sooner.
+/// Notifies the task's ancestors of a long sleep, so that they can extend their deadlines. The
+/// worker cannot be relied on to request this extension. It compares the sleep only with its own
+/// task's deadline, and an ancestor's deadline may be much sooner.
 pub(super) fn announce_long_sleep(effects: &mut Vec<JobEffect>, request: &WaitRequest) {
     if let Some(sleep_ms) = request.sleep_ms
         && sleep_ms >= LONG_SLEEP_MS
@@ -86,8 +88,9 @@ fn remaining_ms(state: &JobState, now: Timestamp) -> Option<i64> {
 pub(super) fn update_pause(state: &mut JobState, now: Timestamp) {
     let is_behind_earlier_task = matches!(state.phase, JobPhase::BehindEarlierTask(_));
     let waits = &mut state.waits;
-    // No worker may run the task while it waits for an earlier task, is parked (waits for an
-    // answer, a child or a time), or exceeds a limit that its owner has set (a rule).
+    // The task is blocked, so that no worker may run it, in three cases. It is behind an earlier
+    // task. Or it is parked, waiting for an answer, a child or a time. Or it would exceed a limit
+    // that its owner has set (a rule).
     waits.is_blocked = is_behind_earlier_task
         || matches!(state.phase, JobPhase::Parked | JobPhase::BlockedByRule(_));
     // `rule` names the owner's limit that has delayed the task. It is kept only while the task

@@ -63,8 +63,9 @@ pub(super) fn lose_claim(
         return;
     }
 
-    // After the first lost worker, the job is retried without a delay. An earlier loss is ignored
-    // here if another job may have crashed that worker.
+    // The first time that a job loses its worker, the job is retried without a delay. When deciding
+    // whether this is the first time, ignore the earlier losses that another job on the same worker
+    // may have caused.
     let is_first_loss = state
         .failed_attempts
         .iter()
@@ -81,9 +82,9 @@ pub(super) fn lose_claim(
     };
     record_failed_attempt(state, claim, reason, &description, lost_at);
 
-    // Keep the lost worker from claiming the job again for a while. Skip this for a named provider
-    // without a socket. Its processes cannot be told apart, so the exclusion would apply to every
-    // process that can run the task.
+    // Keep the lost worker from claiming the job again for a while. Do not do this if the task is
+    // addressed to one agent and the worker has no socket. Without a socket, that agent's processes
+    // cannot be told apart. All of them would be excluded, and nobody could run the task.
     if !state.policy.has_named_provider || claim.socket.is_some() {
         exclude_worker(state, effects, now, claim, lost_at.plus_ms(EXCLUSION_MS));
     }

@@ -25,8 +25,9 @@ pub(super) fn apply(
 ) {
     match signal {
         Signal::Cancel(error) | Signal::Interrupt(error) => mark_cancelled(state, now, error),
-        // An ancestor has failed. `is_orphaned` records that this was the only reason for the
-        // cancellation, so a retry of the ancestor is expected to continue this task.
+        // An ancestor has failed, so cancel this task. Unless the task was already cancelled for
+        // another reason, also set `is_orphaned`. That flag means that a retry of the ancestor is
+        // expected to continue this task.
         Signal::Orphan(error) => {
             state.waits.is_orphaned |= state.cancellation.is_none();
             mark_cancelled(state, now, error);
@@ -91,8 +92,9 @@ pub(super) fn apply(
         }
         // The root task keeps a copy of each question that a descendant asks the client.
         Signal::Ask(copies, expires_at) => questions::ask(state, effects, copies, *expires_at),
-        // Ignore an answer to a question that has expired. The root task has closed its copy, but
-        // the original question must stay open until this task's worker learns of the expiry.
+        // Ignore the answer if the question has expired. When a question expires, the root task
+        // closes its copy and sends this signal. But this task's own question must stay open until
+        // its worker has learned of the expiry.
         Signal::Answer(answer, _) if state.waits.has_expired(&answer.question) => {}
         Signal::Answer(answer, by) => questions::apply_answer(state, effects, now, answer, *by),
         Signal::WithdrawQuestions(descendant) => {

@@ -17,13 +17,14 @@ use crate::tasks::lifecycle::state::{JobClaim, JobPhase, JobState};
 use crate::tasks::record::queue_record::Lane;
 use crate::tasks::record::waits::WaitForAny;
 
-/// A task can wait for any one of many children. Each wake-up replays the task's handler, so waking
-/// for every child would be expensive. The task wakes immediately only after a fraction of its
-/// children has completed. With a divisor of 8 and 80 children, that is from the tenth child on.
+/// Controls when a completed child wakes a parent that is waiting for any one of many children.
+/// Each wake-up runs the parent's handler again, which is expensive. So the parent wakes
+/// immediately only once 1/8 of the children have completed, such as 10 of 80. Before that point,
+/// the wake-up is delayed.
 const WAKE_FRACTION_DIVISOR: usize = 8;
-/// While fewer children have completed, the wake-up is delayed so that one replay handles several
-/// results. The delay is this long for each awaited child, because more children make a replay
-/// slower.
+/// How long a parent's wake-up is delayed, for each child that the parent waits for. The delay lets
+/// one run of the parent's handler process several children's results. More children make that run
+/// slower, so the delay grows with their number.
 const WAKE_DELAY_MS_PER_CHILD: i64 = 10;
 
 /// Parks the task after its worker has stopped working on it.

@@ -58,7 +58,8 @@ pub(super) fn ask(
             expired_at: None,
         }));
     waits.times_asked += u32::from(are_own_questions);
-    // `Respondent::Client` includes the end user. Any other question is only for the task's owner.
+    // Remember whether any question is for the task's owner only. That is the case if
+    // `Respondent::Client`, which includes the end user, may not answer the question.
     waits.has_asked_owner |= questions
         .iter()
         .any(|question| !question.is_answerable_by(Respondent::Client));
@@ -183,8 +184,9 @@ pub(super) fn apply_answer(
     budget_grants::apply_answer(&mut state.waits.budget, effects, now, answer);
 
     let wakes_on_any_answer = state.waits.wait_for_any.is_some();
-    // An answer wakes only the task that asked. That task waits either for the first answer, or for
-    // all of its answers.
+    // An answer to a descendant's question does not wake this task. An answer to the task's own
+    // question does, if the task was waiting for any one answer, or if this was its last open
+    // question.
     if descendant.is_none() && (wakes_on_any_answer || !state.waits.has_own_open_questions()) {
         state.input_needed = false;
         parking::wake(state, effects);

@@ -65,8 +65,9 @@ pub(super) fn apply(
     state.attempt_floor = state.attempt.max(state.attempt_floor) + gap;
     state.restored_at = Some(restored_at);
 
-    // A client may have received output that was written after the backup. Pretending that an
-    // attempt has written output makes the next attempt restart the output.
+    // An attempt may have written output after the backup was made, and a client may have read that
+    // output. So record that some attempt has written output. The next attempt will then tell
+    // readers to discard what they have read.
     state.last_output_attempt = state.last_output_attempt.max(1);
 }
 
@@ -81,9 +82,9 @@ fn reason_against_rerun(state: &JobState, claim: JobClaim) -> Option<&'static st
     }
 }
 
-/// Fails a restored task if its provider acts on the task without a claim. The provider may have
-/// started the task after the backup was made. The server cannot tell whether part of the
-/// provider's work was lost, so the task cannot safely continue.
+/// After a restore from a backup, fails a task whose provider works on it without having claimed
+/// it. The provider may have started the task after the backup was made, so the restore may have
+/// lost part of its work. The server cannot tell, so the task cannot safely continue.
 pub(super) fn reject_work_without_claim(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,

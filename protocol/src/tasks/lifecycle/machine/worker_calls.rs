@@ -20,7 +20,7 @@ use crate::tasks::lifecycle::event::{
 use crate::tasks::lifecycle::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
-/// How long a worker that has lost its socket keeps its claim after each call about the job.
+/// How long a claim stays alive after each call from a worker whose socket has closed.
 pub const GRACE_MS: u32 = 10_000;
 
 /// One call from a worker.
@@ -29,7 +29,8 @@ pub(super) struct IncomingCall {
     pub now: Timestamp,
     /// A random number that varies the delay before a retry.
     pub jitter: u8,
-    /// The attempt that had an active claim before the timeouts were applied for this call.
+    /// The attempt that was active when this call arrived. Due timeouts are applied before the call
+    /// is handled, and may have ended that attempt since.
     pub attempt_before_timeouts: Option<u32>,
 }
 
@@ -108,12 +109,14 @@ impl IncomingCall {
         }
         restore::reject_work_without_claim(state, effects, self.now)?;
 
-        // If the caller is the process that lost the previous claim, return without creating a
-        // claim. `renew_claim` then restores the old claim, and refunds the try.
+        // The previous claim was considered lost, but its worker may be the one that is calling
+        // now. In that case, do not create a new claim. `renew_claim` will restore the old claim,
+        // and give back the try that the loss used up.
         //
-        // A caller without a socket could be either the lost process or its replacement. Treat that
-        // caller as the lost process only if it completes the task. If every call refunded the try,
-        // a crashing task would never run out of tries.
+        // Without a socket, we cannot tell the lost process from its replacement. We assume that
+        // the caller is the lost process only if the call completes the task. Otherwise, each
+        // replacement would get the try back, and a task that keeps crashing would never run out of
+        // tries.
         let is_from_lost_claim = state
             .claim
             .is_some_and(|lost_claim| match self.worker.socket {
@@ -127,8 +130,9 @@ impl IncomingCall {
             return Err(claims::claim_lost(state.attempt));
         }
 
-        // If the task sets no lease, only its first claim lasts forever. A later claim gets a
-        // lease, so that the server notices if this worker is lost too.
+        // If the task specifies no lease, its first claim never expires. A later claim means that a
+        // worker has already failed. That claim gets a lease, so that the server notices if the new
+        // worker is lost too.
         let liveness = match state.policy.lease_ms {
             Some(lease_ms) => ClaimLiveness::Lease(lease_ms),
             None if state.attempt > 0 => ClaimLiveness::Lease(state.policy.quiet_ms),
@@ -230,8 +234,9 @@ impl IncomingCall {
                 let excluded_until = now.plus_ms(delay_ms.unwrap_or(EXCLUSION_MS));
                 failures::exclude_worker(state, effects, now, claim, excluded_until);
 
-                // A named provider's other processes probably cannot run the task yet either. So
-                // delay the task itself, instead of excluding only this process.
+                // If the task is addressed to one agent, that agent's other processes probably
+                // cannot run the task yet either. So apply the delay to all workers, and not only
+                // to the process that released the task.
                 let task_delay_ms = if has_named_provider {
                     delay_ms.unwrap_or(0)
                 } else {
@@ -314,8 +319,8 @@ impl IncomingCall {
         }
     }
 
-    /// Stores the data in a wait request and asks its questions. Then parks the task, unless the
-    /// worker keeps its claim or names nothing to wait for.
+    /// Stores the data in a wait request and asks the request's questions. Then parks the task, if
+    /// the request both releases the claim and names something to wait for.
     fn wait(
         &self,
         state: &mut JobState,
@@ -344,8 +349,8 @@ impl IncomingCall {
             || !request.events.is_empty();
         let should_park =
             waits_for_something && matches!(request.action, WorkerAction::Release { .. });
-        // Mark the output so far as finished, so that the next attempt keeps it. With `until_any`,
-        // the task wakes when its first wait ends, and the output is not marked.
+        // Mark the output so far as finished, so that the next attempt keeps it. Skip this if
+        // `until_any` is set, which means that the task wakes as soon as any one of its waits ends.
         if should_park && request.until_any.is_none() {
             stream_parts::write_step_boundary(state, effects);
         }
@@ -369,9 +374,9 @@ impl IncomingCall {
     }
 }
 
-/// Handles a worker that has asked questions, and then releases the task without saying what to
-/// wait for. The task is parked until the questions are answered. The worker is not excluded from
-/// claiming the task again, as it would be after an ordinary release.
+/// Handles a worker that asked questions, and then released the task without saying what the task
+/// waits for. The task is parked until the questions are answered. Unlike after an ordinary
+/// release, the same worker may claim the task again immediately.
 fn release_after_asking(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
