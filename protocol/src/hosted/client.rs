@@ -23,8 +23,8 @@ const LEGACY_STATE_PREFIX: &str = "cf_agent_state:";
 pub const STATE_REJECTED: &str = "State update rejected";
 /// The error for a call whose host (the process that runs the agent's code) was lost.
 pub const CALL_INTERRUPTED: &str = "The agent was restarted; the call may have run";
-/// The close reason when a client's message was lost with a host or node. The client reconnects
-/// automatically.
+/// The close reason for a client whose message may have been lost, because a host or a node failed.
+/// The client reconnects automatically.
 pub const MESSAGE_LOST: &str = "the agent was restarted; a message may have been lost";
 /// The error when a class requires a credential and none was presented.
 pub const NEEDS_CREDENTIAL: &str = "this agent needs a key, token or session";
@@ -105,8 +105,8 @@ pub fn parse_frame(text: &str) -> Option<AgentClientFrame> {
     }
 }
 
-/// Encodes the first frame, which identifies the instance. With `state_follows`, the client waits
-/// for the state.
+/// Encodes the first frame of a connection, which tells the client the instance's class and name.
+/// `state_follows` tells the client to wait for a state frame.
 #[must_use]
 pub fn identity_frame(class: &str, name: &str, state_follows: bool) -> Json {
     #[derive(Serialize)]
@@ -136,8 +136,8 @@ pub fn state_frame(value: &Json) -> Json {
     ])
 }
 
-/// Returns whether a frame is a state frame above [`LARGE_STATE_BYTES`]. Both field orders are
-/// recognised, because the SDK's own server code writes the type last.
+/// Returns whether the text is a state frame that is larger than `LARGE_STATE_BYTES`. The `type`
+/// field may come first or last, because Cloudflare's server code writes it last.
 #[must_use]
 pub fn is_large_state(text: &str) -> bool {
     text.len() > LARGE_STATE_BYTES

@@ -75,7 +75,7 @@ impl CronField {
         let (first, last) = match range.split_once('-') {
             Some((first, last)) => (self.parse_value(first)?, self.parse_value(last)?),
             None if range == "*" => (self.min, self.max),
-            // The SDK ignores a step after a single value.
+            // A step after a single value, as in `5/2`, is ignored. Cloudflare's SDK does the same.
             None => return Some(vec![self.parse_value(range)?]),
         };
 
@@ -88,9 +88,9 @@ impl CronField {
         (first <= last).then(|| (first..=last).step_by(step).collect())
     }
 
-    /// Rewrites a field as a list of values. A field that includes every value becomes `*`, which
-    /// matters for the two day fields. If either the day of the month or the weekday is `*`, only
-    /// the other field selects the days.
+    /// Rewrites a field as a list of values, so that `1-3` becomes `1,2,3`. A field that includes
+    /// every value becomes `*`. This matters for the day of the month and the weekday, because cron
+    /// ignores one of these two fields if it is `*`.
     fn to_list(&self, text: &str) -> Option<String> {
         let canonical = |value: usize| if *self == WEEKDAY { value % 7 } else { value };
         let items: Vec<_> = text

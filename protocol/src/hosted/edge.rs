@@ -28,13 +28,13 @@ use crate::limits::Limits;
 /// The serialized field names are older than the names in the code, and cannot change.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct ClientProfile {
-    /// Chosen by the client; not necessarily unique.
+    /// The connection's id. The client chooses it, so it may not be unique.
     pub id: SmolStr,
     /// The address the client connected to.
     pub url: SmolStr,
     /// The authenticated identity, if any.
     pub caller: Option<Box<HostedCaller>>,
-    /// Used by the agent's code to look up connections.
+    /// Labels that the agent's code uses to look up connections.
     pub tags: Vec<SmolStr>,
     /// Per-connection state set by the agent's code.
     #[serde(with = "as_text")]
@@ -47,12 +47,13 @@ pub struct ClientProfile {
     /// Whether the client uses the oldest clients' prefixed state format.
     #[serde(rename = "prefixed")]
     pub uses_prefixed_state: bool,
-    /// Whether the client's messages are delivered again after an interruption.
+    /// Whether a message from this client is delivered again if the instance crashed while handling
+    /// it.
     #[serde(rename = "again")]
     pub redelivers_messages: bool,
     /// Whether the client's text frames are passed to the agent's code without being parsed.
     pub raw: bool,
-    /// Whether the client is closed when the instance is interrupted.
+    /// Whether the client's socket is closed when the instance stops unexpectedly.
     #[serde(default)]
     #[serde(rename = "reset")]
     pub closes_on_interruption: bool,
@@ -101,7 +102,8 @@ impl EdgeClient {
         }
     }
 
-    /// Records an event and returns the message for the owner, if any.
+    /// Records an event from the client, and returns the message that forwards it to the owner
+    /// node. Returns `None` for a message from a client that the server has already closed.
     pub fn push(&mut self, event: InstanceEvent) -> Option<EdgeMessage> {
         if self.is_closed && matches!(event, InstanceEvent::Message(_)) {
             return None;
@@ -134,16 +136,16 @@ impl EdgeClient {
         .collect()
     }
 
-    /// Returns whether to read from the socket. Normally, the owner sends a pause message when its
-    /// queue is full. The limits here protect the edge until that message arrives, and while the
-    /// instance has no owner.
+    /// Returns whether the edge may read more messages from the client's socket. Normally, the
+    /// owner node tells the edge to pause when the instance's queue is full. The edge also applies
+    /// its own limits, because that notice may be late, or the instance may have no owner.
     #[must_use]
     pub fn may_read(&self, limits: &Limits) -> bool {
         !self.is_paused
             && self.unfinished.len() < limits.hosted_queue_events_max
-            // The oldest event does not count against the limit. Otherwise, one large message could
-            // stop all reading while its handler runs, and the client could not send a message to
-            // cancel it.
+            // The oldest event does not count against the byte limit. Otherwise, one large message
+            // would block the socket while its handler runs. The client could then not even send a
+            // request to cancel that handler.
             && self.unfinished_bytes < limits.hosted_queue_bytes_max.saturating_add(self.oldest_event_bytes())
     }
 

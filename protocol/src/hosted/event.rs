@@ -20,7 +20,7 @@ use crate::base::ids::{AgentId, UserId};
 use crate::base::json::{Json, as_bytes, as_text};
 use crate::base::raw_bytes;
 
-/// Name-value pairs, as received.
+/// HTTP headers as name-value pairs, exactly as they were received.
 pub type Headers = Vec<(String, String)>;
 
 /// A message, or the body of a request.
@@ -43,9 +43,9 @@ impl From<Json> for HostedBody {
 }
 
 impl HostedBody {
-    /// Returns a text body if the bytes are UTF-8 and would fit in a frame even when fully escaped.
-    /// Otherwise, returns a binary body. Text is preferred because the host does not have to decode
-    /// it from Base64.
+    /// Returns a text body if possible, because the host then does not have to decode Base64. The
+    /// bytes must be valid UTF-8, and small enough to fit in a frame after JSON escaping.
+    /// Otherwise, returns a binary body.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {
@@ -85,9 +85,9 @@ impl HostedBody {
 /// A client's authenticated identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostedCaller {
-    /// Set for a key or a session.
+    /// The caller's agent, if the caller used an agent key or a session.
     pub agent_id: Option<AgentId>,
-    /// Set for a user token.
+    /// The caller's user, if the caller used a user token.
     pub user_id: Option<UserId>,
     pub scopes: Vec<Scope>,
 }
@@ -96,7 +96,7 @@ pub struct HostedCaller {
 pub struct HostedHttpRequest {
     pub method: SmolStr,
     pub url: String,
-    /// Excludes this server's own credentials.
+    /// The request's headers, without any credentials for this server.
     pub headers: Headers,
     pub body: HostedBody,
     /// The authenticated caller, if the class requires a credential.
@@ -107,7 +107,8 @@ pub struct HostedHttpRequest {
 }
 
 impl HostedHttpRequest {
-    /// Returns whether the request comes from neither another agent nor an authenticated caller.
+    /// Returns whether the request came from outside and has no authenticated caller. A request
+    /// from another agent is never anonymous.
     #[must_use]
     pub const fn is_anonymous(&self) -> bool {
         self.caller.is_none() && self.call_depth.is_none()
@@ -144,7 +145,7 @@ impl ConnectionClose {
 pub struct TimerAttempt {
     #[serde(with = "as_text")]
     pub timer: HostedTimer,
-    /// Counted from 1.
+    /// The number of this attempt, starting at 1.
     pub attempt: u32,
     /// When the timer runs next, if it repeats.
     pub next_at: Option<i64>,
@@ -159,7 +160,7 @@ pub enum InstanceEvent {
     SetState(#[serde(with = "as_bytes")] Json),
     /// A client calls a method.
     Call {
-        /// Chosen by the client.
+        /// The call's id, which the client chooses.
         id: SmolStr,
         method: SmolStr,
         #[serde(with = "as_bytes")]
@@ -193,8 +194,8 @@ pub enum InstanceEvent {
     /// A task to run. An instance can act as a regular Muster agent, and then receives that agent's
     /// tasks.
     Task(#[serde(with = "as_bytes")] Json),
-    /// The name and payload of a notification, such as a new message, for the Muster agent that the
-    /// instance acts as.
+    /// A notification's name and payload. An instance can act as a regular Muster agent. It then
+    /// receives that agent's notifications, for example about a new message.
     #[serde(rename = "Notice")]
     Notification(SmolStr, #[serde(with = "as_bytes")] Json),
 }

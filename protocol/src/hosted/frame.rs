@@ -58,7 +58,8 @@ pub struct ClassDeclaration {
     #[serde(default)]
     #[serde(rename = "reset")]
     pub closes_clients_on_interruption: bool,
-    /// The program that the class is part of. Two programs cannot host a class at the same time.
+    /// The name of the project that defines the class. Hosts from two different projects cannot run
+    /// the same class at the same time.
     #[serde(default)]
     pub project: Option<SmolStr>,
     /// Whether clients are told the instance's name.
@@ -67,8 +68,8 @@ pub struct ClassDeclaration {
     pub sends_identity: bool,
     #[serde(default)]
     pub access: Access,
-    /// The name of the instance that acts as a regular Muster agent. The host connects with an
-    /// agent's key, and this instance receives that agent's tasks and notifications.
+    /// The name of an instance that acts as a regular Muster agent. The agent is the one whose key
+    /// the host connected with. Its tasks and notifications are delivered to this instance.
     #[serde(default)]
     #[serde(rename = "marketplace")]
     pub marketplace_instance: Option<SmolStr>,
@@ -139,7 +140,7 @@ pub struct HttpResponseHead {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct EventOutput {
     pub value: Option<Json>,
-    /// Sent once per HTTP request.
+    /// The status and headers of an HTTP response. They are sent only once for each request.
     pub head: Option<HttpResponseHead>,
     pub body: Option<HostedBody>,
 }
@@ -147,9 +148,9 @@ pub struct EventOutput {
 /// Changes that the agent's code makes to a client's profile. `None` leaves a field unchanged.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ProfileUpdate {
-    /// Used to look up the connection.
+    /// Labels that the agent's code uses to look up the connection.
     pub tags: Option<Vec<SmolStr>>,
-    /// Whether the client may not change the state.
+    /// Whether the client is forbidden to change the instance's state.
     pub readonly: Option<bool>,
     /// Whether the client receives SDK frames.
     pub protocol: Option<bool>,
@@ -296,15 +297,15 @@ pub enum ToHost<'a> {
         run_id: u64,
         class: &'a str,
         name: &'a str,
-        /// A number that increases with each start of the instance. If two runs overlap, the store
-        /// accepts writes only from the run with the higher epoch.
+        /// A number that increases with each start of the instance. If the instance is briefly
+        /// running twice, the store accepts writes only from the run with the higher number.
         epoch: u64,
         /// The instance's state, if it has ever stored one.
         #[serde(skip_serializing_if = "Option::is_none")]
         state: Option<&'a Json>,
-        /// The number of connections in the following frames.
+        /// How many existing connections the following `Connections` frames will list.
         connections: usize,
-        /// The number of pages in the following frames.
+        /// How many database pages the following `Pages` frames will carry.
         pages: usize,
         /// Whether the instance has timers.
         timers: bool,
@@ -328,7 +329,7 @@ pub enum ToHost<'a> {
         #[serde(rename = "n")]
         event_id: u64,
     },
-    /// The reader has consumed more of a response.
+    /// The caller has read more bytes of a streamed response.
     #[serde(rename = "taken")]
     ReadProgress {
         #[serde(rename = "i")]

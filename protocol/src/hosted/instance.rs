@@ -104,9 +104,10 @@ pub enum InstanceInput {
     Placed(Box<HostPlacement>),
     /// A host may have become available.
     HostsChanged,
-    /// A run's id, and an update from the node of the run's host.
+    /// An update from the node that is connected to the host. The number is the id of the run.
     HostUpdate(u64, HostUpdate),
-    /// A run's id, a parsed frame from a host on this node, and the frame's size in bytes.
+    /// A frame from a host that is connected to this node. The values are the run's id, the parsed
+    /// frame and its size in bytes.
     InstanceFrame(u64, InstanceFrame, usize),
     /// The result of [`InstanceEffect::Store`].
     StoreFinished(InstanceStoreResult),
@@ -116,7 +117,8 @@ pub enum InstanceInput {
     OwnershipChanged(bool),
     /// A node is down, or messages to and from it may have been lost.
     NodeLost(NodeKey),
-    /// Another node may have run the instance in the meantime, so the store must be checked.
+    /// The instance must check its state against the store, because another node may have run the
+    /// instance and changed the state.
     VerifyState,
     /// The deadline from [`HostedInstance::due_ms`] has passed.
     DeadlinePassed,
@@ -126,17 +128,17 @@ pub enum InstanceInput {
 #[derive(Clone, Debug, PartialEq)]
 pub enum InstanceEffect {
     Send(NodeKey, HostedMessage),
-    /// Find a host. If none is available, send [`InstanceInput::HostsChanged`] when that may have
-    /// changed.
+    /// Find a host for the instance. If none is available, the caller must send `HostsChanged` once
+    /// a host may have become available.
     FindHost,
     /// The instance no longer needs a host.
     CancelHostSearch,
     Store(InstanceStoreOperation),
     /// Call another agent. The numbers are the run id and the request id.
     Call(u64, u64, Box<AgentCallRequest>),
-    /// Close a client's socket on the given node. If the node is unreachable, close the socket once
-    /// the node can be reached again, because the agent's code has already been told that the
-    /// client left.
+    /// Close a client's socket on the given node. If that node is unreachable, the caller must
+    /// close the socket later, when the node is back. The socket must not stay open, because the
+    /// agent's code has been told that the client left.
     DisconnectClient(NodeKey, u64),
 }
 
@@ -263,8 +265,9 @@ impl HostedInstance {
         self.handle_input(InstanceInput::OwnershipChanged(false), self.now_ms)
     }
 
-    /// Returns the compact form if the instance has nothing to remember except its clients. The
-    /// caller must then drop the instance.
+    /// Converts a sleeping instance into a form that uses less memory. Returns `None` if the
+    /// instance holds any data other than its list of clients. After a successful conversion, the
+    /// caller must drop the instance.
     pub fn make_dormant(&mut self) -> Option<DormantInstance> {
         let has_only_clients = self.is_owner
             && !self.start_attempts.has_failures()
@@ -358,8 +361,9 @@ impl HostedInstance {
 
     fn add_client(&mut self, node: NodeKey, client_id: u64, profile: ClientProfile) {
         if self.clients.contains(client_id) {
-            // A client joins twice if its node lost the link to this node. The client has then
-            // missed some output, so it is closed and reconnects.
+            // The client is joining a second time. This happens when its node has lost the link to
+            // this node, so the client has missed some output. The client is closed, which makes it
+            // reconnect.
             return self
                 .clients
                 .close(client_id, 1012, MESSAGE_LOST, &mut self.effects);
@@ -428,8 +432,8 @@ impl HostedInstance {
                 client.node.clone(),
                 client_id,
             ));
-            // The client's edge numbers its events from 1. This event is made up here, so it uses
-            // 0.
+            // The sequence numbers of a client's real events start at 1. This close event did not
+            // come from the client, so it gets the number 0.
             let close_event = SequencedEvent {
                 seq: 0,
                 event: InstanceEvent::Closed(ConnectionClose::abnormal()),
@@ -566,8 +570,8 @@ impl HostedInstance {
         }
     }
 
-    /// Applies the host's frames up to the first change that is not yet stored, and starts storing
-    /// that change.
+    /// Applies the host's frames in order. Stops at the first frame whose change has not been
+    /// stored yet, and starts writing that change to the store.
     fn apply_stored_frames(&mut self) {
         loop {
             if self.run.unapplied.is_waiting_for_store() && !self.run.is_deleted {
@@ -587,7 +591,7 @@ impl HostedInstance {
 
     fn apply_frame(&mut self, frame: InstanceFrame) {
         match frame {
-            // Event 0 is the start of the instance.
+            // The event id 0 is reserved for the result of starting the instance.
             InstanceFrame::Done { event: 0, result } => self.handle_start_result(result.is_ok()),
             InstanceFrame::Idle => {
                 let is_still_idle = self.run.phase == HostedRunPhase::Running
@@ -752,7 +756,8 @@ impl HostedInstance {
         }
     }
 
-    /// Ends the run once the frames that the lost host had already sent have been applied.
+    /// Handles the loss of the host. The frames that the host had already sent are still applied,
+    /// and then the run ends.
     fn handle_host_lost(&mut self) {
         // The host may still be running, for example if it is only slow or a message from its node
         // was lost. It is therefore told to stop.
@@ -765,8 +770,8 @@ impl HostedInstance {
         self.run.unapplied.push(InstanceFrame::Stopped, 0);
     }
 
-    /// Ends the run at once, and discards its unapplied frames. The stored state may then differ
-    /// from the clients' state.
+    /// Ends the run at once, and discards the host's frames that have not been applied yet. The
+    /// clients may then have a different state than the store, so the state is read again.
     fn abort_run(&mut self) {
         self.run.stop_immediately(&mut self.effects);
         self.end_lost_run();
@@ -798,7 +803,8 @@ impl HostedInstance {
         let run = std::mem::take(&mut self.run);
         if run.phase != HostedRunPhase::NotStarted {
             self.clients.record_final_state(run.state.as_ref());
-            // If the run stored no state, the row that its claim created may be empty and unneeded.
+            // Claiming the instance created a row in the store. If the run stored no state, that
+            // row may still be empty, so it is marked for cleanup.
             self.store.cleanup_epoch =
                 (run.state.is_none() && !run.is_deleted).then_some(run.epoch);
         }

@@ -23,7 +23,7 @@ pub struct ResumableLink {
     /// How many of `unacked` were written to the current connection.
     written: usize,
     received: u64,
-    /// The number of received frames that the last outgoing acknowledgement reported.
+    /// The value of `received` when this end last sent an acknowledgement.
     received_at_last_ack: u64,
     bytes_since_last_ack: usize,
 }
@@ -68,7 +68,9 @@ impl ResumableLink {
         self.received
     }
 
-    /// Applies the peer's cumulative acknowledgement. Returns `false` if it is out of range.
+    /// Drops the buffered frames that the other end has received. `count` is the total number of
+    /// frames that it reports. Returns `false` if `count` is below an earlier report, or above the
+    /// number of frames sent.
     #[must_use]
     pub fn apply_ack(&mut self, count: u64) -> bool {
         if count < self.acked || count > self.acked + self.unacked.len() as u64 {

@@ -44,6 +44,6 @@ pub const TAG_CHARS_MAX: usize = 256;
 pub const PAGE_BYTES: usize = 4_096;
 /// Maximum depth of nested calls between agents.
 pub const CALL_DEPTH_MAX: u8 = 8;
-/// How many times the handling of an event may be interrupted before the event is dropped. The
-/// event itself may be what crashes the host, and each crash also stops the host's other instances.
+/// An event is dropped once its host has been lost this many times while handling it. The event
+/// itself may be crashing the host, and each crash also stops the host's other instances.
 pub const INTERRUPTIONS_MAX: u8 = 5;

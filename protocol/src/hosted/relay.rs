@@ -51,8 +51,8 @@ pub enum HostedMessage {
     /// From a host's node to the owner: the instance, a run id and an update.
     #[serde(rename = "Start")]
     FromHostNode(InstanceKey, u64, HostUpdate),
-    /// To all nodes, with a request id: asks whether they have released an instance that the sender
-    /// is about to start.
+    /// Sent to all nodes before the sender starts an instance. It asks each node whether it has
+    /// stopped running that instance. The number is a request id.
     #[serde(rename = "Gather")]
     HandoverQuery(InstanceKey, u64),
     /// The reply to [`Self::HandoverQuery`].
@@ -70,7 +70,8 @@ pub enum EdgeMessage {
     /// A request with its id.
     #[serde(rename = "Ask")]
     Request(u64, Box<InstanceRequest>),
-    /// The reader of the request with this id has consumed this many more bytes of the response.
+    /// The caller has read more of a streamed response. The values are the request id and the
+    /// number of new bytes.
     #[serde(rename = "Taken")]
     ReadProgress(u64, usize),
     /// The caller has abandoned the request with this id.
@@ -81,11 +82,11 @@ pub enum EdgeMessage {
 /// A client's event with its sequence number.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct SequencedEvent {
-    /// Counts the events of this client.
+    /// The event's position among this client's events, starting at 1.
     pub seq: u64,
     /// A connect, a message or a close.
     pub event: InstanceEvent,
-    /// Whether this may be a redelivery.
+    /// Whether the agent's code may already have received this event once.
     #[serde(rename = "again")]
     pub is_redelivery: bool,
 }
@@ -98,7 +99,7 @@ pub struct InstanceRequest {
     /// Start parameters, used if this wakes the instance.
     #[serde(with = "as_text")]
     pub props: Option<Json>,
-    /// Whether this may be a redelivery.
+    /// Whether the agent's code may already have received this event once.
     #[serde(rename = "again")]
     pub is_redelivery: bool,
 }
@@ -127,8 +128,9 @@ pub enum ToEdge {
     Pause(bool),
     /// Closes the socket with this code and reason.
     Close(u16, String),
-    /// The owner has released the instance. Of the unfinished events, only the events with these
-    /// sequence numbers may have run.
+    /// The instance is moving to another owner node. The list has the sequence numbers of the
+    /// client's events that were interrupted and may have run. The client's other unfinished events
+    /// have not run.
     Moved(Vec<u64>),
     /// The owner has dropped the client.
     #[serde(rename = "Gone")]
@@ -259,10 +261,10 @@ pub enum HostUpdate {
 /// A node's progress in handing over an instance that another node is about to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HandoverProgress {
-    /// The node does not run the instance, and its clients are attached to the requesting node.
+    /// This node is not running the instance, and has attached its clients to the node that asked.
     Done,
-    /// The node does not yet see the requesting node as the owner, or its clients are still
-    /// attached elsewhere.
+    /// This node does not yet know that the node that asked is the new owner, or has not yet
+    /// attached its clients to that node.
     #[serde(rename = "Behind")]
     NotReady,
     /// The node is waiting for running handlers to finish.

@@ -25,7 +25,7 @@ pub struct DatabasePages {
 }
 
 impl DatabasePages {
-    /// Adds a later change.
+    /// Applies a later change of the database on top of this one.
     pub fn merge(&mut self, later: Self) {
         self.size = later.size;
         self.put.extend(later.put);
@@ -59,7 +59,8 @@ pub struct ClaimedInstance {
 pub enum InstanceStoreCommand {
     /// Schedules a method call.
     SetTimer(Box<TimerRequest>),
-    /// Reads one timer by id, or lists timers from an offset.
+    /// Reads the timer with the given id. Without an id, lists the timers, starting at the given
+    /// offset.
     ListTimers(Option<SmolStr>, u32),
     /// Cancels a timer by id.
     CancelTimer(SmolStr),

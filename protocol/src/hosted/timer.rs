@@ -207,9 +207,10 @@ impl HostedTimer {
         self.every_s.is_some() || self.cron.is_some()
     }
 
-    /// Returns a key that is equal for timers with the same call and the same schedule. The key
-    /// omits the time of a one-off timer. An agent may set the same timer on every start, and would
-    /// compute a different time on each start.
+    /// Returns a key for detecting duplicate timers. Timers with the same call and the same
+    /// schedule have the same key. The due time of a one-off timer is left out. An agent may set
+    /// "in one hour" on every start, and those timers are duplicates even though their due times
+    /// differ.
     #[must_use]
     pub fn deduplication_key(&self) -> Hash {
         let kind = [u8::from(self.queue), u8::from(self.after_s.is_some())];

@@ -46,8 +46,8 @@ fn url_citation(source: &Object) -> Option<Object> {
     )
 }
 
-/// Adjusts a citation's indexes for a message in which `preceding_chars` characters come before the
-/// cited text.
+/// Adds `preceding_chars` to a citation's character indexes. This is needed when the cited text is
+/// appended to a message that already has that many characters.
 pub(super) fn shift_citation(mut citation: Object, preceding_chars: usize) -> Object {
     for field in ["start_index", "end_index", "index"] {
         let index = citation.json(field).parse::<usize>().ok();

@@ -381,8 +381,8 @@ impl Transcript {
     }
 }
 
-/// Generates the outputs of a worker that gives each call a result and ends with text. With
-/// `has_crashes`, workers can crash at any point.
+/// Generates random outputs of a worker. Every tool call gets a result, and the last output is
+/// text. If `has_crashes` is true, crashes can occur at any point.
 pub fn any_outputs(has_crashes: bool) -> impl Strategy<Value = Vec<Value>> {
     let choices = if has_crashes { 12 } else { 9_u8 };
     vec((0..choices, "[a \"\\\\\né😀]{1,3}"), 0..10).prop_map(|choices| {

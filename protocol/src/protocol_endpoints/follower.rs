@@ -48,7 +48,8 @@ pub trait Encoder {
     /// `wait` part, even if the part's questions have since been answered.
     const IS_REPEATABLE: bool = false;
 
-    /// Provides the earlier turns of the conversation, and the task's own turn without its output.
+    /// Gives the encoder the conversation's history. `_earlier` has the turns before this task, and
+    /// `_current` is this task's turn without its output.
     fn set_history(&mut self, _earlier: Vec<Turn>, _current: Turn) {}
 
     /// Returns whether [`Self::set_usage`] must be called before [`Self::end`] for this output.
@@ -75,9 +76,9 @@ pub trait Encoder {
         events: &mut Vec<Object>,
     ) -> ResponseFlow;
 
-    /// Removes from the client the parts that later parts have replaced. This method is called just
-    /// before [`Self::end`]. If [`Self::NEEDS_HISTORY`] is true, [`Self::set_history`] must be
-    /// called first.
+    /// Tells the client to remove parts that the worker has since replaced, such as a draft of the
+    /// answer. This method is called just before `end`. If `NEEDS_HISTORY` is true, `set_history`
+    /// must be called first.
     fn retract_replaced(
         &mut self,
         kept: &[StreamPart],
@@ -172,8 +173,9 @@ pub(super) fn error_type_and_message(ending: &TaskOutcome) -> (String, String) {
 pub struct StreamFollower<E> {
     pub encoder: E,
     pub output: TaskOutput,
-    /// The ids of the questions that this client has just answered. The task is not reported as
-    /// waiting until these answers have appeared in the stream.
+    /// The ids of the questions that this client has just answered. The answers take a moment to
+    /// appear in the stream. Until then, the task is not reported as waiting, or the client would
+    /// be asked the same questions again.
     answered_question_ids: Vec<String>,
     /// The index of a part whose latest change has not been passed to the encoder yet. The delay
     /// lets tokens that arrive together be sent as one event.
@@ -211,8 +213,8 @@ impl<E: Encoder> StreamFollower<E> {
         }
     }
 
-    /// Returns the sequence number after which more chunks are needed, or `None` if the response is
-    /// complete.
+    /// Returns the sequence number of the last chunk that was read. The next read starts after it.
+    /// Returns `None` if the response is complete.
     #[must_use]
     pub fn next_read_after_seq(&self) -> Option<u64> {
         match &self.output {
@@ -250,7 +252,8 @@ impl<E: Encoder> StreamFollower<E> {
             Some(FoldedChunk::At(index)) => {
                 prepare_part(&mut fold.parts_mut()[index]);
                 let kind = fold.parts()[index].kind;
-                // The parts that the server writes itself include questions and their answers.
+                // Questions and answers are among the parts that the server writes. Such a part may
+                // therefore change which questions are open.
                 self.should_check_questions |= kind.is_written_by_server() && !E::IS_REPEATABLE;
                 if self.pending_part_index != Some(index) {
                     self.flush_pending_part();

@@ -26,7 +26,8 @@ use crate::streams::part::{PartKind, StreamPart};
 use crate::streams::replaced::take_replaced;
 use crate::tasks::record::{Task, TaskStatus};
 
-/// The maximum number of a client's earlier messages that are checked for the id of a stored turn.
+/// A client's earlier messages are searched for ids that refer to stored turns. At most this many
+/// messages are searched.
 const SEARCHED_MESSAGES_MAX: usize = 200;
 
 /// The fields that a message's `extra` must not set, because they could be used to forge history.
@@ -115,9 +116,9 @@ pub struct Turn {
     pub parts: Vec<StreamPart>,
 }
 
-/// If the turn's message is an instruction from the backend, the message is omitted. A chat client
-/// displays every message that it receives, so the instruction is hidden even from a client that
-/// uses the backend's key.
+/// Omits the turn's message if the backend sent it as an instruction for the model. A chat client
+/// would display the instruction to the user. It is therefore omitted for every client, even one
+/// that uses the backend's key.
 impl From<TurnView> for Turn {
     fn from(view: TurnView) -> Self {
         let message = if view.is_instruction {
@@ -201,8 +202,9 @@ impl Turn {
     }
 }
 
-/// Gives each part a unique sequence number. The parts of a context have no sequence numbers, and
-/// the parts that are appended when a task ends all share one number.
+/// Gives each part a unique sequence number. Two kinds of parts lack one. Parts from a client's
+/// earlier messages have no number, and the parts that are appended when a task ends all have the
+/// same number.
 #[must_use]
 pub fn with_unique_seqs(mut parts: Vec<StreamPart>) -> Vec<StreamPart> {
     let mut last_seq = 0_u64;
@@ -237,8 +239,8 @@ pub(super) fn file_part(url: &str, media_type: Option<String>, name: Option<Stri
         .with_some("name", name)
 }
 
-/// Returns the media type of a file that was sent as a `data:` URL. This also works if the file has
-/// since been stored, and the URL replaced with a reference.
+/// Returns the media type of a file that was sent as a `data:` URL. `url` is either that original
+/// URL, or the reference that replaced it when the file was stored.
 pub(super) fn inline_media_type(url: &str) -> Option<String> {
     match FileReference::parse(url) {
         Some(reference) => media_type_in(&reference.data_url_header?).map(str::to_owned),
@@ -273,8 +275,9 @@ pub struct NewUserMessage {
     /// message or regenerating the answer. The new turn then starts a branch next to the existing
     /// turn.
     pub replaced_turn: Option<TurnSelector>,
-    /// The turns that the earlier messages refer to, newest first. If `replaced_turn` does not
-    /// exist, the new turn follows the newest of these turns that does exist.
+    /// The turns that the client's earlier messages refer to, newest first. Some of them may not
+    /// exist. Unless the new message replaces a turn, it is added after the first existing turn in
+    /// this list.
     pub earlier_turns: Vec<TurnSelector>,
     /// The earlier messages, unparsed. They are parsed only if they become the turn's context.
     pub earlier_messages: Vec<Object>,

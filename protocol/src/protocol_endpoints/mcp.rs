@@ -60,8 +60,9 @@ pub fn tool_name(target: &str) -> String {
 
 /// Returns a unique tool name for each distinct target, as pairs of name and target.
 ///
-/// If names collide, a target that is already a valid name keeps that name. The other names get a
-/// hash of their target as a suffix, so the result does not depend on the order of the targets.
+/// Two targets can map to the same name, such as `a.b` and `a_b`. The target that needed no change
+/// (`a_b`) keeps the name. The other gets a hash as a suffix. The hash is computed from the target,
+/// so the names do not depend on the order of `targets`.
 fn unique_tool_names(targets: &[String]) -> Vec<(String, &str)> {
     let mut seen = HashSet::new();
     let distinct = targets
@@ -223,7 +224,8 @@ pub fn error_result(refusal: &Refusal) -> Object {
     )
 }
 
-/// Returns the result for a call that this node cannot wait for any longer. The task keeps running.
+/// Returns the tool result to send when this node has to stop waiting for the task. The task itself
+/// keeps running.
 #[must_use]
 pub fn interrupted_result(task: TaskId) -> Object {
     text_result(

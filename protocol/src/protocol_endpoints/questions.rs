@@ -141,9 +141,9 @@ pub fn text_answer(question: &TaskQuestion, text: &str) -> TaskAnswer {
     )
 }
 
-/// Returns the question that a text reply answers. This is the first open question that
-/// `respondent` (the sender of the reply) may answer. If there is none, it is the first open
-/// question.
+/// Chooses the question that a plain text reply is meant for. This is the first open question that
+/// the reply's sender (`respondent`) may answer. If the sender may answer none of them, the first
+/// open question is returned.
 #[must_use]
 pub fn first_question_for(open: &[TaskQuestion], respondent: Respondent) -> Option<&TaskQuestion> {
     open.iter()
@@ -224,8 +224,8 @@ impl DenialReasons {
 pub(super) struct ClientToolCalls(HashMap<String, String>);
 
 impl ClientToolCalls {
-    /// Records the next part of the output. If the part answers a call that the client ran, returns
-    /// the answer as that call's result.
+    /// Call this for each part of the output, in order. If the part is a client's answer to a
+    /// request to run a tool, returns that answer as a `tool_result` part.
     pub fn track_part(&mut self, part: &StreamPart) -> Option<StreamPart> {
         for question in questions_in(part) {
             if question.kind == QuestionKind::Tool

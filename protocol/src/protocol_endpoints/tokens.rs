@@ -26,8 +26,9 @@ pub(super) struct TokenCounts {
     reasoning: i64,
 }
 
-/// Returns the largest count under any of these names. The first name that is present may not be
-/// the right one, because gateways also send unused names with a count of 0.
+/// Returns the largest token count among the fields in `names`. Providers use different names for
+/// the same count. Taking the first field that exists would be wrong, because gateways also send
+/// the unused names with the value 0.
 fn largest_count(usage: &Object, names: &[&str]) -> i64 {
     let counts = names
         .iter()

@@ -29,10 +29,11 @@ pub struct HistoryTrimmer {
     message_lengths: VecDeque<u32>,
     /// The length so far of the message that is being read.
     current_length: usize,
-    /// Whether the current message exceeds the limit by itself, so that its bytes are discarded.
+    /// Whether the current message is being discarded, because that single message is larger than
+    /// the size limit.
     is_dropping: bool,
-    /// Whether an old message was dropped to make room. Dropping a message that exceeds the limit
-    /// by itself does not count.
+    /// Whether an old message was dropped to make room for newer ones. The flag is not set when a
+    /// message is dropped because that single message is too large.
     pub has_lost_history: bool,
     depth: usize,
     is_in_string: bool,

@@ -173,9 +173,10 @@ impl<'de> Deserialize<'de> for Actions {
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum KeyKind {
-    /// For servers. Stored unhashed, because tokens are verified with it.
+    /// A key for servers. Its secret is stored unhashed, because it is needed to verify the
+    /// signatures of tokens.
     Secret(String),
-    /// For browsers. The id alone is the credential.
+    /// A key for browsers. It has no secret, so its id is enough to connect.
     Publishable,
 }
 
@@ -254,7 +255,8 @@ impl ChannelPatterns {
         self.parsed.iter().any(|outer| outer.covers(pattern))
     }
 
-    /// Returns whether there is at least one pattern, and `key_patterns` covers none of them.
+    /// Returns whether none of these patterns is permitted by `key_patterns`. Returns false if this
+    /// list is empty.
     #[must_use]
     pub fn is_disjoint_from(&self, key_patterns: &Self) -> bool {
         !self.parsed.is_empty()
@@ -316,7 +318,8 @@ impl AppKey {
     }
 }
 
-/// Generates a secret. The secret embeds the key's id, so it can be presented alone.
+/// Generates a secret. The secret contains the key's id, so a client does not have to send the id
+/// separately.
 #[must_use]
 pub fn new_secret(id: AppKeyId, entropy: [u8; 32]) -> String {
     format!("{SECRET_PREFIX}{}{}", hex(id), base62(entropy))

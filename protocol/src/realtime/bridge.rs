@@ -110,7 +110,8 @@ pub struct ServerMessage<'a> {
 }
 
 impl<'a> ServerMessage<'a> {
-    /// Whether this event only announces a message that is also pushed on the messages topic.
+    /// Returns whether this event is a notification about a new message. The message itself arrives
+    /// separately on the `messages:` topic, so the notification is redundant.
     #[must_use]
     pub fn is_duplicate_notification(&self) -> bool {
         #[derive(Deserialize)]
@@ -170,8 +171,8 @@ impl BridgedReply {
     pub fn error(&self) -> (&str, &str) {
         let text = |name: &str| self.response.get(name).and_then(Value::as_str);
         match text("reason") {
-            // A task that belongs to another user gives the same error as a task that does not
-            // exist. Ordinary channels use this error too.
+            // The client gets the usual error for a forbidden channel. The error is the same
+            // whether the task belongs to another user or does not exist.
             None | Some("unauthorized" | "forbidden") => {
                 let problem = Problem::ChannelNotAuthorized;
                 (problem.code(), problem.meaning())

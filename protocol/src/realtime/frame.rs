@@ -136,7 +136,8 @@ pub struct MessageEnvelope<'a> {
     /// The sender's peer metadata.
     #[serde(borrow, default)]
     pub metadata: Option<&'a RawValue>,
-    /// The channel name as JSON. It is set only in the copy for pattern subscribers.
+    /// The channel name as JSON. It is set only when the message is sent to clients that subscribed
+    /// with a wildcard pattern.
     #[serde(borrow, default)]
     pub channel: Option<&'a RawValue>,
     /// The id, sequence number and time, if the message is stored in the channel's history.

@@ -71,14 +71,14 @@ pub struct RealtimeTokenClaims {
         skip_serializing_if = "Option::is_none"
     )]
     pub targets: Option<Vec<String>>,
-    /// The tags for an end user's tasks, if the value is an object. Older tokens may use this claim
-    /// for something else.
+    /// The tags to put on an end user's tasks. The claim is ignored unless it is an object, because
+    /// older tokens may use the name `tags` for something else.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tags: Option<Json>,
 }
 
-/// Ignores a value that is not a list of strings. Older tokens may use this claim for something
-/// else, and must keep working.
+/// Parses the `targets` claim, and ignores it unless it is a list of strings. Older tokens may use
+/// this name for something else, and must keep working.
 fn deserialize_targets<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<String>>, D::Error> {
@@ -112,7 +112,8 @@ pub struct Grant {
 struct GrantDetails {
     /// In Unix seconds.
     expires_at: Option<i64>,
-    /// Further restricts the key's channels.
+    /// The channels that the token permits. A channel must be permitted by both this list and the
+    /// key.
     channels: Option<Box<ChannelPatterns>>,
     description: Option<Box<PeerDescription>>,
 }
@@ -243,7 +244,7 @@ impl Grant {
         }
     }
 
-    /// Returns the permissions of an agent that connects to the app that it is bound to.
+    /// Returns the permissions of an agent that connects to this app as a realtime client.
     #[must_use]
     pub fn of_agent(
         app: &RealtimeApp,

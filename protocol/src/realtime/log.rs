@@ -26,12 +26,12 @@ use crate::tasks::record::queue_record::Lane;
 /// Maximum history size per channel. Beyond it, old messages are dropped regardless of count and
 /// age limits.
 pub const CHANNEL_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// How many messages are buffered after a gap. Later messages are read from the store.
+/// The maximum number of messages that are buffered while an earlier message is missing. Further
+/// messages are dropped, and are read from the store later.
 const OUT_OF_ORDER_MAX: usize = 1_024;
 
-/// The largest expected clock difference between nodes. Suppose that this node received message A,
-/// and message B has a timestamp that is later by more than this difference. B was then certainly
-/// published after A.
+/// The largest expected difference between the clocks of two nodes. Timestamps from different nodes
+/// show which event came first only if they differ by more than this.
 const CLOCK_SKEW_MS: i64 = 10_000;
 
 /// The id of a channel in the store.
@@ -60,7 +60,7 @@ pub struct Publication {
     pub app: AppId,
     pub channel: ChannelId,
     pub retention: HistoryRetention,
-    /// The message's id, if it is new.
+    /// The id to give the message, unless it is a duplicate of a stored message.
     pub id: MessageId,
     /// When the message was published.
     pub now: Timestamp,
@@ -73,8 +73,8 @@ pub struct Publication {
     pub group_copies: Vec<GroupMessage>,
 }
 
-/// A copy of a message for a group whose members acknowledge each message. It is delivered through
-/// a work queue.
+/// A copy of a message for one group of subscribers. The copy goes into the group's work queue,
+/// where one member claims it and acknowledges it.
 #[derive(Clone, Debug)]
 pub struct GroupMessage {
     pub id: TaskId,
@@ -202,7 +202,8 @@ impl<T> ReorderBuffer<T> {
         self.position.is_some()
     }
 
-    /// Starts after `position`. Returns the buffered messages that are now deliverable.
+    /// Treats all messages up to the seq `position` as delivered. Returns the buffered messages
+    /// that can now be delivered.
     pub fn start_after(&mut self, position: u64, now_ms: i64) -> Vec<T> {
         self.last_activity_ms = now_ms;
         let position = position.max(self.position());
@@ -216,9 +217,9 @@ impl<T> ReorderBuffer<T> {
         if self.position.is_some_and(|position| seq <= position)
             && ts > self.last_activity_ms + CLOCK_SKEW_MS
         {
-            // The message is newer than all delivered messages, but has an old seq. The channel
-            // must have expired while idle and restarted its numbering, so the buffer starts again
-            // too.
+            // This message is clearly newer than all delivered messages, but its seq is not higher.
+            // The channel must have expired while idle, and begun numbering from 1 again. The
+            // buffer is therefore reset.
             *self = Self {
                 position: Some(seq - 1),
                 ..Self::default()
@@ -269,7 +270,8 @@ impl<T> ReorderBuffer<T> {
         (up_to > position).then_some((position, up_to))
     }
 
-    /// Skips unavailable messages through `seq`. Returns those that are now deliverable.
+    /// Gives up on the missing messages up to and including `seq`. Returns the buffered messages
+    /// that can now be delivered.
     pub fn skip_to(&mut self, seq: u64, now_ms: i64) -> Vec<T> {
         self.start_after(seq, now_ms)
     }

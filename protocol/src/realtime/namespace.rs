@@ -89,9 +89,9 @@ pub struct SubscribeOptions {
 }
 
 impl SubscribeOptions {
-    /// Fills in missing options from the options in the channel's name, such as `room?last=10`. The
-    /// frame's own fields take precedence. A client can therefore resume with `since` without
-    /// changing the name.
+    /// Combines the options in a `subscribe` frame with those in the channel's name, such as
+    /// `room?last=10`. The frame's options take precedence. A client can therefore add `since` to
+    /// the frame when it reconnects, and keep using the same name.
     #[must_use]
     pub fn or(self, from_name: Self) -> Self {
         Self {
@@ -108,8 +108,9 @@ pub fn is_valid_group_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= GROUP_BYTES_MAX && name.chars().all(is_printable)
 }
 
-/// Splits the options off a name such as `jobs?group=researchers` or `room?last=10`. This syntax
-/// serves clients that have no fields for the options. Returns `None` for an ordinary name.
+/// Splits a name such as `room?last=10` into the channel and its subscription options. This syntax
+/// is for client libraries that cannot send the options as separate fields. Returns `None` if the
+/// name has no options.
 #[must_use]
 pub fn split_options(name: &str) -> Option<(&str, Result<SubscribeOptions, Problem>)> {
     let (channel, query) = name

@@ -24,11 +24,13 @@ enum PatternPart {
 #[error("a pattern must have 1 to 256 printable characters")]
 pub struct InvalidPattern;
 
-/// The active match states: bit `n` is set if the input so far can match the first `n` parts.
+/// The positions in a pattern that matching has reached, as a bit set. Bit `n` is set if the input
+/// so far matches the first `n` parts of the pattern.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct MatchStates([u64; WORDS]);
 
-/// Enough for one bit per pattern part, plus the end state.
+/// The number of 64-bit words in `MatchStates`. There is one bit for each part of the longest
+/// pattern, and one for the pattern's end.
 const WORDS: usize = PATTERN_CHARS_MAX / 64 + 1;
 
 impl MatchStates {
@@ -54,7 +56,7 @@ impl MatchStates {
         self
     }
 
-    /// Advances every state by one part.
+    /// Moves every active position to the next part of the pattern, by shifting all bits by one.
     fn advance(mut self) -> Self {
         let mut carried = 0;
         for word in &mut self.0 {
@@ -159,8 +161,9 @@ impl Pattern {
             }
         }
 
-        // A wildcard also matches the empty string, so a state at a wildcard also activates the
-        // next state. Doing this once is enough, because two wildcards are never adjacent.
+        // A wildcard can match the empty string. If the position at a wildcard is active, the
+        // position after it is therefore activated too. One pass is enough, because two wildcards
+        // are never adjacent.
         let skip_empty_wildcards =
             |states: MatchStates| states.union(&states.intersection(&wildcards).advance());
         let mut states = MatchStates::default();
@@ -168,7 +171,8 @@ impl Pattern {
         states = skip_empty_wildcards(states);
 
         for part in input {
-            // A state at a wildcard stays active if the wildcard can absorb this part of the input.
+            // A wildcard can match more input, so its position stays active. However, only `**` can
+            // match a `/` or another `**`.
             let absorbing = if matches!(part, PatternPart::DoubleStar | PatternPart::Char('/')) {
                 &double_stars
             } else {

@@ -28,7 +28,8 @@ const KEY_CHARS_MAX: usize = 128;
 
 #[derive(Debug)]
 pub struct ParsedRealtimeFrame<'a> {
-    /// The `requestId` to echo, as JSON. Without one, only errors get a reply.
+    /// The client's `requestId` as JSON, which the reply repeats. If the frame has no id, the
+    /// server replies only when there is an error.
     pub id: Option<&'a RawValue>,
     pub request: Result<ClientRequest<'a>, Problem>,
 }

@@ -84,7 +84,8 @@ impl ChannelPresenceDiff {
             others.map(move |(_, entry)| (entry, has_joined))
         });
         let mut frames: Vec<(Vec<&Json>, Vec<&Json>)> = Vec::new();
-        // Starting at the maximum makes the first entry open a new frame.
+        // `bytes` is the size of the current frame. It starts at the maximum, so that the first
+        // entry starts a new frame.
         let mut bytes = usize::MAX;
 
         for (entry, has_joined) in all {
@@ -135,7 +136,9 @@ fn frame(channel: &str, joined: &[&Json], left: &[&Json]) -> Vec<u8> {
 }
 
 impl ChannelPresence {
-    /// Applies changes, at most one per peer (`None` removes it), and returns the diff.
+    /// Applies changes to the list of peers, and returns who joined and who left. Each change is a
+    /// peer id with its new entry, or with `None` if the peer has left. A peer may appear only once
+    /// in `changes`.
     pub fn apply_changes(&mut self, changes: Vec<(SmolStr, Option<Json>)>) -> ChannelPresenceDiff {
         let mut diff = ChannelPresenceDiff::default();
         let mut new_peers = Vec::new();

@@ -74,9 +74,9 @@ struct RawHostFrame<'a> {
     more: bool,
 }
 
-/// The fields of a `tunnel_open` frame. They are not part of [`RawHostFrame`], because an `ask`
-/// frame has fields with the same names. An invalid value in an `ask` frame must fail only that
-/// request, but a parse error in [`RawHostFrame`] closes the connection.
+/// The fields of a `tunnel_open` frame. They are parsed separately from `RawHostFrame`, where any
+/// parse error closes the host's connection. An `ask` frame has fields with the same names, and an
+/// invalid value there must fail only that one request.
 #[derive(Deserialize)]
 struct TunnelOpenFields {
     class: SmolStr,
@@ -362,8 +362,8 @@ fn parse_instance_frame(
             reason: std::mem::take(&mut fields.reason),
         },
         "part" => {
-            // The value is kept exactly as it was sent, because a chunk may end with a high
-            // surrogate that pairs with the start of the next chunk.
+            // The value is not parsed, so it stays exactly as it was sent. A chunk may end with the
+            // first half of a UTF-16 surrogate pair, and the next chunk then has the second half.
             let value = fields
                 .value
                 .take()

@@ -22,7 +22,7 @@ use crate::hosted::edge::ClientProfile;
 use crate::hosted::event::HostedCaller;
 use crate::hosted::storage::DatabasePages;
 
-/// Size at which a connection list continues in a new frame.
+/// When a frame's list of connections reaches this size, the list continues in a new frame.
 const LIST_BYTES: usize = 256 * 1024;
 const PAGES_PER_FRAME: usize = 64;
 

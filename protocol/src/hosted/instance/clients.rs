@@ -28,11 +28,11 @@ use crate::hosted::frame::{Access, ClassDeclaration};
 use crate::hosted::relay::{HostedMessage, ToEdge};
 use crate::wire::websocket::CloseCode;
 
-/// A client's write and a state update for that client can cross on the network. The client then
-/// ends up with the older state, so the state has to be sent again. A crossing is assumed if an
-/// update was sent to the client at any time since this long before the write arrived.
+/// A client may write a new state while an older state is still on its way to that client. The
+/// older state then overwrites the client's own, so the current state must be sent again. This is
+/// done if the client was sent a state within this time before its write arrived, or later.
 const CROSSING_WINDOW_MS: u64 = 5_000;
-/// How long a client must have stopped writing before the state is sent again.
+/// The state is sent to a client again only after the client has made no write for this long.
 const RESEND_DELAY_MS: u64 = 500;
 /// How long the clients of a lost node are kept. The node may still be running, with only its link
 /// to this node broken. The delay gives the instance time to move to a node that can reach the
@@ -61,16 +61,17 @@ struct ClientDeadline {
 
 #[derive(Debug, Default)]
 pub(super) struct InstanceClients {
-    /// The clients are boxed, because a B-tree node has space for eleven values and most instances
-    /// have one client.
+    /// The clients, by id. They are boxed to save memory: a B-tree node always has space for eleven
+    /// values, but most instances have only one client.
     by_id: BTreeMap<u64, Box<InstanceClient>>,
     /// The clients whose sockets are not being read, because the event queue is full.
     paused: BTreeSet<u64>,
     /// The clients that need to be sent the current state.
     stale: BTreeSet<u64>,
-    /// When to resend the state to clients whose write may have crossed an update.
+    /// The times at which to send the state to a client again. These clients wrote a state while an
+    /// older state may have been on its way to them.
     state_resends: VecDeque<ClientDeadline>,
-    /// When the clients of lost nodes count as disconnected.
+    /// The clients whose node was lost, each with the time at which it counts as disconnected.
     unreachable: VecDeque<ClientDeadline>,
     /// The hash of the state that the clients had when the instance last stopped.
     state_hash: Option<Hash>,
@@ -245,8 +246,8 @@ impl InstanceClients {
         }
     }
 
-    /// Applies the settings of a new host's class. Clients outlive deployments, so the host may run
-    /// newer code than the host that accepted them.
+    /// Updates the connected clients with the class settings that a new host has declared. Clients
+    /// stay connected during a deployment, so the settings may have changed since they connected.
     pub fn apply_class(&mut self, class: &ClassDeclaration, effects: &mut InstanceEffects) {
         for client_id in self.ids_where(|_, _| true) {
             let Some(InstanceClient { profile, .. }) = self.get_mut(client_id) else {
@@ -272,7 +273,7 @@ impl InstanceClients {
         }
     }
 
-    /// Sends a message to clients. It is sent only once to each node.
+    /// Sends a message to clients. Each node receives a single copy for all of its clients.
     pub fn write(&self, client_ids: &[u64], body: &HostedBody, effects: &mut InstanceEffects) {
         let mut by_node: Vec<(&NodeKey, Vec<u64>)> = Vec::new();
         for &client_id in client_ids {
@@ -407,7 +408,8 @@ impl InstanceClients {
         }
     }
 
-    /// Adds each client whose resend is due to `stale`, unless the client is still writing.
+    /// Marks the clients that are due to be sent the state again, by adding them to `stale`. A
+    /// client that is still writing is not marked yet.
     pub fn mark_due_resends(&mut self, now_ms: u64) {
         while let Some(ClientDeadline { client_id, .. }) = self
             .state_resends
@@ -431,7 +433,8 @@ impl InstanceClients {
         }
     }
 
-    /// Returns the id of the next client of a lost node whose grace period has ended.
+    /// Returns a client that now counts as disconnected, because its node was lost and the grace
+    /// period has ended.
     pub fn pop_unreachable(&mut self, now_ms: u64) -> Option<u64> {
         let deadline = self
             .unreachable

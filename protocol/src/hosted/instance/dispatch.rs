@@ -37,7 +37,8 @@ const ENVELOPE_BYTES: usize = 1_024;
 /// The id of a call is limited in size, because every chunk of the response repeats it.
 const CALL_ID_BYTES_MAX: usize = 256;
 
-/// Borrows the parts of an instance that an event passes through.
+/// Queues, sends and rejects an instance's events. It borrows the fields of the instance that are
+/// needed for this.
 pub(super) struct InstanceEventDispatcher<'a> {
     pub limits: &'a Limits,
     pub now_ms: u64,
@@ -206,9 +207,9 @@ impl InstanceEventDispatcher<'_> {
             return;
         }
 
-        // The limit on events in progress is raised by one for each call to another agent, because
-        // that agent may call back before it responds. It is also raised for each streaming
-        // response.
+        // Two kinds of work do not count against the limit on events in progress. One is a call to
+        // another agent, because that agent may call this instance before it responds. The other is
+        // a streaming response, which can last for hours.
         let uncounted = self.run.calls_in_progress + self.run.streaming.len();
         let in_flight_max = self
             .limits
@@ -231,9 +232,9 @@ impl InstanceEventDispatcher<'_> {
     fn dispatch_request(&mut self, queued: QueuedInstanceEvent) {
         match &queued.event {
             InstanceEvent::Wake => self.effects.respond(&queued.source, ResponsePart::End),
-            // The node that accepted this anonymous request did not yet know that the class
-            // requires a credential. The request is rejected, and that node will check the
-            // credential when the caller retries.
+            // The class requires a credential, but the node that accepted this request did not know
+            // that yet, and checked none. The request is rejected. When the caller retries, that
+            // node will check the credential.
             InstanceEvent::Request(request)
                 if request.is_anonymous() && self.run.needs_credential() =>
             {
@@ -243,8 +244,8 @@ impl InstanceEventDispatcher<'_> {
                     client::NEEDS_CREDENTIAL.into(),
                 );
             }
-            // The store normally releases only one timer of an instance at a time. A second timer
-            // can arrive if the running timer has replaced or cancelled itself.
+            // Normally, an instance's next timer fires only after the previous one has finished. A
+            // second timer can arrive early if the running timer has replaced or cancelled itself.
             InstanceEvent::Timer(_) if self.run.running_timer().is_some() => {
                 let message = "this timer must wait, because another timer is still running";
                 self.reject(&queued, InstanceFailure::NotRun, message.into());
@@ -387,8 +388,9 @@ impl InstanceEventDispatcher<'_> {
         self.reject_queued(is_expired, InstanceFailure::NotRun, message);
     }
 
-    /// Disconnects the clients of a deleted instance, and rejects their events and the timers.
-    /// Other requests stay queued, and will create the instance again.
+    /// Cleans up after the instance was deleted. Its clients are disconnected, and the queued
+    /// client events and timers are rejected. Other requests stay queued, and will create the
+    /// instance again.
     pub fn clear_after_deletion(&mut self) {
         const REASON: &str = "the agent was deleted";
         self.clients.dismiss_all(1001, REASON, self.effects);

@@ -34,7 +34,8 @@ use crate::limits::Limits;
 /// threw.
 const GENERIC_ERROR: &str = "the agent failed";
 
-/// Borrows the parts of an instance that the host's frames affect.
+/// Applies the host's frames to an instance. It borrows the fields of the instance that the frames
+/// can change.
 pub(super) struct HostFrameHandler<'a> {
     pub key: &'a InstanceKey,
     pub limits: &'a Limits,

@@ -35,10 +35,10 @@ pub(super) struct QueuedInstanceEvent {
     /// Parameters for starting the instance, if this event wakes it.
     pub props: Option<Json>,
     pub queued_at_ms: u64,
-    /// When the event is rejected if it is still queued.
+    /// The event is rejected if it is still queued at this time.
     pub expires_ms: Option<u64>,
     pub is_redelivery: bool,
-    /// How often a host was lost while it was handling this event.
+    /// How many times a host was lost while handling this event.
     pub interruptions: u8,
 }
 

@@ -23,7 +23,8 @@ use crate::hosted::relay::{InstanceFailure, ResponsePart, ToEdge};
 pub(super) fn client_call_id(event: &InstanceEvent) -> Option<SmolStr> {
     match event {
         InstanceEvent::Call { id, .. } => Some(id.clone()),
-        // The text search only avoids parsing messages that cannot be calls.
+        // Searching for `"rpc"` is an optimisation. A message without it cannot be a call, and need
+        // not be parsed.
         InstanceEvent::Message(HostedBody::Text(text)) if text.contains("\"rpc\"") => {
             match client::parse_frame(text)? {
                 AgentClientFrame::Call { id, .. } => Some(id),

@@ -22,11 +22,11 @@ use crate::hosted::relay::{HostCommand, HostedMessage};
 use crate::hosted::storage::{InstanceStoreCommand, InstanceStoreOperation};
 use crate::hosted::timer::HostedTimer;
 
-/// When an instance has to move to another host or node, new events are held back for this long, so
-/// that short handlers can finish. After that, events are sent again. Otherwise, one long response
-/// would block all other events, including the message that would cancel it.
+/// An instance can move to another host or node once it is idle. To let it become idle, new events
+/// are held back for this long. They are not held back longer, because one slow response would then
+/// block all events, even a request to cancel that response.
 const HOLD_BACK_MS: u64 = 1_000;
-/// How long an instance that has to move waits to become idle.
+/// Before an instance moves to another host or node, it waits at most this long to become idle.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
 /// How long running handlers may take after the host has been told to stop the instance.
 const STOP_TIMEOUT_MS: u64 = 10_000;
@@ -58,8 +58,8 @@ pub(super) enum HostedRunPhase {
 pub(super) struct HostedRun {
     pub placement: Option<Box<HostPlacement>>,
     pub phase: HostedRunPhase,
-    /// The number that the store assigned to this run when the instance was claimed, or 0 before
-    /// that. The store accepts this run's writes only until a run with a higher epoch starts.
+    /// The number that the store assigned to this run when it started, or 0 before that. Once a
+    /// later run has a higher number, the store rejects this run's writes.
     pub epoch: u64,
     /// The committed state, which is the state that clients see.
     pub state: Option<Json>,
@@ -76,7 +76,8 @@ pub(super) struct HostedRun {
     pub calls_in_progress: usize,
     pub is_host_full: bool,
     pub is_host_draining: bool,
-    /// When the instance began to wait for an idle moment in which to move.
+    /// If the instance has to move to another host or node, the time at which it began waiting to
+    /// become idle.
     pub moving_since_ms: Option<u64>,
     pub is_deleted: bool,
 }
@@ -167,7 +168,8 @@ impl HostedRun {
         );
     }
 
-    /// Stops an instance that has to move, if it is idle or has waited too long to become idle.
+    /// Stops the instance so that it can move to another host or node. Does nothing until the
+    /// instance is idle, or `IDLE_TIMEOUT_MS` has passed.
     pub fn stop_when_idle(
         &mut self,
         reason: StopReason,
@@ -187,7 +189,8 @@ impl HostedRun {
             .is_some_and(|since_ms| now_ms < since_ms + HOLD_BACK_MS)
     }
 
-    /// Returns the next deadline in the process of stopping, if that has begun.
+    /// Returns the next deadline of an instance that is stopping or waiting to move. Returns `None`
+    /// for any other instance.
     pub fn stop_due_ms(&self, now_ms: u64) -> Option<u64> {
         match self.phase {
             HostedRunPhase::Stopping { deadline_ms } => Some(deadline_ms),

@@ -52,7 +52,8 @@ impl StartAttempts {
         }
     }
 
-    /// Records that the search has found a host, or that it is worth searching again.
+    /// Marks the search for a host as finished. Call this when a host was found, or to allow a new
+    /// search because the available hosts have changed.
     pub const fn end_search(&mut self) {
         self.is_searching = false;
     }

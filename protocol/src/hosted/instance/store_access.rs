@@ -12,8 +12,9 @@ use super::InstanceEffect;
 use super::effects::InstanceEffects;
 use crate::hosted::storage::InstanceStoreOperation;
 
-/// An instance must verify its state against the store when another node may have run it in the
-/// meantime. No events are sent to the host until that is done.
+/// The progress of checking an instance's state against the store. The check is needed when another
+/// node may have run the instance and changed the state. No events are sent to the host until the
+/// check is done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum StateVerification {
     #[default]
@@ -49,7 +50,8 @@ impl InstanceStoreAccess {
         self.verification == StateVerification::NotNeeded
     }
 
-    /// Requires a new read, even if a read is already in progress.
+    /// Marks the state as needing a check against the store. A read that is already in progress
+    /// does not count, because its result may be out of date.
     pub const fn require_verification(&mut self) {
         self.verification = StateVerification::Needed;
     }
@@ -76,7 +78,8 @@ impl InstanceStoreAccess {
         is_current
     }
 
-    /// Schedules the read again if it was the operation that has just failed.
+    /// Call this after a store operation has failed. If that operation was the read of the state,
+    /// the read is scheduled again.
     pub fn retry_verification(&mut self) {
         if self.verification == StateVerification::Reading {
             self.verification = StateVerification::Needed;

@@ -22,9 +22,11 @@ pub(super) struct UnappliedFrames {
     /// Each frame with its size in bytes.
     frames: VecDeque<(InstanceFrame, usize)>,
     bytes: usize,
-    /// How many frames at the front are covered by the transaction in progress.
+    /// How many frames at the front of `frames` have their changes in the transaction that is being
+    /// written.
     saving: usize,
-    /// How many frames at the front are covered by a committed transaction.
+    /// How many frames at the front of `frames` have had their changes committed, and can be
+    /// applied.
     saved: usize,
     /// The pages received so far of a database change that spans several frames.
     partial_change: DatabasePages,
@@ -67,8 +69,8 @@ impl UnappliedFrames {
             bytes = bytes.max(pages.put.len() * PAGE_BYTES);
         }
 
-        // With `from: None`, the agent's code set the state and not a client, so every client
-        // receives it.
+        // `from: None` means that the agent's code set this state. Such a state is sent to every
+        // client, so an older state that is still buffered may be skipped.
         if matches!(frame, InstanceFrame::State { from: None, .. }) {
             self.drop_superseded_state();
         }
@@ -101,8 +103,8 @@ impl UnappliedFrames {
         Some(frame)
     }
 
-    /// Returns the combined changes of all frames up to the next frame that needs its own store
-    /// operation or ends the run.
+    /// Combines the buffered changes of the state and the database, so that one transaction can
+    /// write them. Stops at the first frame that is a store command or that ends the run.
     pub fn begin_save(&mut self) -> InstanceChange {
         let mut change = InstanceChange::default();
         for (frame, _) in &mut self.frames {

@@ -1,8 +1,8 @@
 //! Groups a task's output into A2A artifacts.
 //!
 //! An *artifact* is A2A's container for one output of a task. A worker's text goes into the
-//! artifact named `answer`. If `muster connect` relayed a part from another A2A server, the part
-//! stays in the artifact that this server put it in.
+//! artifact named `answer`. Output that `muster connect` received from another A2A server keeps its
+//! original artifact.
 //!
 //! A *part* is one item of a task's output or of a message, such as a text or a tool call. A part's
 //! `extra` field holds the data that only one protocol understands. `muster connect`, also called
@@ -37,8 +37,8 @@ pub(super) struct OutputArtifact<'a> {
     pub parts: Vec<&'a StreamPart>,
 }
 
-/// Returns the id of the artifact that a relayed part arrived in, and whether the part replaces
-/// that artifact's earlier content.
+/// For a part that came from another A2A server, returns the id of the part's artifact. The boolean
+/// is true if the part replaces the earlier content of that artifact.
 pub(in crate::protocol_endpoints) fn relayed_artifact(part: &StreamPart) -> Option<(String, bool)> {
     let extra = A2A.extra_fields(part);
     Some((extra.string("artifactId")?, extra.is_true(REPLACES_KEY)))

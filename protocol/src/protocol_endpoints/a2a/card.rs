@@ -17,8 +17,8 @@ use crate::protocol_endpoints::object::{Object, object};
 /// extension.
 const SCHEMAS_EXTENSION: &str = "urn:muster:input-schemas:1";
 
-/// Builds the skill for a capability. The description repeats the input schema, because a model
-/// that reads the card sees only the description.
+/// Describes a capability as a skill, which is an entry in the agent card. The skill's description
+/// includes the input schema, because a model that reads the card sees only the description.
 fn skill(name: &str, schemas: &[InputSchema]) -> Object {
     let skill = object! { "id": name, "name": name, "description": format!("Takes tasks for {name}."), "tags": [name] };
     let Some(InputSchema { schema, .. }) = schemas

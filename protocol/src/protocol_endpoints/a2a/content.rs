@@ -30,8 +30,8 @@ pub(super) fn to_camel_case(object: &Object) -> Object {
     converted
 }
 
-/// Parses an A2A part. `extra` has the fields of the enclosing artifact or message, which are
-/// stored with the part.
+/// Parses an A2A part. `extra` holds the fields of the artifact or message that contains the part.
+/// Those fields are stored in the returned part.
 pub(super) fn parse_part(a2a_part: &Object, extra: Object) -> Result<StreamPart, Refusal> {
     let a2a_part = to_camel_case(a2a_part);
     let media_type = a2a_part

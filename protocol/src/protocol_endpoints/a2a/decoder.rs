@@ -2,9 +2,10 @@
 //! and converts the events of the server's task into parts.
 //!
 //! The A2A server stores the history itself, so each message must be sent only once. When the
-//! server accepts a message, the decoder writes the id of the server's task as a `raw` part. A
-//! `step` part follows, which stops a restart of the stream from discarding the id. A later attempt
-//! finds the id and follows the server's task instead of sending the message again.
+//! server accepts a message, the decoder records the id of the server's task in a `raw` part. It
+//! then writes a `step` part, so that the id survives a crash of the worker. After a crash, the
+//! next worker finds the id. That worker follows the server's task instead of sending the message
+//! again.
 //!
 //! Terms used here:
 //! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
@@ -49,8 +50,8 @@ pub fn cancel_request(task: &str, interface: &ServerInterface) -> Object {
     rpc_request("CancelTask", object! { "id": task }, interface)
 }
 
-/// Builds the next request to the server. `may_subscribe` is false after
-/// [`RelayOutcome::NeedsPolling`].
+/// Builds the next request to the server. `may_subscribe` is false if an earlier request has shown
+/// that the server's task must be polled.
 #[must_use]
 pub fn build_request(
     relayed: &RelayedTask,
@@ -59,8 +60,9 @@ pub fn build_request(
 ) -> RelayRequest {
     let parts = &relayed.turn.parts;
     let remote_task_id = parts.iter().rev().find_map(parse_remote_task_id);
-    // The newest of these two kinds of parts decides what to send. If there is neither, the user's
-    // message has not been sent yet. If an answer is newest, that answer has not been sent yet.
+    // Find out what still has to be sent. The id of the server's task is recorded whenever the
+    // server accepts a message. An answer that is newer than the last such record has not been sent
+    // yet. If there is no record and no answer, the user's message has not been sent yet.
     let last_exchange = parts
         .iter()
         .rfind(|part| part.kind == PartKind::Answer || parse_remote_task_id(part).is_some());
@@ -134,7 +136,7 @@ struct WrittenArtifact {
     text: String,
     /// The fingerprints of the artifact's file and data parts.
     fingerprints: Vec<u64>,
-    /// The text part that further text would extend.
+    /// The text part that is still being written. More text for this artifact is appended to it.
     open_text: Option<OpenTextPart>,
 }
 
@@ -152,12 +154,12 @@ struct TaskDecoder {
     artifacts: HashMap<String, WrittenArtifact>,
     /// The ids of the status messages that are already in the task's stream.
     status_message_ids: HashSet<String>,
-    /// The number in the id of the newest text part. It starts at the stream's last sequence
-    /// number, so that the ids differ from those of earlier attempts.
+    /// The counter for the ids of text parts, such as `text-7`. It starts at the stream's last
+    /// sequence number, so that no id from an earlier attempt is used again.
     last_text_number: usize,
-    /// A status that asks for input, and that arrived in the first event after the relay sent an
-    /// answer. The status may describe the server's state from before the answer, so it is used
-    /// only if no other event follows.
+    /// An `input required` status that may be out of date. After the relay sends an answer, the
+    /// server's first event may still show the old question. Such a status is saved here, and is
+    /// used only if no other event follows.
     stale_status: Option<Object>,
 }
 
@@ -173,8 +175,8 @@ impl WrittenArtifact {
         }
     }
 
-    /// Returns the parts of a complete artifact that have not been written yet. Returns `None` if
-    /// the artifact does not start with the content that has been written.
+    /// Given an artifact's full content, returns the parts that are not in the task's stream yet.
+    /// Returns `None` if the content does not begin with what is already in the stream.
     fn unwritten_parts(&self, artifact_parts: &[StreamPart]) -> Option<Vec<StreamPart>> {
         let mut unmatched_text = self.text.as_str();
         let mut unmatched_fingerprints = self.fingerprints.iter();
@@ -269,8 +271,9 @@ impl TaskDecoder {
             written.add(&part);
             let fields = A2A.extra_fields(&part).object("part");
 
-            // When the relay resumes a task, the server may list each earlier chunk as a separate
-            // part. In that case, any part may continue the open text, and not just the first part.
+            // Normally, only the first part of an update continues the previous text. A resumed
+            // task is an exception: the server may list each piece of one text as a separate part,
+            // so any part may continue the text.
             let may_extend_text = index == 0 || !self.has_sent_message;
             let open = written
                 .open_text
@@ -365,9 +368,9 @@ impl TaskDecoder {
                 // Some servers echo the user's message here.
                 let is_new = !is_repeated && message.text("role") != "ROLE_USER";
                 if is_new && repeats_artifact {
-                    // The status message repeats the answer, and only A2A clients can tell the two
-                    // apart. Writing the message as a `raw` part hides the duplicate from all other
-                    // clients.
+                    // The status message has the same text as an artifact. Clients of other
+                    // protocols would show that text twice. The message is therefore written as a
+                    // `raw` part, which only A2A clients receive.
                     parts.push(A2A.raw_part(&object! { "message": message }));
                 } else if is_new {
                     parts.extend(message_parts.into_iter().map(as_separate_part));

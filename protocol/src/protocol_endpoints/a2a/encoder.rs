@@ -52,15 +52,15 @@ pub struct TaskEncoder {
 
 struct StreamedText {
     sent_bytes: usize,
-    /// The part's `extra` at the last update. `artifact_fields` and `part_fields` were parsed from
-    /// this value, and stay valid until the part's `extra` changes.
+    /// The value of the part's `extra` field when the last update was sent. The two fields below
+    /// are parsed from this value. They are parsed again only if `extra` changes.
     extra: Option<Json>,
     artifact_fields: Object,
     part_fields: Object,
 }
 
-/// An update is sent for every token. It is therefore a Rust type, which serializes faster than an
-/// `Object`.
+/// An event that updates the client's copy of the task. One is sent for every token, so it must
+/// serialize quickly. A dedicated type is faster than the generic `Object`.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase", rename_all_fields = "camelCase")]
 enum StreamUpdate<'a> {
@@ -81,7 +81,8 @@ struct ArtifactDelta<'a> {
     parts: [Object; 1],
 }
 
-/// Where an update belongs in its artifact.
+/// Whether an update is appended to an artifact's earlier content, and whether it is the artifact's
+/// last update.
 #[derive(Clone, Copy)]
 struct UpdatePosition {
     append: bool,
@@ -224,8 +225,8 @@ impl TaskEncoder {
         }
     }
 
-    /// Handles the common case of a part that only adds tokens to an open text. Returns false for
-    /// any other part.
+    /// A fast path for the common case, in which a text that is already streaming has grown. Sends
+    /// the new text and returns true. For any other part, returns false.
     fn try_extend_text(&mut self, part: &StreamPart, events: &mut Vec<Object>) -> bool {
         let seq = seq_of(part);
         let Some(text) = self

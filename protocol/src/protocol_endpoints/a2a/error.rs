@@ -32,8 +32,8 @@ const HTTP_LEVEL_ERROR: i32 = -32_000;
 pub struct RpcError {
     code: RpcErrorCode,
     message: String,
-    /// Set if A2A reports this error through the HTTP status. The response then uses the status of
-    /// this API error.
+    /// The underlying API error, if this error must be reported with an HTTP error status such
+    /// as 401. The response takes its status from this value.
     pub refusal: Option<Box<Refusal>>,
 }
 

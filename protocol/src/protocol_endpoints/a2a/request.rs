@@ -75,8 +75,8 @@ pub struct ListCall {
     pub with_artifacts: bool,
 }
 
-/// Parses a call. Also returns the call's id as the client wrote it, because an error response has
-/// to repeat the id too.
+/// Parses a JSON-RPC call. The call's id is returned separately, because an error response must
+/// also contain the id.
 pub fn parse_request(
     body: &[u8],
     content_type: &str,
@@ -224,8 +224,8 @@ impl SendCall {
             .any(|part| part.kind == PartKind::File)
     }
 
-    /// Returns whether this message has already answered a question. A retry of the message must
-    /// not also answer the next question.
+    /// Returns whether this message is a retry of an answer that the task has already received.
+    /// Without this check, the retry would be taken as the answer to the task's next question.
     #[must_use]
     pub fn is_repeated(&self, parts: &[StreamPart]) -> bool {
         let mut answers = parts.iter().filter(|part| part.kind == PartKind::Answer);
@@ -290,8 +290,8 @@ impl SendCall {
     }
 }
 
-/// Unwraps the value from a response to one of ADK's function calls. Other data is returned
-/// unchanged.
+/// Extracts the answer from a function response of Google's Agent Development Kit (ADK), which
+/// wraps the answer in a `response` field. Other data is returned unchanged.
 fn unwrap_function_response(data: &Json, parts: &[StreamPart]) -> Json {
     let is_response = |part: &StreamPart| {
         stored_part_fields(part).object("metadata").text("adk_type") == "function_response"
@@ -327,8 +327,8 @@ fn answer_from_data(question: &TaskQuestion, data: &Json) -> TaskAnswer {
     }
 }
 
-/// Converts text into an answer. ADK also sends a program's answer as text: an object as JSON, and
-/// a boolean as `True` or `False`.
+/// Converts text into an answer. The text may encode another type of value: Google's Agent
+/// Development Kit (ADK) sends an object as JSON text, and a boolean as `True` or `False`.
 fn answer_from_text(question: &TaskQuestion, text: &str) -> TaskAnswer {
     let is_approval = question.kind == QuestionKind::Approval;
     let wants_boolean =

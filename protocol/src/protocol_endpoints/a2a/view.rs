@@ -24,8 +24,8 @@ use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::TaskQuestion;
 use crate::tasks::record::{Task, TaskMessage, TaskOutcome, TaskStatus};
 
-/// The error type of a task that `muster connect` forwarded to an A2A server, and which that server
-/// rejected.
+/// The error type for a task that was rejected by the A2A server to which `muster connect`
+/// forwarded it.
 pub(super) const REJECTED_ERROR_TYPE: &str = "rejected";
 
 text_forms! {
@@ -91,8 +91,8 @@ impl A2aTaskState {
         }
     }
 
-    /// Returns the Muster status that every task in this A2A state has. Returns `None` if the state
-    /// does not determine the Muster status.
+    /// Converts this A2A state into a Muster task status. Returns `None` if a task in this state
+    /// can have several different Muster statuses.
     #[must_use]
     pub const fn status(self) -> Option<TaskStatus> {
         match self {
@@ -220,8 +220,9 @@ impl A2aTaskView {
             })
             .collect();
 
-        // If the final message of a server behind `muster connect` only repeated an artifact, the
-        // decoder stored that message as a `raw` part.
+        // The task may have been forwarded to another A2A server. If that server's final message
+        // had the same text as an artifact, the message was stored as a `raw` part. It is recovered
+        // here.
         let repeated_message = parts
             .last()
             .and_then(|last| A2A.raw_event(last))

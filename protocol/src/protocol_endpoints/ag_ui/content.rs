@@ -12,7 +12,8 @@ use crate::protocol_endpoints::history::{file_part, split_base64_url, text_or_da
 use crate::protocol_endpoints::object::{Object, object};
 use crate::streams::part::{PartKind, StreamPart};
 
-/// The types of media items. The first three are also the prefixes of their media types.
+/// The types of media items. For `image`, `audio` and `video`, the type is also the start of the
+/// MIME type, as in `image/png`.
 const MEDIA_ITEM_TYPES: &[&str] = &["image", "audio", "video", "document", "binary"];
 
 pub(super) fn parse(message: &Object) -> Result<Vec<StreamPart>, Refusal> {
@@ -91,8 +92,8 @@ pub(super) fn plain_text(parts: &[StreamPart]) -> String {
         .join("\n")
 }
 
-/// Formats a part as a content item. Only text and media items are allowed, because a user can put
-/// anything into a `raw` part or an `extra` field.
+/// Formats a part as a content item. The result must be a text item or a media item. This is
+/// checked because a `raw` part or an `extra` field can contain any JSON that a user has sent.
 fn write_item(part: &StreamPart) -> Option<Object> {
     let item = match part.kind {
         PartKind::Raw => AG_UI.raw_event(part)?,

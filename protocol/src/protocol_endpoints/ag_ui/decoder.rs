@@ -34,10 +34,12 @@ use crate::protocol_endpoints::relay::{
 use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, TaskQuestion};
 
-/// The fields that are dropped from every event. These fields would prevent deltas from being
-/// merged. Some servers also put an entire model response into each `rawEvent`.
+/// The fields that are dropped from every event. They differ from event to event, so keeping them
+/// would prevent consecutive deltas from being merged. `rawEvent` can also be large, because some
+/// servers put an entire model response into it.
 const DROPPED_EVENT_FIELDS: &[&str] = &["timestamp", "rawEvent"];
-/// The event fields that have an equivalent in a part, and are therefore not copied to its `extra`.
+/// The event fields whose values are stored in a part's standard fields. They are not stored a
+/// second time in the part's `extra`.
 const FIELDS_STORED_IN_PART: &[&str] = &[
     "type",
     "delta",
@@ -114,8 +116,8 @@ pub fn build_request(relayed: &RelayedTask) -> RelayRequest {
 
 /// Converts the history into messages that a model accepts.
 ///
-/// Consecutive assistant messages are merged only if Muster generated their ids, because a server
-/// may recognise its own messages by id.
+/// Consecutive assistant messages are merged, but only if Muster generated their ids. A message
+/// with an id from the server stays separate, because the server may look for that id.
 fn messages_for_model(history: &[ChatMessage]) -> Vec<Object> {
     let mut messages = MessageList::from_history(history).to_messages();
     messages.retain(|message| message.text("role") != "activity");
@@ -180,8 +182,8 @@ fn resume_entries(parts: &[StreamPart]) -> Vec<Object> {
             .only(&["status", "payload", "metadata"]);
         let is_approval = question.kind == QuestionKind::Approval;
         let resume_entry = match answer.get("value") {
-            // Forward an AG-UI client's original entry, unless the entry contradicts the stored
-            // approval decision.
+            // If an AG-UI client sent this answer, its original `resume` entry is forwarded. For an
+            // approval, the entry must also agree with the decision that Muster has stored.
             _ if original_entry.has("status")
                 && (!is_approval || approves(&original_entry) == answer.is_true("value")) =>
             {
@@ -207,7 +209,7 @@ fn resume_entries(parts: &[StreamPart]) -> Vec<Object> {
 /// A text, reasoning or tool call that has started but not ended.
 struct OpenItem {
     id: String,
-    /// The template for the parts that carry this item's deltas.
+    /// A part without text, which is copied for each delta of this item.
     part: StreamPart,
     /// Whether the deltas arrive as `…_CHUNK` events, which have no matching end event.
     is_chunked: bool,
@@ -355,9 +357,9 @@ impl RunDecoder {
         Ok(())
     }
 
-    /// Ends the open items that were written with `…_CHUNK` events by the same agent as `event`. If
-    /// `keeps_calls` is true, tool calls stay open, because the chunks of parallel calls can be
-    /// interleaved.
+    /// Ends the items that were streamed as `…_CHUNK` events, which have no end event of their own.
+    /// Only the items of the agent that sent `event` are ended. If `keeps_calls` is true, tool
+    /// calls stay open, because more chunks of parallel calls may follow.
     fn end_chunked_items(
         &mut self,
         event: &Object,
@@ -513,9 +515,9 @@ impl RunDecoder {
             |call: &&String| match (pending_call_ids.is_empty(), interrupts.is_empty()) {
                 (false, _) => pending_call_ids.contains(call),
                 (true, true) => !self.earlier_call_ids.contains(call),
-                // With interrupts, a call goes to the client only if the client declared the tool
-                // and no interrupt refers to the call. The server runs the other open calls after
-                // the interrupts are answered.
+                // The run ended with interrupts (questions). The client is asked to run a call only
+                // if the client declared that tool, and no interrupt is about the call. The server
+                // runs the remaining calls itself, once the interrupts are answered.
                 (true, false) => {
                     self.tool_names
                         .get(*call)

@@ -36,9 +36,9 @@ use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, Respondent, TaskQuestion};
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
-/// Returns whether a client that is answering a question can continue without a snapshot. The
-/// client needs a snapshot if it lacks some of the task's output, or if it has a tool result that
-/// the task does not have.
+/// Returns whether a client that is answering a question has an accurate copy of the task's output.
+/// The copy is inaccurate if it lacks some output, or contains a tool result that the task does not
+/// have. Such a client must be sent a snapshot of the messages.
 #[must_use]
 pub fn is_up_to_date(run: &RunInput, task_id: TaskId, parts: &[StreamPart]) -> bool {
     let open = open_questions(parts);
@@ -91,17 +91,20 @@ pub struct RunEncoder {
     history: Vec<ChatMessage>,
     /// The events that rebuild the shared state of the earlier turns.
     earlier_state: Vec<Object>,
-    /// The message ids of the tool results that the client itself has sent.
+    /// The message ids of the tool results that the client sent in its request.
     client_result_ids: HashSet<String>,
-    /// The ids of discarded reasoning that the client may still show.
+    /// The ids of reasoning messages that a restart has discarded. The client may still be showing
+    /// them.
     stale_reasoning_ids: BTreeSet<String>,
     /// The ids of the messages in the client's copy of the current answer. The client sent this
     /// copy in its request.
     client_message_ids: HashSet<String>,
-    /// Whether the replay of the newest message includes its tool calls. The client must ask for
-    /// this, because some clients run a call each time that they receive it.
+    /// A client that joins late is sent the newest message again as events. This flag says whether
+    /// those events include the message's tool calls. The client must opt in, because some clients
+    /// run a call every time that they receive it.
     pub replays_calls: bool,
-    /// Set from a restart until the next attempt's first message.
+    /// The unfinished work of removing a crashed worker's output from the client. It is set when
+    /// the stream restarts, and cleared when the next worker starts its first message.
     retraction: Option<Box<PendingRetraction>>,
     writer: EventWriter,
     spans: SpanTracker,
@@ -177,8 +180,9 @@ impl RunEncoder {
         let mut starts = Vec::new();
 
         for start in spans.into_starts() {
-            // On the client, the first arguments event after a start event replaces the call's
-            // arguments. That event must therefore carry all the arguments so far.
+            // After a start event, the client overwrites the call's arguments with the next
+            // arguments event, instead of appending. That event must therefore contain all the
+            // arguments so far.
             let complete_arguments = arguments.get(&start.string("toolCallId")).copied().cloned();
             starts.extend(
                 self.spans
@@ -264,9 +268,9 @@ impl RunEncoder {
         messages
     }
 
-    /// Removes discarded parts from the client by sending a snapshot. `is_restart` means that the
-    /// discarded parts were the newest output, so the client may still treat them as the message in
-    /// progress.
+    /// Removes discarded parts from the client by sending a snapshot. `is_restart` is true if the
+    /// parts are the unfinished output of a crashed worker. The client may still treat such output
+    /// as its message in progress, which needs a second snapshot later.
     fn retract(
         &mut self,
         kept: &[StreamPart],
@@ -356,12 +360,14 @@ impl RunEncoder {
     }
 }
 
-/// Returns whether the client may see the task's result. If a handler has streamed text, its return
-/// value is private. The result of an AG-UI server behind `muster connect` is always visible.
+/// Returns whether the client may see the task's result. Normally, the result is hidden if the
+/// worker has streamed text, because the text is then the answer for the client. A result from an
+/// AG-UI server behind `muster connect` is always visible.
 fn is_result_visible(parts: &[StreamPart], result: &Json) -> bool {
     let has_result = |event: Object| event.kind() == "RUN_FINISHED" && event.has("result");
-    // If the handler streamed no text and returned a string, Muster has added that string as the
-    // text. The result then equals the text, and reveals nothing new.
+    // A result that equals the streamed text reveals nothing new, so it is visible. This happens
+    // when a handler only returns a string, because Muster then adds that string to the stream as
+    // text.
     let text: String = parts
         .iter()
         .filter(|part| part.is_answer_text())

@@ -36,8 +36,8 @@ pub(super) fn resume_value(options: &Object) -> Option<Json> {
         .cloned()
 }
 
-/// Adds the turn's newest answer to the options. The options lack the answer if it was sent through
-/// another protocol.
+/// Adds the user's latest answer to the request options, where LangGraph expects it. An AG-UI
+/// client puts the answer there itself, but clients of other protocols do not.
 pub(super) fn with_answer(options: Object, parts: &[StreamPart]) -> Object {
     let answers_interrupt = |answer: &&StreamPart| {
         let id = answer.string("question");

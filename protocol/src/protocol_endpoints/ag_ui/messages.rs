@@ -24,7 +24,8 @@ struct MessageEntry {
     calls: Vec<Object>,
     /// The indexes of the tool results that are listed directly after this message.
     result_indexes: Vec<usize>,
-    /// Whether this is a tool result that is listed after its call, instead of at its own index.
+    /// Whether this message is a tool result that is output directly after the message with its
+    /// call. Such a result is skipped at its own position in the list.
     is_result: bool,
     /// The `ACTIVITY_DELTA` events since the message's last `ACTIVITY_SNAPSHOT`. Muster does not
     /// apply these patches, but sends them to the client.
@@ -114,8 +115,8 @@ impl MessageList {
         }
     }
 
-    /// Applies a live event. Unlike in [`Self::apply_all`], a call's arguments can arrive in
-    /// several events.
+    /// Applies one event of a live stream. In a live stream, the arguments of a tool call can be
+    /// split over several events.
     pub fn apply_live(&mut self, event: &Object) {
         let kind = event.kind();
         match self.call_mut(&event.text("toolCallId")) {
@@ -174,7 +175,8 @@ impl MessageList {
             .get_mut(location.call_index)
     }
 
-    /// Applies an event of stored output, in which a call has all its arguments in one event.
+    /// Applies one event of a task's stored output. In stored output, all arguments of a tool call
+    /// are in one event.
     fn apply(&mut self, event: &Object) -> Option<()> {
         let id = event.text("messageId");
         let is_new = !self.indexes_by_id.contains_key(&*id);
@@ -245,8 +247,9 @@ impl MessageList {
         let message_index = match parent_index {
             Some(index) if self.entries[index].message.text("role") == "assistant" => index,
             _ => {
-                // The new message cannot use the parent's id if a message of another role has that
-                // id.
+                // The call needs a new assistant message. That message takes the id in
+                // `parentMessageId`, unless a message with another role already has that id. In
+                // that case, it takes the call's id.
                 let message_id: &str = match &parent {
                     Some(parent) if parent_index.is_none() => parent,
                     _ => &id,
@@ -295,8 +298,9 @@ impl MessageList {
         }
     }
 
-    /// Replaces all messages with a server's snapshot. Reasoning, activity and instructions are
-    /// preserved if the snapshot has no message with that role.
+    /// Replaces all messages with a server's snapshot. There is one exception: if the snapshot has
+    /// no reasoning messages, the existing ones are kept. The same applies to activity, system and
+    /// developer messages.
     fn replace(&mut self, snapshot: Vec<Object>) {
         let is_missing_role =
             |role: &&str| snapshot.iter().all(|message| message.text("role") != *role);

@@ -9,12 +9,13 @@ use std::collections::HashSet;
 
 use crate::protocol_endpoints::object::{Object, object};
 
-/// Moves the text of the newest message, and of the reasoning around that message, out of
-/// `snapshot` and into the returned events. The returned events begin with the entries of `starts`
-/// that belong to other messages.
+/// Returns events that stream the newest assistant message again, together with its reasoning. The
+/// replayed text is removed from `snapshot`, so that the client does not get it twice. `starts`
+/// holds the start events of everything that is still open. Those that the replay does not cover
+/// come first in the result.
 ///
-/// A message in `client_message_ids` stays in the snapshot, because assistant-ui would ignore its
-/// events.
+/// The messages in `client_message_ids` are not replayed. The client already has them, and
+/// assistant-ui would ignore their events.
 pub(super) fn replay_newest(
     snapshot: &mut [Object],
     mut starts: Vec<Object>,
@@ -101,8 +102,8 @@ fn replay_text(
     message.set("content", "");
 }
 
-/// Replays a tool call. The call can also stay in the snapshot, because the first arguments after a
-/// start event replace the client's copy.
+/// Sends a tool call again as events. The call does not have to be removed from the snapshot,
+/// because the client overwrites its copy of the arguments instead of appending to it.
 fn replay_call(
     call: &Object,
     message: &Object,

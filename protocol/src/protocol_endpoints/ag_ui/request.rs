@@ -115,9 +115,9 @@ impl RunInput {
         !self.resume.is_empty() || langgraph::resume_value(&self.options).is_some()
     }
 
-    /// Returns whether the run cancels every interrupt. A page does this when the user writes a new
-    /// message instead of answering, because the AG-UI client accepts no message while an interrupt
-    /// is open.
+    /// Returns whether the request cancels all of the task's open questions (interrupts). The AG-UI
+    /// client cannot send a new message while a question is open. A page therefore cancels the
+    /// questions when the user writes a new message instead of answering.
     #[must_use]
     pub fn cancels_all_interrupts(&self) -> bool {
         self.resume

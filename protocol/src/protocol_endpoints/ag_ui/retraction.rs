@@ -15,7 +15,8 @@ pub(super) struct PendingRetraction {
     pub messages: MessageList,
     /// The ids of the discarded messages.
     pub discarded_ids: HashSet<String>,
-    /// An id that no message has.
+    /// A message id that is not in use. It is given to a temporary empty text, which makes the
+    /// client finish its current message.
     pub unused_id: String,
 }
 

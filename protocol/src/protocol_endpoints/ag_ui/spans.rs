@@ -30,7 +30,8 @@ const SUB_AGENT_END: &str = "SUBAGENT_FINISHED";
 struct SpanKey {
     start_type: &'static str,
     id: String,
-    /// Set only for steps, because different sub-agents can use the same step name.
+    /// The sub-agent that runs the step. It is part of the key because different sub-agents can use
+    /// the same step name. It is empty for spans other than steps.
     sub_agent_id: String,
 }
 

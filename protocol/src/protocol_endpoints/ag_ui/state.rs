@@ -39,8 +39,8 @@ pub(super) fn events_for_turn(options: Option<&Json>, parts: &[StreamPart]) -> V
         .collect()
 }
 
-/// Returns the events that rebuild the state after several turns. A turn that was sent through
-/// another protocol inherits the previous state.
+/// Returns the events that rebuild the state as it was after these turns. A turn from a client of
+/// another protocol has no state of its own, so it keeps the state of the turn before it.
 pub(super) fn events_for_turns<'a>(turns: impl Iterator<Item = &'a Turn>) -> Vec<Object> {
     from_last_snapshot(
         turns

@@ -201,8 +201,9 @@ impl EventWriter {
         write_delta(&mut self.open_texts, part, events);
     }
 
-    /// Writes a tool call. If more arguments arrive after the call's end event, a new start event
-    /// is sent, and the client then replaces the call's arguments.
+    /// Writes the events of a tool call. More arguments may arrive after the call's end event has
+    /// been sent. The call is then started again, which makes the client overwrite the earlier
+    /// arguments.
     fn write_call(&mut self, part: &StreamPart, events: &mut Vec<Object>) {
         let seq = seq_of(part);
         if !self.open_arguments.contains_key(&seq) {
@@ -330,8 +331,8 @@ fn write_delta(
     }
 }
 
-/// Writes a sub-agent's status. The start event is written every time, because `SpanTracker` drops
-/// repeated starts.
+/// Writes a sub-agent's status. A start event is written with every status. That is harmless,
+/// because `SpanTracker` later drops the duplicates.
 fn write_sub_agent(part: &StreamPart, events: &mut Vec<Object>) {
     let extra = AG_UI.extra_fields(part);
     let event = |kind| object! { "type": kind, "subagentRunId": part.get("id") };

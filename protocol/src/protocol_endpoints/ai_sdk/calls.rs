@@ -49,13 +49,13 @@ pub(super) struct StreamedCall {
     pub seq: u64,
     /// The fields of the call's `tool-input-start` and `tool-input-available` events.
     fields: Object,
-    /// The arguments so far, including those that an earlier response has sent.
-    /// [`Self::mark_provider_executed`] sends them again.
+    /// All arguments so far, including those that were sent in an earlier response. They are kept
+    /// because `mark_provider_executed` has to send the complete input again.
     arguments: String,
-    /// The input as a server behind `muster connect` reported it after validation. It can differ
-    /// from `arguments`, because the tool's schema can add defaults.
+    /// The validated input, if the call came from a server behind `muster connect`. It can differ
+    /// from `arguments`, because validation can add the defaults of the tool's schema.
     validated_input: Option<Json>,
-    /// Whether the call has left the client's `input-streaming` state.
+    /// Whether the client has been told that the call's input is complete.
     pub is_complete: bool,
     pub has_result: bool,
 }
@@ -141,8 +141,8 @@ impl StreamedCall {
         }
     }
 
-    /// Tells the client not to wait for this call's result. Otherwise, the client would not post an
-    /// answer until every call of the step has a result.
+    /// Marks the call as `providerExecuted`, so that the client does not wait for its result. The
+    /// client posts the user's answer to a question only when it is waiting for no other result.
     pub fn mark_provider_executed(&mut self, events: &mut Vec<Object>) {
         self.fields = std::mem::take(&mut self.fields).with("providerExecuted", &true);
         self.is_complete = false;
@@ -172,8 +172,9 @@ pub(super) fn result_event(result: &StreamPart) -> Object {
     }
 }
 
-/// Builds an approval request. It has a `reason` field only if a relayed server sent one, because
-/// clients before 6.0.231 and 7.0.32 throw an error on that field.
+/// Builds an approval request. Muster adds no `reason` field, because AI SDK clients before 6.0.231
+/// and 7.0.32 throw an error on that field. A `reason` from a server behind `muster connect` is
+/// passed on.
 pub(super) fn approval_request(question: &TaskQuestion, call: &str) -> Object {
     let event =
         object! { "type": "tool-approval-request", "approvalId": question.id, "toolCallId": call };

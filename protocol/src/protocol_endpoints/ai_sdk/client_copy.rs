@@ -29,15 +29,16 @@ pub(super) struct ClientCopy {
     /// The sequence number of the last `wait` part that the client has answered. The client has
     /// received every part up to that point, even if its request omits some.
     pub wait_seq: u64,
-    /// The client's parts that have not been matched yet, in order, grouped by [`match_key`]. Each
-    /// entry is the length of a text, or 0 for any other part.
+    /// The client's parts that have not yet been matched with a part of the task's output. The key
+    /// comes from `match_key`, and the value has one number for each part, in order. That number is
+    /// the length of a text, or 0 for other parts.
     unmatched_lengths: HashMap<String, VecDeque<usize>>,
     /// The client's tool parts, by call id.
     calls: HashMap<String, Object>,
     /// The ids of the calls in the client's last step whose input is still incomplete.
     pub streaming_call_ids: HashSet<String>,
-    /// Whether a restart has discarded text that the client has in its last step. If so, the client
-    /// must reset that step.
+    /// Whether the client's last step contains text that a restart has since discarded. If so, the
+    /// client must be told to reset that step.
     pub is_stale: bool,
     /// Whether a call in the client's last step is waiting for the user. If so, the client does not
     /// post again automatically.
@@ -129,11 +130,13 @@ impl ClientCopy {
         copy
     }
 
-    /// Matches the task's next part of this type against the client's parts. Returns how many of
-    /// its bytes the client has, or `None` if the client lacks the part.
+    /// Looks for a part of the task's output in the client's copy, by taking the client's next
+    /// unmatched part of the type `kind`. Returns how many bytes of the part the client already
+    /// has, or `None` if the client lacks the part.
     pub fn match_text(&mut self, kind: &str, seq: u64, length: usize) -> Option<usize> {
         let mut client_bytes = None;
-        // If a text continued after a wait, the client stores it as several parts.
+        // The client splits a text into several parts if the task asked a question in the middle of
+        // it. The lengths of those parts are added up.
         while client_bytes.is_none_or(|client_bytes| client_bytes < length)
             && let Some(part_bytes) = self
                 .unmatched_lengths
@@ -150,8 +153,8 @@ impl ClientCopy {
         }
     }
 
-    /// Matches the part that this event would add. Returns whether the client already has that
-    /// part.
+    /// Returns whether the client already has the part that this event would add. If so, the
+    /// client's part is marked as matched.
     pub fn match_part(&mut self, event: &Object, seq: u64) -> bool {
         if self.unmatched_lengths.is_empty() {
             return false;
@@ -159,9 +162,9 @@ impl ClientCopy {
         self.match_text(&match_key(event), seq, 0).is_some()
     }
 
-    /// Stops matching parts. This is called once the existing output has been replayed, because all
-    /// later parts are new. `calls` is kept, because the tool results that the client has just
-    /// posted will still arrive in the stream as answers.
+    /// Makes all later parts count as new to the client. Call this once the task's existing output
+    /// has been processed. `calls` is not cleared: the tool results that the client has just posted
+    /// will appear in the stream later, and must still be recognised.
     pub fn stop_matching_parts(&mut self) {
         self.unmatched_lengths.clear();
     }

@@ -104,14 +104,14 @@ fn prepare_user_message(message: &mut ChatMessage, is_from_end_user: bool) {
 
 #[derive(Default)]
 struct UiStreamDecoder {
-    /// The texts that have started but not ended. Each entry is the template for that text's
-    /// deltas.
+    /// The texts that have started but not ended. Each entry is a part without text, which is
+    /// copied for each delta.
     open_texts: Vec<StreamPart>,
     /// The arguments so far of each call whose input is still streaming, by call id.
     streaming_inputs: HashMap<String, String>,
     open_call_ids: Vec<String>,
-    /// The approval requests. They become questions only at the end of the response, because the
-    /// server may still decide them itself.
+    /// The server's requests for approval of tool calls. They become questions only at the end of
+    /// the response, because the server may still approve or deny a call itself.
     approval_requests: Vec<Object>,
     /// Whether the current step has tool results that the model has not seen yet.
     has_results: bool,
@@ -122,11 +122,12 @@ struct UiStreamDecoder {
     finish_event: Option<Object>,
 }
 
-/// Tracks a `step` part that is written as soon as the tools have run.
+/// Tracks an *early* `step` part. The relay writes such a part as soon as the tools have run,
+/// without waiting for the server's next `start-step` event.
 ///
-/// A restart discards the output after the last `step` part. The server sends its next `start-step`
-/// event only with the model's first token. If the relay waited for that event and died in the
-/// meantime, the tool results would be discarded and the tools would run again.
+/// After a crash, the output that follows the last `step` part is discarded. The server sends
+/// `start-step` only with the model's first token, which can take a while. Without the early part,
+/// a crash during that time would discard the tool results, and the tools would run again.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum EarlyStep {
     #[default]
@@ -143,8 +144,10 @@ impl UiStreamDecoder {
             part.kind,
             PartKind::Text | PartKind::Reasoning | PartKind::ToolCall
         );
-        // The server has started a step since the early `step` part. A client opens that step by
-        // itself only for model output, so any other part needs an explicit `step` part first.
+        // The server has begun a new step, but no `step` part was written for it, because an early
+        // one already exists. That is enough if the step begins with text, reasoning or a tool
+        // call. Any other part would be shown in the previous step, so it needs another `step` part
+        // first.
         if std::mem::take(&mut self.early_step) == EarlyStep::Started && !begins_step {
             parts.push(StreamPart::new(PartKind::Step));
         }
@@ -407,8 +410,9 @@ impl ResponseDecoder for UiStreamDecoder {
                     );
                 }
 
-                // A merged stream has several `finish` events, and data may follow the last one.
-                // The event is therefore only remembered until the response ends.
+                // A server that merges several streams sends several `finish` events, and more data
+                // may follow the last one. The event is therefore saved here, and handled when the
+                // response ends.
                 self.finish_event = (kind == "finish").then(|| event.without(&["messageMetadata"]));
             }
             ("start", "step") => self.start_step(parts),
@@ -416,8 +420,9 @@ impl ResponseDecoder for UiStreamDecoder {
                 self.is_in_step = false;
                 self.write_early_step(parts);
             }
-            // The relay can discard output that it has already written only by starting a new
-            // attempt, so it fails this attempt.
+            // The server wants to discard its current step, but the relay has already written that
+            // output. Only a new attempt can discard written output, so this attempt fails and is
+            // retried at once.
             ("reset", "step") if self.has_unfinished_output => {
                 return failed(RelayFailure {
                     retry_in_ms: Some(0),

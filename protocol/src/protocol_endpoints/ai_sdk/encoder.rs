@@ -66,9 +66,9 @@ enum StepTrigger {
 pub struct MessageEncoder {
     message_id: String,
     respondent: Respondent,
-    /// Whether the events are used to build the history in [`super::messages`], instead of being
-    /// sent to a client. In that case, no event can make a page run a tool, and events that version
-    /// 6 of the client rejects are allowed.
+    /// True if the events are used to build the chat history, and are not sent to a client. Two
+    /// precautions for live clients are then unnecessary: avoiding events that make a page run a
+    /// tool, and avoiding events that version 6 of the client rejects.
     is_history: bool,
     /// The client's copy of the message, if this response continues one.
     continued: Option<ContinuedMessage>,
@@ -85,8 +85,8 @@ pub struct MessageEncoder {
     step_call_ids: Vec<String>,
     /// Each question by its id, with the id of the call that represents it.
     questions: HashMap<String, (TaskQuestion, String)>,
-    /// The ids of the approvals that a server behind `muster connect` has requested and will decide
-    /// itself.
+    /// The ids of the approval requests that need no answer from the user, because the server
+    /// behind `muster connect` decides them itself.
     server_approval_ids: HashSet<String>,
     is_replaying: bool,
     step_trigger: StepTrigger,
@@ -156,8 +156,8 @@ impl MessageEncoder {
         events
     }
 
-    /// Sends parts that were written earlier. The page runs its tools only for the calls that are
-    /// still open.
+    /// Sends the parts that the task wrote before this point. The page must not run a tool again,
+    /// so it is asked to run only the calls that have no result yet.
     fn replay(&mut self, parts: &[StreamPart], begins_steps: bool, events: &mut Vec<Object>) {
         self.is_replaying = true;
         for part in parts {
@@ -418,9 +418,9 @@ impl MessageEncoder {
         }
 
         self.open_call_ids.remove(&call);
-        // If the approval is not about one of the worker's own calls, the encoder created a call to
-        // represent it. No tool will produce that call's result, so the decision becomes the
-        // result.
+        // This approval is not about a real tool call, so the encoder presented it as a made-up
+        // call. No tool will produce a result for that call. The user's decision is therefore sent
+        // as the result.
         if question.call.as_ref() != Some(&call) {
             self.write_result(&result.with("denied", &!answer.is_true("value")), events);
         }
@@ -468,9 +468,10 @@ impl MessageEncoder {
         }
     }
 
-    /// Undoes the updates that discarded parts made to older tool results and data parts, by
-    /// sending the earlier versions again. `step_start_seq` is the start of the client's last step.
-    /// Only parts before that step need to be restored.
+    /// Restores the tool results and data parts that a crashed worker's discarded output had
+    /// overwritten. Their earlier versions are sent to the client again. This is needed only for
+    /// parts before `step_start_seq`, where the client's last step begins, because that step is
+    /// reset as a whole.
     fn restore_overwritten(
         &mut self,
         kept: &[StreamPart],
@@ -513,8 +514,8 @@ impl MessageEncoder {
         }
     }
 
-    /// Fails the calls that represent unanswered questions. The worker's own open calls already got
-    /// an error result when the task ended.
+    /// Gives an error result to each call that stands for an unanswered question. The worker's real
+    /// tool calls need no handling here, because they got an error result when the task ended.
     fn fail_open_calls(&mut self, events: &mut Vec<Object>) {
         for call in std::mem::take(&mut self.open_call_ids) {
             let mut result = StreamPart::new(PartKind::ToolResult)
@@ -553,9 +554,9 @@ impl Encoder for MessageEncoder {
             && !self.has_added_part
             && !self.client_copy.is_waiting;
         if self.has_nothing_to_add {
-            // If the last step of a message ends with tool results, a client may post the message
-            // again automatically. An empty step at the end prevents that. Its `start-step` event
-            // goes first, because the client stores the message at the `start` event.
+            // If a message ends with tool results, the client may automatically post it again.
+            // Adding an empty step to the message prevents that. The `start-step` event must come
+            // before the `start` event, because the client saves the message when `start` arrives.
             events.insert(0, object! { "type": "start-step" });
         }
 
@@ -636,8 +637,8 @@ impl Encoder for MessageEncoder {
             self.step_start_seq = None;
             self.last_seq = 0;
 
-            // The client's step can contain parts that the restart did not discard, so those are
-            // sent again.
+            // Resetting the step removes all of its parts from the client, including parts that the
+            // restart did not discard. Those parts are sent again.
             self.replay(
                 &kept[kept.partition_point(|part| seq_of(part) < step_start_seq)..],
                 false,

@@ -83,8 +83,9 @@ fn split_at_steering(message: Object) -> Vec<Object> {
     split
 }
 
-/// Merges the parts of consecutive assistant messages. A new step starts only after tool results.
-/// `is_followed` is true if another message comes after `answers`.
+/// Merges consecutive assistant messages (`answers`) into one list of parts. Consecutive steps are
+/// merged too, unless the earlier step has tool results. `is_followed` is true if another message
+/// comes after `answers`.
 fn merge_steps(answers: &[Object], is_followed: bool) -> Vec<Object> {
     let mut parts = Vec::new();
     let mut step = StepContent::default();

@@ -38,8 +38,8 @@ impl TypedInput {
             && !RESERVED_ARGUMENTS.iter().any(|name| fields.has(name))
     }
 
-    /// Returns the tool's schema: the input schema, plus the standard arguments that it does not
-    /// define.
+    /// Returns the tool's schema. It combines the input schema with the standard arguments, such as
+    /// `task_id`. If both define the same argument, the input schema's definition is used.
     pub fn tool_schema(&self, standard_arguments: Object) -> Object {
         if self.is_flat() {
             let mut schema = self.0.clone().with(

@@ -61,7 +61,8 @@ pub(super) fn find_client_calls(parts: &[StreamPart]) -> Vec<ClientCall<'_>> {
     let mut client_calls = Vec::new();
     let mut index = 0;
     for part in parts {
-        // If several calls share an id, a question refers to the last one before it.
+        // Several calls may have the same id. A question refers to the most recent of them, so a
+        // later call overwrites an earlier one here.
         if part.kind == PartKind::ToolCall {
             by_id.insert(part.string("id").unwrap_or_default(), part);
         }
@@ -108,9 +109,10 @@ pub(in crate::protocol_endpoints) fn normalized_content(part: &StreamPart) -> St
     }
 }
 
-/// Returns the role and the normalized content of each part that a task would store for these
-/// initial messages. If the request comes from an end user (`is_trusted` is false), the task stores
-/// the last message in full, but only the text of earlier user and assistant messages.
+/// Reduces a task's initial messages to a form that can be compared: a role and a normalized
+/// content for each part. Only content that the task would store is included. For an end user
+/// (`is_trusted` is false), that is the whole last message, and only the text of the earlier user
+/// and assistant messages.
 pub(super) fn comparable_content(
     messages: &[ChatMessage],
     is_trusted: bool,
@@ -137,8 +139,8 @@ pub(super) fn comparable_content(
     stored
 }
 
-/// Returns a hash of the [`comparable_content`]. It is used when a task's stored input differs from
-/// what the client sent.
+/// Returns a hash of the messages' `comparable_content`. Later requests are compared with this hash
+/// when the task does not store the messages exactly as the client sent them.
 pub(in crate::protocol_endpoints) fn digest_of(
     messages: &[ChatMessage],
     is_trusted: bool,
@@ -159,9 +161,10 @@ pub(in crate::protocol_endpoints) fn text_without_whitespace<'a>(
         .collect()
 }
 
-/// Checks the messages that a client repeats after the task's initial messages. They must match
-/// both the task's output up to the `wait` part at `wait_seq`, and the tool results that the task
-/// has received so far.
+/// Returns whether the client's copy of the task's output is accurate. `later_messages` is that
+/// copy: the request's messages after those that started the task. Its text and tool calls must
+/// match the task's output up to `wait_seq`. Its tool results must match those that the task has
+/// already received.
 pub(super) fn matches_task_history(
     later_messages: &[ChatMessage],
     task_id: TaskId,
@@ -210,8 +213,9 @@ pub(super) fn matches_task_history(
                 .is_none_or(|stored_result| result_text(stored_result) == result_text(result))
         });
 
-    // Many clients send back only the calls, so an empty text matches. The text may also extend
-    // past the `wait` part, because a completion can include text that the worker wrote later.
+    // Many clients send back only the tool calls, so an empty text is accepted. Otherwise, the text
+    // must include everything before the `wait` part. It may be longer, because the client may also
+    // have received text that the worker wrote after that part.
     let text = text_without_whitespace(request_parts());
     let before_wait = text_without_whitespace(parts.iter().filter(|part| seq_of(part) <= wait_seq));
     let text_matches = text.is_empty()

@@ -83,8 +83,8 @@ fn with_instructions(mut messages: Vec<Object>, instructions: Option<String>) ->
     messages
 }
 
-/// Returns the options and tools of a Chat Completions client, or else the tools of an AG-UI
-/// client.
+/// Returns the options for a Chat Completions request. They come from the task's client. If that
+/// client uses AG-UI, only its tools are included.
 pub(in crate::protocol_endpoints) fn chat_options(relayed: &RelayedTask) -> Object {
     client_options(relayed).with_defaults(ag_ui_tools(relayed))
 }
@@ -139,8 +139,9 @@ struct ChunkDecoder {
     used_ids: HashSet<String>,
     /// The response's `finish_reason` and `usage`.
     summary: Object,
-    /// Images, log probabilities and unknown delta fields. They are written at the end, because
-    /// parts between the tokens would split the text.
+    /// The parts for images, log probabilities and unknown delta fields. They are written only at
+    /// the end of the response. Writing them between two tokens would split the text into several
+    /// parts.
     deferred_parts: Vec<StreamPart>,
     has_refused: bool,
 }

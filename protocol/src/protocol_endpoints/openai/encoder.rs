@@ -51,9 +51,10 @@ pub struct CompletionEncoder {
     /// The fields that every chunk has.
     common_fields: Object,
     wants_usage: bool,
-    /// The sequence number of the last part that an earlier completion of this task has delivered.
+    /// This completion contains only the parts after this sequence number. The task's earlier
+    /// completions have already delivered the others.
     after_seq: u64,
-    /// The number of bytes sent of each part, by sequence number.
+    /// How many bytes of each part have been sent, by the part's sequence number.
     sent_bytes: HashMap<u64, usize>,
     has_content: bool,
     /// The text that has been sent so far, by artifact id. It is used only if the task was relayed
@@ -131,8 +132,9 @@ impl CompletionEncoder {
 
         if let Some((artifact, replaces)) = relayed_artifact(part) {
             let sent_text = self.sent_artifact_texts.entry(artifact).or_default();
-            // This protocol cannot retract text. However, the final version of an artifact often
-            // just repeats the end of its draft, and can then be skipped.
+            // An A2A server can replace a draft with a final text, but Chat Completions cannot take
+            // back text that was sent. Often, the draft already ends with the final text. The final
+            // text is then skipped, so that the client does not see it twice.
             if replaces && delta == part.text() && sent_text.ends_with(delta) {
                 return;
             }
@@ -239,8 +241,9 @@ impl CompletionEncoder {
 impl Encoder for CompletionEncoder {
     const ENDS_WITH_DONE: bool = true;
 
-    /// A relayed model server reports the usage of each completion. For other workers, the last
-    /// completion reports the task's usage meters.
+    /// Returns true if the client wants the token usage, and the output does not contain it. The
+    /// usage is then taken from the task's meters. Only output from a model server behind
+    /// `muster connect` contains its own usage.
     fn needs_usage(&self, parts: &[StreamPart]) -> bool {
         self.wants_usage
             && !parts.iter().any(|part| {

@@ -41,8 +41,8 @@ const MEDIA_ITEM_TYPES: &[&str] = &[
     "video_url",
 ];
 const IMAGE_TYPES: &[&str] = &["image/png", "image/jpeg", "image/gif", "image/webp"];
-/// Substrings of the names of fields that carry reasoning or signatures. Servers need these fields
-/// back in later requests.
+/// A field carries reasoning or a signature if its name contains one of these words. Such fields
+/// must be sent back to the server in later requests.
 const REASONING_FIELD_WORDS: &[&str] = &[
     "reasoning",
     "thinking",
@@ -131,8 +131,9 @@ fn parse_item(item: &Object) -> Result<StreamPart, Refusal> {
     })
 }
 
-/// Formats a file as a content item, or returns `None` if the API does not accept its type.
-/// `trusts_caller` allows all binary types, for a caller that knows what its server accepts.
+/// Formats a file as a content item, or returns `None` if the API does not accept its type. If
+/// `trusts_caller` is true, binary files of any type are sent, because the caller is assumed to
+/// know which types the server accepts.
 fn write_file(part: &StreamPart, trusts_caller: bool) -> Option<Object> {
     let file = AttachedFile::from_part(part);
     let media_type = file.media_type.as_str();
@@ -191,9 +192,9 @@ fn write_item(part: &StreamPart, trusts_caller: bool) -> Option<Object> {
 
 /// Formats a user or system message.
 fn write_input_message(message: &ChatMessage, relayed: &RelayedTask) -> Object {
-    // All file types are allowed if a backend submitted the task outside a conversation. Its files
-    // then come from a Chat Completions caller, and there is no later turn that a rejected file
-    // could break.
+    // All file types are allowed if a backend submitted the task outside a conversation. The
+    // backend chose these files for a Chat Completions server. If the server rejects one, only this
+    // task fails. In a conversation, every later turn would repeat the file and fail too.
     let trusts_caller =
         !relayed.is_from_end_user && relayed.thread_id == relayed.turn.id.to_string();
 

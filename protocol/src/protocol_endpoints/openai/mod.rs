@@ -40,9 +40,10 @@ pub const OPENAI: ProtocolName = ProtocolName("openai");
 
 /// The request fields that Muster interprets. All other fields are passed to the worker as options.
 const REQUEST_FIELDS: &[&str] = &["model", "messages", "stream", "stream_options", "n"];
-/// A key in a message's `extra`, which marks the message as a copy. Every task needs a message. If
-/// a request does not end with a user message, all of its messages become the task's context, and a
-/// copy of the last one becomes the task's message.
+/// A key in a message's `extra`, which marks the message as a duplicate. A task must have a message
+/// of its own, which is normally the user's last message. If a request ends with another kind of
+/// message, all its messages are stored as context. The last one is then duplicated to serve as the
+/// task's message.
 const CONTEXT_COPY_KEY: &str = "in_context";
 /// The field in which a model explains that it refuses to answer. A part that holds a refusal has
 /// this field name in its `extra`.
@@ -60,8 +61,9 @@ pub(super) fn error_body(kind: &str, code: &str, message: &str, field: Option<&s
     object! { "error": object! { "message": message, "type": kind, "code": code }.with_nullable("param", field.map(Json::from_value).as_ref()) }
 }
 
-/// Returns whether a task failed because a model provider rejected its request as invalid. A 401 or
-/// 404 does not count, because it concerns the worker's settings, which the client cannot correct.
+/// Returns whether a task failed because a model provider rejected its request as invalid. The
+/// statuses 401 and 404 are excluded. They mean that the worker is misconfigured, and the client
+/// cannot correct that.
 #[must_use]
 pub fn is_provider_rejection(ending: &TaskOutcome) -> bool {
     let status = Object::from_json(Some(&ending.document))

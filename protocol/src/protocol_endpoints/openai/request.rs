@@ -100,8 +100,9 @@ impl CompletionRequest {
             ..message
         }));
 
-        // Count the messages that started the task. An end user's messages are not all stored, so
-        // for an end user the count is taken from the request, up to its last user message.
+        // Count the messages that started the task. For a backend, the task has stored all of them.
+        // For an end user, it has stored only some, so the request's messages are counted instead,
+        // up to the last user message.
         let initial_count = if is_trusted {
             task_messages.len()
         } else {

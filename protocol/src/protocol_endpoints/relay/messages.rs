@@ -29,8 +29,8 @@ use crate::tasks::record::TaskStatus;
 
 pub const NO_ANSWER: &str = "[No answer]";
 pub const NO_MESSAGE: &str = "[No message]";
-/// A text above this length may be the reason why its turn failed. The length is in characters, or
-/// in bytes for a file.
+/// After a turn has failed, texts above this length are left out of later requests or shortened,
+/// because they may have caused the failure. The length is in characters, or in bytes for a file.
 const SAFE_TEXT_LENGTH_MAX: usize = 32 * 1024;
 
 impl RelayedTask {
@@ -77,9 +77,9 @@ impl RelayedTask {
 /// Removes content that may have caused a turn (one user message and its answer) to fail. Every
 /// later request repeats the history, so the same content would make all later turns fail too.
 ///
-/// No protocol reports which files a model accepts, so the cause has to be guessed. A failed turn
-/// is suspect. So are the cancelled turns before the failed turn, back to the last completed turn.
-/// In a suspect turn, files are replaced with text, and long texts are shortened.
+/// No protocol reports which content a model accepts, so the cause has to be guessed. Files are
+/// replaced with text, and long texts are shortened. This is done in each failed turn. It is also
+/// done in the cancelled turns between a failed turn and the last completed turn before it.
 fn drop_suspect_content(turns: &mut [Turn]) {
     let mut has_failed = false;
     for turn in turns.iter_mut().rev() {
@@ -90,7 +90,8 @@ fn drop_suspect_content(turns: &mut [Turn]) {
         }
 
         if has_failed {
-            // An AG-UI message snapshot would restore the removed content.
+            // An AG-UI message snapshot has its own copy of the history, which would bring the
+            // removed content back. Snapshots are therefore removed too.
             turn.parts.retain(|part| {
                 AG_UI
                     .raw_event(part)
@@ -126,7 +127,7 @@ fn replace_file_with_text(part: &mut StreamPart) {
                 .filter(|text| text.len() <= SAFE_TEXT_LENGTH_MAX)
                 .unwrap_or_else(|| file.placeholder())
         }
-        // These protocol endpoints store an attachment that has no URL as a `raw` part.
+        // An attachment without a URL is stored as a `raw` part by the OpenAI and AG-UI endpoints.
         PartKind::Raw if matches!(part.string("protocol").as_deref(), Some("openai" | "ag-ui")) => {
             "[Attachment, not shown]".into()
         }
@@ -147,8 +148,8 @@ fn shorten_long_text(part: &mut StreamPart) {
             cut(part.text()).map(|text| part.clone().with_text(text))
         }
         PartKind::Data => cut_field("data").map(|text| part.clone().with("data", &text)),
-        // A shortened result becomes an error, because an agent server may validate a tool's output
-        // against the tool's schema.
+        // A shortened result is sent as an error. It may no longer match the tool's output schema,
+        // so a server could reject it as a normal result.
         PartKind::ToolResult | PartKind::Answer => {
             let field = if part.kind == PartKind::Answer {
                 "value"
@@ -176,8 +177,8 @@ fn shorten_long_text(part: &mut StreamPart) {
 
 /// Inserts placeholder messages so that the user and the assistant alternate.
 ///
-/// `placeholder` builds such a message from its role, its text and an id. The id is the same in
-/// every request.
+/// `placeholder` builds such a message from a role, a text and an id. The id is derived from a
+/// neighbouring message, so a placeholder keeps its id from one request to the next.
 pub fn with_alternating_roles(
     messages: impl Iterator<Item = Object>,
     placeholder: impl Fn(&str, &str, String) -> Object,

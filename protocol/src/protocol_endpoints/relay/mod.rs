@@ -54,8 +54,8 @@ const OPERATOR_ONLY_OPTIONS: &[&str] = &[
     "baseUrl",
     "user",
 ];
-/// The options that an end user may send to a model server by default. This is an allowlist because
-/// a model server, unlike an agent server, obeys every field that it knows.
+/// The options that an end user may send to a model server by default. All other options are
+/// blocked, because a model server applies every option that it receives.
 const END_USER_MODEL_OPTIONS: &[&str] = &[
     "tools",
     "tool_choice",
@@ -109,7 +109,8 @@ const INVALID_REQUEST_CODES: &[&str] = &[
 /// a retry cannot succeed.
 const NO_CREDIT: &str = "insufficient_quota";
 const ERROR_FIELD_BYTES_MAX: usize = 100;
-/// These two limits are below Muster's limits for a question id and for the content of a chunk.
+/// The next two limits stay below Muster's own limits for the length of a question id and for the
+/// size of a chunk.
 const QUESTION_ID_CHARS_MAX: usize = 120;
 const MERGED_TEXT_BYTES_MAX: usize = 32 * 1024;
 
@@ -229,8 +230,8 @@ impl RelayFailure {
         }
     }
 
-    /// Creates the failure for a response that ended properly, but whose finish reason says that
-    /// the answer is incomplete.
+    /// Creates the failure for a response that was received in full, but whose finish reason says
+    /// that the server aborted the answer.
     pub(super) fn ended_early(finish_reason: &str) -> Self {
         Self::transient(format!(
             "the server ended its answer early, with the finish reason \"{finish_reason}\""

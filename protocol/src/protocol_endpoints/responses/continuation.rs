@@ -164,8 +164,9 @@ impl<'a> QuestionLog<'a> {
         })
     }
 
-    /// Returns the answers in the items that follow a task's first request. Returns `None` if any
-    /// of those items does not belong to the task.
+    /// Extracts the answers from a history that the client has repeated. `messages` are the items
+    /// after those that started the task. Returns `None` if any of these items does not belong to
+    /// the task.
     fn answers_in_history(&self, messages: &[ChatMessage]) -> Option<AnswersByIndex> {
         let mut request_answers = AnswersByIndex::new();
         let mut open_prompt: Option<&RoundQuestion<'_>> = None;
@@ -210,8 +211,8 @@ impl<'a> QuestionLog<'a> {
     }
 }
 
-/// Returns the text that the client has received in the responses that end with `rounds`. The text
-/// includes the questions' prompts, and has all whitespace removed.
+/// Returns all the text that the client has received up to the end of `rounds`, including the text
+/// of the questions. Whitespace is removed.
 fn text_with_prompts(parts: &[StreamPart], rounds: &[QuestionRound<'_>]) -> String {
     let mut text = String::new();
     let mut after_seq = 0;
@@ -285,9 +286,9 @@ impl ResponsesRequest {
         let answers_earlier_rounds =
             asked_earlier.all(|asked| request_answers.contains_key(&asked.index));
 
-        // Three versions of the assistant's text are accepted. Many clients send back only the
-        // calls, with no text. Others send the task's text, and some also include the prompts
-        // without their ids.
+        // Clients differ in how they repeat the assistant's text, so three forms are accepted. The
+        // first is no text at all. The second is the task's own text. The third is the task's text
+        // together with the text of its questions.
         let assistant_messages = later_items
             .iter()
             .filter(|message| message.role == "assistant" && message.id.is_none());
@@ -347,8 +348,9 @@ impl ResponsesRequest {
         let user_parts = self.user_parts();
         let is_same_target = is_target_of(&self.model, task);
 
-        // Once the task has ended, a message counts as an answer only if it may be a retry of the
-        // answer that the task received.
+        // A text message can answer a question while the task is running. After the task has
+        // completed, a message is accepted only for a question that was already answered, because
+        // the client may be retrying that answer.
         let accepts_text = |asked: &&RoundQuestion<'_>| {
             asked.format == QuestionFormat::Prompt
                 && is_same_target

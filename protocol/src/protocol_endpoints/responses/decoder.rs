@@ -32,8 +32,8 @@ use crate::tasks::record::questions::{QuestionKind, TaskQuestion};
 /// The `include` value that asks the server to return its reasoning in encrypted form. The server
 /// stores nothing, so it can reuse its reasoning only if the relay sends the reasoning back.
 const ENCRYPTED_REASONING: &str = "reasoning.encrypted_content";
-/// The item types that the server expects its client to run, but that Muster cannot convert into a
-/// question for its own client.
+/// The types of output items that ask the client to run a tool, and that Muster does not support.
+/// Muster cannot pass them on to the task's client.
 const UNSUPPORTED_CLIENT_ITEMS: &[&str] = &[
     "custom_tool_call",
     "computer_call",
@@ -115,22 +115,25 @@ struct ResponsesDecoder {
     /// complete.
     calls: Vec<Object>,
     used_ids: HashSet<String>,
-    /// The `raw` parts. They are written at the end, because parts between the tokens would split
-    /// the text.
+    /// The `raw` parts, which are written only at the end of the response. Writing them between two
+    /// tokens would split the text into several parts.
     deferred_parts: Vec<StreamPart>,
     has_refused: bool,
-    /// The template for the current message's deltas, if that message needs its own part.
+    /// A part without text, which is copied for each delta of the current message. It is `None` if
+    /// the message is written as plain text.
     message: Option<StreamPart>,
     has_text: bool,
-    /// Whether the current message has had text, so that its part must be marked as done.
+    /// Whether text has been written for the current message. If so, the message's part must be
+    /// marked as done when the message ends.
     is_message_open: bool,
     /// The response's `usage`, until it is written.
     usage: Object,
 }
 
 impl ResponsesDecoder {
-    /// Starts a message. The message gets its own part if it has a phase or follows other text,
-    /// because the indexes of its citations are relative to its start.
+    /// Starts a message. A message with a `phase` gets its own part, which stores the phase. A
+    /// message that follows other text also gets its own part, because its citations count
+    /// characters from the start of the message.
     fn begin_message(&mut self, item: &Object, parts: &mut Vec<StreamPart>) {
         self.end_message(parts);
         if self.has_text || item.has("phase") {

@@ -45,12 +45,12 @@ const RESTARTED_MESSAGE: &str = "the worker was lost while it was answering. Dis
 pub struct ResponseEncoder {
     head: ResponseHead,
     supports_retraction: bool,
-    /// The sequence number at which the task's previous response ended, or `None` until the encoder
-    /// has reached that point.
+    /// This response contains only the parts after this sequence number, where the task's previous
+    /// response ended. It is `None` until the encoder has read that far.
     after_seq: Option<u64>,
     items: OutputItems,
     message: Option<StreamingOutputItem>,
-    /// The messages of earlier phases.
+    /// The messages that were closed because text with a different `phase` followed.
     closed_messages: Vec<StreamingOutputItem>,
     refusal: Option<StreamingOutputItem>,
     /// The open reasoning item, with the sequence number of its part.
@@ -117,8 +117,8 @@ impl ResponseEncoder {
         }
     }
 
-    /// Creates an encoder that writes no events. Use it to wait for the end of the response, or for
-    /// [`Self::into_response`].
+    /// Creates an encoder that writes no events. It serves callers that only wait for the response
+    /// to end, or that only need the final object from `into_response`.
     #[must_use]
     pub fn silent(head: ResponseHead) -> Self {
         Self::new(head, Some(u64::MAX), true)
@@ -214,7 +214,8 @@ impl ResponseEncoder {
         self.items.extend(item, delta, events);
     }
 
-    /// Closes the current message if it has text of a different phase.
+    /// Prepares for text with this `phase`, such as `commentary`. A message can have only one
+    /// phase, so the current message is closed if it has text with another phase.
     fn enter_phase(&mut self, phase: Option<String>, events: &mut Vec<Object>) {
         if let Some(item) = self
             .message
@@ -377,8 +378,9 @@ impl Encoder for ResponseEncoder {
         }
     }
 
-    /// An item cannot be partly retracted. The whole message is therefore retracted, and a new
-    /// message repeats the text that was not discarded.
+    /// Removes a crashed worker's text from the client. The API cannot remove only some of a
+    /// message's text. The whole message is therefore retracted, and the text that is still valid
+    /// is sent again in a new message.
     fn restart(
         &mut self,
         kept: &[StreamPart],
@@ -431,9 +433,9 @@ impl Encoder for ResponseEncoder {
         ResponseFlow::Continue
     }
 
-    /// If the client does not support retraction, it keeps both the draft and the replacement.
-    /// Failing the response would be worse, because the client could then never use a server that
-    /// replaces its drafts.
+    /// Removes a draft that the worker has replaced. A client that does not support retraction
+    /// keeps both the draft and the final text. That is better than failing the response, which
+    /// would happen on every request to a worker that writes drafts.
     fn retract_replaced(
         &mut self,
         kept: &[StreamPart],
@@ -521,8 +523,8 @@ impl Encoder for ResponseEncoder {
     }
 }
 
-/// Returns the error body for a client that has waited for this response, if the task did not
-/// complete.
+/// Returns the error body for a response that has failed, or `None` if the response has no error.
+/// The body is sent to clients that do not stream.
 #[must_use]
 pub fn error_body_for(response: &Object) -> Option<Object> {
     let cause = response.object("error").unless_empty()?;

@@ -33,7 +33,7 @@ pub struct ResponseHead {
     pub(super) respondent: Respondent,
     /// Whether the task's status is `pending`.
     pub(super) is_queued: bool,
-    /// The fields as they are while the response is in progress.
+    /// The fields of the response object, with the values that apply until the response ends.
     pub(super) fields: Object,
 }
 
@@ -87,8 +87,9 @@ fn echoed_options(options: &Object) -> Object {
 }
 
 impl ResponseHead {
-    /// Builds the fields for the task's response with this number. `task` must include its input,
-    /// without the fields that the client may not see.
+    /// Builds the fields for one of the task's responses. `number` is 0 for the first response.
+    /// `task` must have been loaded with its input, and the caller must have removed anything that
+    /// the client may not see.
     #[must_use]
     pub fn for_task(task: &Task, number: usize) -> Self {
         let id = ResponseId {

@@ -80,7 +80,8 @@ pub(super) const REASONING_ID: ItemIdFormat = ItemIdFormat {
     prefix: "rs",
     mark: "",
 };
-/// The number in this id and the following ones is the index of the task's question.
+/// In this id format and the ones below, the number is the question's position among all of the
+/// task's questions.
 pub(super) const PROMPT_ID: ItemIdFormat = ItemIdFormat {
     prefix: "msg",
     mark: "q",

@@ -23,8 +23,8 @@ use crate::protocol_endpoints::openai::OPENAI;
 use crate::protocol_endpoints::relay::files::PDF;
 use crate::streams::part::{PartKind, StreamPart};
 
-/// The type prefixes of tools and items that only OpenAI's own service supports. An error message
-/// may name these.
+/// The type prefixes of tools and items that only OpenAI's own service supports. If a request uses
+/// one of them, the error message names it.
 const OPENAI_ONLY_TYPES: &[&str] = &[
     "apply_patch",
     "code_interpreter",

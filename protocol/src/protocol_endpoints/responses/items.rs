@@ -13,8 +13,8 @@ use crate::protocol_endpoints::object::{Object, object};
 pub(super) enum ItemContent {
     Text,
     Refusal,
-    /// Reasoning is written as a summary, because the summary events have the same names in
-    /// OpenAI's API and in the Open Responses specification.
+    /// Reasoning is sent as a reasoning *summary*. The events for summaries have the same names in
+    /// OpenAI's API and in the Open Responses specification, so clients of both understand them.
     Reasoning,
 }
 
@@ -25,8 +25,8 @@ pub(super) struct StreamingOutputItem {
     pub index: usize,
     pub text: String,
     pub phase: Option<String>,
-    /// The byte offset in `text` at which the task's newest text part starts. The indexes of
-    /// citations are relative to it.
+    /// The byte offset in `text` at which the newest text part starts. One item can hold several
+    /// text parts, and a citation's indexes count from the start of its own part.
     pub part_start: usize,
     annotations: Vec<Object>,
 }

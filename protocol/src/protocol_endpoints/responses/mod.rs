@@ -53,9 +53,9 @@ pub(super) fn phase_of(part: &StreamPart) -> Option<String> {
 /// deltas would show the texts of both workers. The API gives a client no way to declare which kind
 /// it is.
 ///
-/// `helper_method` is the header `X-Stainless-Helper-Method`. `is_resumable` means that the client
-/// has requested a background response or is reading a response again, which implies that it tracks
-/// items.
+/// `helper_method` is the value of the header `X-Stainless-Helper-Method`. `is_resumable` is true
+/// if the client has requested a background response, or is reading a response again. Such a client
+/// is assumed to track items.
 #[must_use]
 pub fn supports_retraction(user_agent: &str, helper_method: &str, is_resumable: bool) -> bool {
     !user_agent.contains("pydantic-ai/")

@@ -31,7 +31,8 @@ pub(super) const APPROVAL_REQUEST: &str = "approval_request";
 /// The delta field that holds reasoning items. The server needs these items back together with its
 /// calls.
 pub(super) const REASONING_ITEMS: &str = "reasoning_items";
-/// The field of a call that holds the items to send instead of the call and its result.
+/// An internal field of a tool call. If it is present, the items in it are sent to the server, and
+/// the call and its result are not.
 const REPLACEMENT_ITEMS: &str = "responses_items";
 /// The fields that are allowed in the content of a tool result. `file_id` is excluded, because it
 /// would refer to a file in the operator's account with the provider.
@@ -122,8 +123,8 @@ fn keep_linked_pdf(part: &mut StreamPart) {
     }
 }
 
-/// Attaches the user's decision to each approval request that has been answered but has no result
-/// yet, so that the server receives the decision.
+/// Adds the user's approval decisions to the history, so that the server receives them. This is
+/// done only for calls that have no result yet.
 fn answer_approvals(parts: &mut [StreamPart]) {
     let open_call_ids = calls_without_result(parts);
     let questions = parts.iter().flat_map(questions_in);

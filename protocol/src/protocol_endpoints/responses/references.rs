@@ -35,8 +35,8 @@ struct ItemReference {
     input_index: usize,
     id: String,
     task_id: TaskId,
-    /// The index of a question if `is_question` is set, and otherwise the sequence number of a
-    /// part.
+    /// The number in the item's id. If `is_question` is true, this is the index of a question.
+    /// Otherwise, it is the sequence number of a part.
     number: usize,
     is_question: bool,
 }

@@ -21,8 +21,9 @@ use crate::protocol_endpoints::openai::request::{INVALID_LAST_MESSAGE, split_mes
 use crate::streams::part::StreamPart;
 use crate::tasks::record::Task;
 
-/// The name of the option that lists the system messages which were merged into `instructions`. The
-/// system messages are not stored in the turn's message, because an end user can read that message.
+/// The name of an internal option. It lists the system messages that were merged into
+/// `instructions`. They are stored in the options because an end user can read the turn's message,
+/// and must not see them.
 pub(super) const SYSTEM_TEXTS: &str = "muster_system_messages";
 
 /// The request fields that Muster interprets. All other fields are passed to the worker as options.
@@ -64,8 +65,8 @@ pub fn compaction_not_supported() -> Refusal {
     )
 }
 
-/// Validates a tool. Returns `None` for the placeholder entry with which a client declares that it
-/// accepts approval requests.
+/// Validates a tool. A client declares that it accepts approval requests by listing an MCP server
+/// named `muster`. That entry is not a real tool, so `None` is returned for it.
 fn parse_tool(tool: &Object) -> Result<Option<Object>, Refusal> {
     match &*tool.kind() {
         "function" => tool.required::<String>("name").map(|_| Some(tool.clone())),
@@ -143,8 +144,8 @@ impl ResponsesRequest {
         })
     }
 
-    /// Returns the parts that refer to a stored file, newest first. The request does not include
-    /// their media types.
+    /// Returns the parts that refer to a stored file, newest first. The request has only the ids of
+    /// these files, so the caller must fill in their media types.
     pub fn stored_file_parts(&mut self) -> Vec<(FileId, &mut StreamPart)> {
         let parts = self
             .messages
@@ -159,9 +160,10 @@ impl ResponsesRequest {
             .collect()
     }
 
-    /// Returns whether a request without a conversation should start a new conversation. This is
-    /// false if the client sends its own history, because each of its requests would otherwise
-    /// start another conversation.
+    /// Returns whether Muster should create a conversation for a request that names none. No
+    /// conversation is created if the request sets `store` to false, or contains assistant
+    /// messages. A client that sends its own history would otherwise create a new conversation with
+    /// every request.
     #[must_use]
     pub fn begins_conversation(&self) -> bool {
         self.options.json("store").as_str() != "false"
@@ -171,9 +173,9 @@ impl ResponsesRequest {
                 .all(|message| message.role != "assistant")
     }
 
-    /// Returns the request details to store in the task's message. A later request can replace the
-    /// task's options, but never these details. `items` and `digest` are used to check that a later
-    /// request starts with the same items.
+    /// Returns the request details to store in the task's message. Unlike the task's options, these
+    /// details are never overwritten by a later request. `items` and `digest` are used to check
+    /// that a later request starts with the same items.
     fn fields_to_store(&self) -> Object {
         object! {
             "model": self.model,
@@ -256,9 +258,9 @@ impl ResponsesRequest {
         part_lists.join(&StreamPart::from_text("\n\n".into()))
     }
 
-    /// Builds the turn for a request that extends a stored history. `standalone_task` is set if the
-    /// previous task is not in a conversation. The messages of that task then become the new turn's
-    /// context.
+    /// Builds the turn for a request that continues from an earlier response. If the task of that
+    /// response is not in a conversation, it is passed as `standalone_task`. Its messages are then
+    /// copied into the new turn as context.
     #[must_use]
     pub fn later_turn(&self, is_trusted: bool, standalone_task: Option<Turn>) -> TurnRequest {
         let earlier = standalone_task

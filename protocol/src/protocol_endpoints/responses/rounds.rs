@@ -51,9 +51,9 @@ pub(super) struct QuestionRound<'a> {
     pub questions: Vec<RoundQuestion<'a>>,
 }
 
-/// Returns the role in which the task's client answers questions. The responses contain only the
-/// questions that this role may answer. If an end user's task asks the app's owner a question, the
-/// response stays open until the owner answers.
+/// Returns whether the task's client answers questions as an end user or as the app's owner. A
+/// response contains only the questions that its client may answer. For example, an end user never
+/// sees a question for the owner. The user's response stays open until the owner has answered.
 pub(super) const fn respondent_of(task: &Task) -> Respondent {
     // `external_client` is set if the task was submitted for an end user, who is a user of the
     // developer's product.
