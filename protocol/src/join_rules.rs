@@ -82,8 +82,8 @@ pub fn may_join(
 /// Checks that the caller may see analytics. An agent's analytics are visible to the agent and its
 /// owner, a user's analytics to the user and their agents, and global analytics to anybody.
 ///
-/// For an agent's analytics, `owner` is that agent's owner. For a user's analytics, `owner` is the
-/// calling agent's owner.
+/// The meaning of `owner` depends on `scope`. If the scope is an agent, pass the owner of that
+/// agent. If the scope is a user, pass the owner of the calling agent.
 ///
 /// # Errors
 /// Fails with `unauthorized`, also if the agent or user does not exist.
@@ -161,7 +161,8 @@ impl ReaderIdentity {
         is_granted: true,
     };
 
-    /// See [`may_read_stream`].
+    /// Returns whether this reader may read the task's stream. The task's provider, its client and
+    /// the client's owner may do so, as may a reader with `is_granted`.
     #[must_use]
     pub fn may_read_stream(&self, task: &TaskParties) -> bool {
         self.is_granted

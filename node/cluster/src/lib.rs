@@ -35,8 +35,8 @@ use self::redis::RedisTransport;
 use self::tls::load_certificates;
 use self::transport::FallbackTransport;
 
-/// Returns the node name and incarnation (start time) that identify this process. Fails if the name
-/// comes from the host name and is not a valid node name.
+/// Returns the node name and incarnation (start time) that identify this process. If `cluster.node`
+/// is not set, the host name is used. Fails if that host name is not a valid node name.
 pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<NodeKey, ConfigError> {
     let name = match &config.node {
         Some(name) => name.clone(),

@@ -56,7 +56,8 @@ struct AbortableHalf<T> {
 }
 
 impl<T> AbortableHalf<T> {
-    /// Fails if the stream was aborted; otherwise registers the waker.
+    /// Fails if the stream was aborted. Otherwise, arranges for the current task to be woken if the
+    /// stream is aborted later.
     fn check_not_aborted(&mut self, context: &mut Context<'_>) -> io::Result<()> {
         match self.abort.as_mut().poll(context) {
             Poll::Ready(()) => Err(io::ErrorKind::ConnectionAborted.into()),

@@ -172,8 +172,8 @@ pub fn is_valid_for_node(certificate: &CertificateDer<'_>, node: &str) -> bool {
     nodes.peek().is_none() || nodes.any(|name| name == node)
 }
 
-/// Returns an acceptor that rejects every client. It requires a certificate from a CA whose key
-/// this function discards.
+/// Returns a TLS acceptor that rejects every client. The acceptor requires a client certificate
+/// from a newly generated CA. The CA's private key is discarded, so no such certificate can exist.
 pub fn reject_all_acceptor() -> Result<TlsAcceptor, RunError> {
     let mut authority = CertificateParams::new(Vec::new())?;
     authority.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

@@ -94,8 +94,8 @@ pub fn normalize_request<B>(
     Ok(request)
 }
 
-/// Removes the body from a HEAD response but keeps its length. The connection would otherwise send
-/// the body.
+/// Removes the body from the response to a HEAD request, but keeps its `Content-Length`. Without
+/// this, hyper would send the body over HTTP/2.
 #[must_use]
 pub fn strip_body(response: Response<Body>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
@@ -157,8 +157,9 @@ impl RequestExecutor {
         }
     }
 
-    /// Stores a request's abort handle and progress for the next call of `execute`. This relies on
-    /// hyper calling the service and then immediately the executor, for each request.
+    /// Stores a request's abort handle and progress tracker, so that `execute` can attach them to
+    /// the request's task. hyper calls `execute` immediately after it has passed a request to the
+    /// service, so the stored values always belong to the right request.
     #[must_use]
     pub fn prepare_request(&self, abort: Arc<ConnectionAbort>) -> ResponsePacer {
         let progress = Arc::<WriteProgress>::default();

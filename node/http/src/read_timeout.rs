@@ -113,8 +113,8 @@ pub struct ReadTimeout {
     activity: Arc<ConnectionActivity>,
     head_timeout: Duration,
     idle_timeout: Duration,
-    /// Whether bytes that arrive between requests always begin a request head. In HTTP/2, they may
-    /// belong to any frame.
+    /// Whether the connection uses HTTP/1.1. With HTTP/1.1, any bytes that arrive between requests
+    /// are the start of the next request. With HTTP/2, they may be a control frame such as a ping.
     is_http1: bool,
     version: Option<u64>,
     phase: HttpConnectionPhase,

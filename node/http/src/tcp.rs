@@ -66,8 +66,8 @@ enum TcpRegistration {
     Closed,
 }
 
-/// The number of reads on a socket that is not registered with tokio. At most two are allowed,
-/// because such reads do not count against tokio's cooperative scheduling budget.
+/// Counts the reads from a socket before it is registered with tokio. Such reads never make the
+/// task yield to other tasks, so at most two are allowed.
 #[derive(Clone, Copy)]
 enum UnregisteredReads {
     None,
@@ -139,10 +139,10 @@ impl AsyncRead for LazyTcpStream {
             }
 
             if !is_first {
-                // This is hyper's second read, which checks for a disconnect before the handler
-                // runs. The read would block, so the client is still connected. Return `Pending`
-                // and wake the task immediately, so that hyper can respond without the socket being
-                // registered.
+                // hyper reads a second time before it runs the handler, to check whether the client
+                // has disconnected. There is no data and no end of stream, so the client is still
+                // connected. Return `Pending`, but wake the task immediately. hyper then goes on to
+                // respond, and the socket never has to be registered with tokio.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }

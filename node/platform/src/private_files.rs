@@ -68,8 +68,8 @@ pub fn protect(path: &Path) -> Result<()> {
     ))
 }
 
-/// If this process runs as root, gives a file to the owner of its folder. That owner is the user
-/// that the node runs as.
+/// If this process runs as root, changes a file's owner to the owner of the file's folder. The node
+/// runs as the folder's owner, and could not otherwise open a file that root has created.
 pub fn give_to_owner_of_folder(path: &Path) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
@@ -87,8 +87,8 @@ pub fn make_folder_private(path: &Path) -> Result<bool> {
     }
 
     let is_own = folder.uid() == rustix::process::geteuid().as_raw() && folder.mode() & STICKY == 0;
-    // A folder with subfolders may be a home folder or the root. It then contains more than the
-    // node's files, and other users may need access.
+    // A folder with subfolders is left unchanged, because it may be a home folder or `/`. Such a
+    // folder contains more than the node's files, and other users may need access to it.
     let mut entries = std::fs::read_dir(path)?;
     let has_subfolders = entries.any(|entry| {
         entry.is_ok_and(|entry| {

@@ -1,9 +1,9 @@
 //! The admin lists that are collected from the memory of all nodes, such as the list of
 //! connections. This module defines their rows, and merges the nodes' rows into one page.
 //!
-//! Every row has a 16-byte key that is the same on all nodes, and pages are in descending order of
-//! keys. Each node sends its rows with the highest keys below the cursor. The page consists of the
-//! highest keys among all those rows.
+//! Every row has a 16-byte key, which is the same on all nodes. Rows are listed from the highest
+//! key to the lowest, and the cursor is the last key of the previous page. To build a page, each
+//! node sends its first rows after the cursor. Those rows are then merged and cut to the page size.
 //!
 //! A *pool* is the set of connected workers for one capability (a kind of work), and its *slots*
 //! are the tasks that those workers can run at once. A *channel* here is a pub/sub topic of the
@@ -28,7 +28,8 @@ pub fn derive_key(identity: &str) -> RowKey {
     std::array::from_fn(|index| hash[index])
 }
 
-/// Returns the `count` rows with the highest keys below the cursor, highest first.
+/// Returns one page of rows, sorted from the highest key to the lowest. The page has at most
+/// `count` rows, and only keys that are lower than the cursor `below`.
 #[must_use]
 pub fn highest_rows<T>(
     mut rows: Vec<(RowKey, T)>,
@@ -44,7 +45,7 @@ pub fn highest_rows<T>(
     rows
 }
 
-/// One node's part of a page.
+/// The rows that one node contributes to a page of an admin list.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub struct NodePage {
     /// The number of matching rows on all pages.
@@ -53,8 +54,9 @@ pub struct NodePage {
 }
 
 impl NodePage {
-    /// Merges the pages of several nodes, and combines rows that have the same key. `total` may be
-    /// too high, because a row on a later page is counted once for each node that has it.
+    /// Merges the pages of several nodes, and combines rows that have the same key. The merged
+    /// `total` may be too high. Duplicates are detected only within this page, so a row of another
+    /// page is counted once for each node that has the row.
     #[must_use]
     pub fn merge(pages: Vec<Self>) -> Self {
         let mut total: u64 = pages.iter().map(|page| page.total).sum();
@@ -117,7 +119,8 @@ pub struct WorkerPoolRow {
 impl WorkerPoolRow {
     const NAMES_MAX: usize = 20;
 
-    /// Adds a worker's name. A process with several sockets is listed once.
+    /// Adds a worker's name, unless the name is already listed. A worker process with several
+    /// sockets therefore appears only once.
     pub fn add_name(&mut self, name: &str) {
         if let Err(index) = self
             .names

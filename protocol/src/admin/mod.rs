@@ -363,7 +363,8 @@ pub struct ListFilter {
 }
 
 impl ListFilter {
-    /// Returns a filter that matches everything that the user, or the operator, may see.
+    /// Returns a filter that matches everything that `user` may see. Pass `None` for the operator,
+    /// who sees all rows.
     #[must_use]
     pub fn all(user: Option<UserId>) -> Self {
         Self {
@@ -419,8 +420,8 @@ impl ListFilter {
         })
     }
 
-    /// Returns the id that the search text denotes, if the text is a UUID or the public id of an
-    /// app key.
+    /// Parses the search text as an id. Returns `None` unless the text is a UUID or the public id
+    /// of an app key.
     #[must_use]
     pub fn searched_id(&self) -> Option<[u8; 16]> {
         let text = self.text.as_deref()?;

@@ -27,8 +27,8 @@ pub struct TaskPayment {
 }
 
 impl TaskPayment {
-    /// Returns `None` for a task that costs nothing. `amount` is the task's price or its spending
-    /// cap (`up_to`).
+    /// Builds the payment summary of a task. `amount` is the task's price or its spending cap
+    /// (`up_to`). Returns `None` if the task costs nothing.
     #[must_use]
     pub fn new(
         amount: Option<Amount>,

@@ -136,9 +136,9 @@ pub struct StoredCredential {
 }
 
 impl StoredCredential {
-    /// Returns the id to store as `issued_by` on a credential that is created with this credential.
-    /// For a session, this is the id of the key that created the session. Otherwise, it is this
-    /// credential's own id.
+    /// Returns the id to record as `issued_by` when the holder of this credential creates another
+    /// credential. This is normally this credential's own id. A session uses the id of the key that
+    /// created the session.
     #[must_use]
     pub fn issuer_id(&self) -> CredentialId {
         self.parent.unwrap_or(self.id)
@@ -328,8 +328,9 @@ pub struct Principal {
     pub scopes: Scopes,
     /// When the credential expires.
     pub expires_at: Option<Timestamp>,
-    /// How many credentials and agents the node had seen revoked when it authenticated this caller.
-    /// If the node's count is now higher, this caller may have been revoked too.
+    /// The value of the node's revocation counter when this caller was authenticated. The counter
+    /// increases whenever a credential or an agent is revoked. If it has increased since then, this
+    /// caller may no longer be valid.
     pub revocations_seen: u64,
     /// The caller's IP address, or `None` for a caller inside the node.
     pub address: Option<std::net::IpAddr>,
@@ -347,8 +348,8 @@ impl Principal {
         })
     }
 
-    /// Returns the user, unless the user is acting as one of their agents. In that case, only the
-    /// agent's rights apply.
+    /// Returns the calling user. Returns `None` if the user is acting as one of their agents,
+    /// because the request then has only that agent's rights.
     #[must_use]
     pub fn acting_user(&self) -> Option<UserId> {
         if self.agent.is_some() {

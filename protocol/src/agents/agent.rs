@@ -92,8 +92,9 @@ pub struct Agent {
     /// Who may submit work to the agent.
     pub takes_work_from: AgentAudience,
     pub handlers: Handlers,
-    /// The base price that the agent itself has set. This is present only if `base_price` is
-    /// higher, because one of the agent's handlers costs more.
+    /// The base price that the agent itself has set. If one of the agent's handlers costs more,
+    /// `base_price` is raised to that handler's price, and the original price is saved here.
+    /// Otherwise, this is `None`.
     pub own_base_price: Option<Amount>,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
@@ -115,7 +116,7 @@ impl Agent {
         reputation(self.tasks_completed, self.tasks_failed)
     }
 
-    /// Returns the price of capabilities that have no price of their own.
+    /// Returns the default price, which applies to every capability that has no specific price.
     #[must_use]
     pub fn default_price(&self) -> Amount {
         self.own_base_price.unwrap_or(self.base_price)
@@ -136,8 +137,8 @@ impl Agent {
         }
     }
 
-    /// Returns whether this agent is the agent `id`, or belongs to `owner`, who is that agent's
-    /// owner.
+    /// Returns whether this agent has the same owner as another agent. `id` and `owner` describe
+    /// the other agent. Also returns `true` if both are the same agent.
     #[must_use]
     pub fn shares_owner_with(&self, id: AgentId, owner: Option<UserId>) -> bool {
         self.id == id || self.owner.is_some() && self.owner == owner
@@ -439,7 +440,8 @@ pub fn merge_metadata(old: &Json, new: &Json, limits: &Limits) -> Result<Json, R
     Ok(merged)
 }
 
-/// Returns the metadata with a value set under one of the [`PROTECTED_KEYS`].
+/// Returns a copy of the metadata in which `key` is set to `value`. The server uses this for the
+/// reserved keys that agents may not set themselves (`PROTECTED_KEYS`).
 ///
 /// # Errors
 /// Fails if the value has an unsafe key such as `__proto__`, or makes the metadata too large.
@@ -456,7 +458,8 @@ pub(crate) fn set_protected(
     Ok(metadata)
 }
 
-/// Checks that the counterparty in `field` is another agent.
+/// Checks that the other party of a request is not the requesting agent itself. `field` is the
+/// request field that contains `other_id`, and is named in the error.
 ///
 /// # Errors
 /// Fails with `invalid_payload` if an agent tries to hire, pay, hand a task to or negotiate with

@@ -37,7 +37,7 @@ impl Serialize for AgentAudience {
     }
 }
 
-/// The audience of agents that register without one.
+/// The access list that an agent gets if its registration does not specify one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum DefaultAudience {
@@ -66,8 +66,8 @@ pub struct Viewer {
 }
 
 impl AgentAudience {
-    /// Returns whether `viewer` is in this audience of `agent`. Two agents without an owner do not
-    /// count as having the same owner.
+    /// Returns whether this access list admits `viewer`. The list belongs to `agent`, whose owner
+    /// is `owner`. Two agents without an owner do not count as having the same owner.
     #[must_use]
     pub fn includes(&self, agent: AgentId, owner: Option<UserId>, viewer: &Viewer) -> bool {
         let is_self = viewer.agent == Some(agent);

@@ -29,8 +29,9 @@ pub fn has(capabilities: &[String], required: &str) -> bool {
         .any(|capability| is_same(capability, required))
 }
 
-/// Works like [`has`] for a comma-separated list from a URL. A capability's name may itself contain
-/// a comma, so the entire text is also tried as one name.
+/// Returns whether `capabilities` contains every name in `required`, ignoring case. `required` is a
+/// comma-separated list from a URL. A name may itself contain a comma, so the entire text is also
+/// tried as one name.
 #[must_use]
 pub fn has_all(capabilities: &[String], required: &str) -> bool {
     let parts = || {

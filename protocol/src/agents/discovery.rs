@@ -133,7 +133,8 @@ impl DiscoveryQuery {
             && self.matches_attributes(&agent.capabilities, agent.reputation(), agent.base_price)
     }
 
-    /// Like [`Self::matches`], using a published agent's presence data.
+    /// Returns whether an agent matches this query, ignoring availability. Unlike `matches`, this
+    /// reads the agent's presence entry instead of its stored record.
     #[must_use]
     pub fn matches_presence(&self, facts: &PresenceAttributes) -> bool {
         self.matches_attributes(&facts.capabilities, facts.reputation, facts.base_price)

@@ -23,7 +23,8 @@ const FIELD: &str = "handlers";
 const TRIGGER_PREFIX: &str = "on:";
 pub const ON_VOTE: &str = "on:vote";
 pub const ON_OFFER: &str = "on:offer";
-/// This prefix is followed by the capability whose offers the handler answers.
+/// The prefix of a handler that answers price offers for one capability, as in
+/// `on:offer:translate`.
 const ON_OFFER_FOR: &str = "on:offer:";
 
 /// The terms on which a handler takes work.
@@ -57,7 +58,8 @@ pub fn canonical_name(name: &str) -> String {
     }
 }
 
-/// Returns the message type that a trigger handler covers, or `None` for any other handler.
+/// Returns the message type that the handler `name` receives, such as `ping` for `on:ping`. Returns
+/// `None` if the handler is not a message handler.
 fn message_type(name: &str) -> Option<&str> {
     if [ON_VOTE, ON_OFFER].contains(&name) || name.starts_with(ON_OFFER_FOR) {
         return None;
@@ -159,7 +161,7 @@ impl Handlers {
             .find(|name| message_type(name) == Some(kind))
     }
 
-    /// Returns the capability that has a price, if there is exactly one.
+    /// If exactly one of the agent's capabilities has a price, returns that capability.
     #[must_use]
     pub fn only_priced_capability(&self) -> Option<&str> {
         let mut priced = self.0.iter().filter(|(_, options)| options.price.is_some());
@@ -170,12 +172,12 @@ impl Handlers {
         Some(name.as_str())
     }
 
-    /// Returns the name of the handler for a price offer, and whether that handler is declared for
-    /// exactly the offer's capability.
+    /// Chooses the handler that answers a price offer. Returns the handler's name and a flag. The
+    /// flag is `true` if the handler was declared specifically for the offer's capability.
     ///
-    /// An offer that names no capability is treated as an offer for the agent's only priced
-    /// capability. If several capabilities have a price, no capability is assumed, because the
-    /// resulting agreement could pay for any of them.
+    /// An offer may name no capability. If the agent has exactly one capability with a price, the
+    /// offer is treated as an offer for that capability. If the agent has several, none is assumed,
+    /// because the resulting agreement could pay for any of them.
     ///
     /// If no handler matches, the offer goes to any offer handler. That handler can reject the
     /// offer, so that the buyer does not wait in vain.

@@ -22,8 +22,8 @@ pub struct InputSchema {
     pub schema: Json,
 }
 
-/// Checks the changes for an agent with these capabilities, and returns them by normalized
-/// capability.
+/// Validates changes to an agent's input schemas. `capabilities` are the agent's capabilities.
+/// Returns the changes, keyed by the normalized name of each capability.
 pub fn validate_changes(
     changes: &SchemaChanges,
     capabilities: &[String],

@@ -179,7 +179,8 @@ impl VersionTable {
         })
     }
 
-    /// Whether a version is past its sunset and outside the newest two major versions.
+    /// Whether a version may no longer be used. A version is blocked once its support has ended
+    /// (its sunset). The newest two major versions are never blocked.
     #[must_use]
     pub fn is_blocked(&self, version: ProtocolVersion, now: Timestamp) -> bool {
         let majors: BTreeSet<u16> = self
@@ -289,8 +290,8 @@ pub fn negotiate(
     };
 
     let version = match requested {
-        // A blocked version is reported before an incompatibility, because that error is more
-        // useful.
+        // A requested version may be both blocked and unsupported by one of the agents. Check first
+        // whether it is blocked, because that error is more useful.
         Some(requested) if table.is_blocked(requested, now) => {
             return Err(table.blocked_error(requested, now));
         }

@@ -17,7 +17,7 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
 
-/// The metadata key.
+/// The key under which the status is stored in an agent's metadata.
 const STATUS_KEY: &str = "status";
 /// The field that holds the update's time.
 const UPDATED_AT_FIELD: &str = "updated_at";
@@ -69,8 +69,8 @@ pub fn availability(metadata: &Json) -> Availability {
 /// and `null` removes a field.
 ///
 /// Returns `None` if the message is a resend (`is_repeat`) that has already been applied or
-/// superseded. A new update is always applied. If its time is not after that of the previous
-/// update, the time is moved forward, because the node's clock may be behind.
+/// superseded. A new update is always applied, even if this node's clock is behind. In that case,
+/// the update is given a time just after that of the previous update.
 ///
 /// # Errors
 /// Fails if the merged metadata is too large.

@@ -18,8 +18,9 @@ impl Backoff {
             .min(self.max_ms)
     }
 
-    /// Returns the delay scaled by a percentage from the range `percent`, which `random_byte`
-    /// selects. The jitter keeps clients that failed together from retrying together.
+    /// Returns the delay with random jitter, so that clients that failed together do not retry
+    /// together. For example, if `percent` is `50..=100`, the result is 50% to 100% of the normal
+    /// delay. `random_byte` selects the value within that range.
     #[must_use]
     pub fn jittered_ms(self, retries: u32, percent: RangeInclusive<u64>, random_byte: u8) -> u64 {
         let (min_percent, max_percent) = percent.into_inner();

@@ -43,8 +43,8 @@ fn is_valid(encoding: &'static Encoding, mut bytes: &[u8], is_complete: bool) ->
 /// Detects the encoding of a text. If `is_complete` is false, `bytes` is only the start of the text
 /// and may end in the middle of a character.
 ///
-/// Many programs declare ASCII or UTF-8 without looking at the content. A declaration of ASCII is
-/// therefore ignored, and so is any charset in which the bytes are invalid.
+/// Many programs declare ASCII or UTF-8 without looking at the content. A declared charset is
+/// therefore ignored if it is ASCII, or if the bytes are not valid in that charset.
 #[must_use]
 pub fn detect(bytes: &[u8], media_type: Option<&str>, is_complete: bool) -> &'static Encoding {
     if let Some((encoding, _)) = Encoding::for_bom(bytes) {

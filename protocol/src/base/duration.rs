@@ -102,9 +102,8 @@ pub fn parse_ms_or_seconds(text: &str) -> Result<i64, InvalidDuration> {
     }
 }
 
-/// Parses a duration as the commands of earlier releases did, which also accepted ambiguous texts.
-/// Schedules and rules that were stored by those releases contain durations that were parsed this
-/// way.
+/// Parses a duration with the lenient rules of earlier releases, which also accepted ambiguous
+/// texts. This is needed to read the durations in schedules and rules that those releases stored.
 #[must_use]
 pub fn parse_legacy_ms(text: &str) -> Option<i64> {
     let text = text.trim().to_lowercase();

@@ -157,8 +157,8 @@ pub struct Refusal {
     pub details: Vec<(Cow<'static, str>, crate::base::json::Json)>,
 }
 
-/// A message that starts with one of these verbs forms a sentence with the field's name, so it
-/// needs no colon.
+/// If an error message starts with one of these verbs, no colon is put between the field's name and
+/// the message. The two already form a sentence, such as "`name` must not be empty".
 const VERBS: [&str; 5] = ["must ", "is ", "has ", "cannot ", "needs "];
 
 /// Puts a field's name before a message. The name is in backticks, because a name such as `from`
@@ -173,7 +173,8 @@ pub fn with_field_name(field: &str, message: &str) -> String {
     format!("`{field}`{separator} {message}")
 }
 
-/// Returns the rest of a message that starts with the field's name, with or without backticks.
+/// If `message` starts with the field name `name`, returns the text after that name. The name may
+/// be in backticks.
 fn after_field_name<'a>(message: &'a str, name: &str) -> Option<&'a str> {
     let rest = match message.strip_prefix('`') {
         Some(quoted) => quoted.strip_prefix(name)?.strip_prefix('`'),

@@ -45,7 +45,8 @@ impl KeyState {
     }
 }
 
-/// A SHA-256 hash, either of a request or of a key together with its owner.
+/// A SHA-256 hash. It identifies either a request's content, or an idempotency key and the key's
+/// owner.
 pub type Hash = [u8; 32];
 
 /// Hashes the parts with length prefixes, so their boundaries are unambiguous.
@@ -59,8 +60,8 @@ pub fn hash(parts: &[&[u8]]) -> Hash {
     hash.finalize().into()
 }
 
-/// Returns a 64-bit hash, which is short enough to store in the record that a request creates or
-/// changes.
+/// Returns a 64-bit hash of the parts. It is small enough to be stored inside another record, where
+/// it identifies the request that created or changed that record.
 #[must_use]
 pub fn short_hash(parts: &[&[u8]]) -> u64 {
     u128::from_be_bytes(derive_id(parts)) as u64
@@ -91,8 +92,9 @@ pub struct StoredResponse {
 impl StoredResponse {
     /// Returns the state that the key has after this response.
     ///
-    /// A request that failed for lack of money or budget may run again. A user can add funds and
-    /// retry the task, and the task's handler then repeats the request with the same key.
+    /// Most 4xx responses are final, and are replayed for a retry. A failure for lack of money or
+    /// budget is an exception. A user can add funds and retry the task. The task's handler then
+    /// sends the same idempotency key again, and the request must run again.
     #[must_use]
     pub fn key_state(&self) -> KeyState {
         let codes = [ErrorCode::InsufficientBalance, ErrorCode::BudgetSpent];

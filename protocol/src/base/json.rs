@@ -35,8 +35,8 @@ impl Json {
         Self(Bytes::from_static(b"null"))
     }
 
-    /// Serializes a value. Returns `null` on failure (a map with non-string keys), which no type in
-    /// this workspace causes.
+    /// Serializes a value to JSON. Returns `null` if serialization fails. That happens only for a
+    /// map with non-string keys, and this workspace serializes no such map.
     #[must_use]
     pub fn from_value<T: Serialize + ?Sized>(value: &T) -> Self {
         serde_json::to_vec(value).map_or_else(|_| Self::null(), |text| Self(text.into()))
@@ -94,7 +94,8 @@ impl Json {
     }
 }
 
-/// Returns true if the text certainly contains nothing that [`Json::from_raw`] would replace.
+/// Returns `true` if the text has no backslash and no line break. `Json::from_raw` can then copy
+/// the text unchanged.
 fn is_normalized(text: &str) -> bool {
     memchr::memchr3(b'\\', b'\n', b'\r', text.as_bytes()).is_none()
 }
@@ -132,7 +133,8 @@ pub fn given<'de, T: Deserialize<'de>, D: Deserializer<'de>>(
     T::deserialize(deserializer).map(Some)
 }
 
-/// For `#[serde(skip_serializing_if = …)]`.
+/// Whether the value equals its type's default. Use this in `#[serde(skip_serializing_if = …)]` to
+/// omit such fields.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
@@ -254,7 +256,8 @@ pub(crate) fn replace_surrogates(bytes: &[u8]) -> String {
 /// validated.
 #[must_use]
 pub fn is_nested_deeper_than(text: &[u8], depth_max: usize) -> bool {
-    // Each level needs an opening bracket, so counting the brackets is enough for most messages.
+    // Text with at most `depth_max` opening brackets cannot be nested too deeply. This quick count
+    // avoids the full scan for most messages.
     if text.len() <= depth_max
         || memchr::memchr2_iter(b'{', b'[', text)
             .nth(depth_max)
@@ -388,8 +391,8 @@ fn parse_with_integer_rewrites<'a>(
     Ok(text)
 }
 
-/// Each integer that is written as a float costs another parse. These constants bound that work for
-/// one request.
+/// When a request writes an integer as a float, such as `5.0`, the number is rewritten and the
+/// whole request is parsed again. These constants limit how often that happens for one request.
 const REPARSE_BYTES_MAX: usize = 32 * 1024 * 1024;
 const REPARSES_MIN: usize = 8;
 const REPARSES_MAX: usize = 512;
@@ -438,8 +441,9 @@ fn refusal_from_serde_error(error: &serde_path_to_error::Error<serde_json::Error
         )
     } else if serde_message.starts_with("expected ") || serde_message.starts_with("duplicate field")
     {
-        // The error is a duplicate field, or a wrong type where a name was expected. Neither
-        // message repeats the input.
+        // These two kinds of serde message (a duplicate field, or a wrong type in place of a name)
+        // never quote the submitted value. They are therefore safe to return to the client
+        // unchanged.
         (ErrorCode::InvalidPayload, serde_message.to_owned())
     } else {
         (

@@ -33,7 +33,7 @@ fn tokens(mut text: &str) -> impl Iterator<Item = &str> {
 
 /// Decodes a string token. If the token is truncated, returns the part that can be decoded.
 fn unquoted(token: &str) -> Option<String> {
-    /// A surrogate pair, which is the longest escape.
+    /// The length of the longest JSON escape, which is a surrogate pair such as `\ud83d\ude00`.
     const ESCAPE_BYTES: usize = 12;
     let mut ends = (0..=token.strip_prefix('"')?.len() + 1)
         .rev()

@@ -40,7 +40,8 @@ pub fn parse_for_schema(schema: &Value, input: &str) -> Option<Value> {
         .find(|value| fits(schema, value))
 }
 
-/// Returns false only if the value certainly violates the schema.
+/// Checks a value against a JSON Schema. Only some keywords are supported, so `true` means that no
+/// violation was found. `false` means that the value is certainly invalid.
 #[must_use]
 pub fn fits(schema: &Value, value: &Value) -> bool {
     SchemaValidator {
@@ -74,7 +75,8 @@ fn has_type(value: &Value, name: &Value) -> bool {
     }
 }
 
-/// Checks the keywords that contain no further schema.
+/// Checks the value against the schema keywords that need no recursion, such as `type`, `enum` and
+/// the bounds of numbers.
 fn matches_simple_keywords(schema: &Value, value: &Value) -> bool {
     let number = value.as_f64();
     let is_same = |other: &Value| other == value || (number.is_some() && other.as_f64() == number);

@@ -134,9 +134,9 @@ const FOREIGN_ALIASES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// If a body uses another API's name for one of these fields, the request is rejected. Silently
-/// ignoring the field would change a cost, a permission or what is stored. Other unknown fields are
-/// ignored, because they may be meant for another system.
+/// Fields that affect a cost, a permission or what is stored. A request body is rejected if it
+/// contains another API's name for one of them, such as `price` for `base_price`. Other APIs' names
+/// for the remaining fields are ignored, because they may be meant for another system.
 const CRITICAL_FIELDS: &[&str] = &[
     "base_price",
     "dedup_key",
@@ -153,8 +153,9 @@ const CRITICAL_FIELDS: &[&str] = &[
     "visible_to",
 ];
 
-/// The pagination parameters of other APIs, in groups. The first element of each pair is the
-/// highest value that still means the first page, such as `page=1` or `offset=0`.
+/// The pagination parameters that other APIs use. Each entry is a pair of a value and a list of
+/// parameter names. For those parameters, anything above the value requests a later page. For
+/// example, the value is 1 for `page` and 0 for `offset`.
 const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
     (
         "1",
@@ -225,8 +226,9 @@ fn singular(normalized: &str) -> String {
     }
 }
 
-/// Like [`suggest_name`], but for a request body. In a body, a name from another API may be a field
-/// that is meant for another system. Aliases are therefore reported only for `CRITICAL_FIELDS`.
+/// Returns the known field that the client probably meant by `written` in a request body. Unlike
+/// `suggest_name`, this usually ignores the names that other APIs use, because such a field may be
+/// meant for another system. The exception is an alias of one of the `CRITICAL_FIELDS`.
 #[must_use]
 pub fn suggest_body_field<'a>(
     written: &str,

@@ -13,8 +13,8 @@ const ABBREVIATIONS: [([&str; 3], &str); 4] = [
     (["pst", "pdt", "pt"], "America/Los_Angeles"),
 ];
 
-/// Returns the name of the zone for an offset in whole hours, such as `gmt+2` or `-05:00`. In the
-/// tz database, the names of these zones have the opposite sign.
+/// Converts an offset in whole hours, such as `gmt+2` or `-05:00`, to the name of a time zone. The
+/// tz database reverses the sign in these names, so `gmt+2` becomes `Etc/GMT-2`.
 fn fixed_zone(typed: &str) -> Option<String> {
     let typed = typed.replace('_', "").replace(['−', '–'], "-");
     let offset = typed.trim_start_matches("gmt").trim_start_matches("utc");

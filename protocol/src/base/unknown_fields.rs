@@ -21,7 +21,8 @@ use super::spelling::{suggest_body_field, suggest_name};
 const REPORTED_NAMES_MAX: usize = 20;
 const REPORTED_NAME_CHARS_MAX: usize = 80;
 
-/// Interchangeable fields that are not serde aliases of each other.
+/// Pairs of fields that a request can use in place of each other. They are listed here because they
+/// are separate struct fields, so serde does not know them as aliases.
 const INTERCHANGEABLE_FIELDS: &[(&str, &str)] = &[
     ("output", "result"),
     ("reason", "message"),
@@ -77,8 +78,9 @@ impl RequestType {
     }
 }
 
-/// A deserializer that pretends to contain a single value at `path`, and records the field names of
-/// the struct that is requested there.
+/// A fake deserializer that discovers a struct's field names. It leads a type's `Deserialize`
+/// implementation along `path`. When the implementation asks for the struct at the end of the path,
+/// the probe saves the struct's field names in `found`.
 #[derive(Clone, Copy)]
 struct FieldProbe<'a> {
     path: &'a [PathSegment],
@@ -198,8 +200,8 @@ fn collect_ignored_fields(
     };
     let sent: RawObject<'_> = serde_json::from_str(text).unwrap_or_default();
 
-    // The known fields that the client has already sent under an alias. An unknown name is not
-    // treated as a misspelling of these fields.
+    // Collects the known fields that the client has sent under an alias. These fields are already
+    // present, so they are never suggested as the correction for an unknown name.
     let mut aliased_fields: Vec<&str> = Vec::new();
     for (name, value) in &sent {
         if known_fields.contains(&name.as_str()) {

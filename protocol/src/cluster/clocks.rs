@@ -2,8 +2,8 @@
 //!
 //! Several nodes evaluate the same deadlines, leases and expiries, and ids sort by time. The nodes
 //! therefore need a common time that a single wrong clock cannot move. Every two seconds, each node
-//! records its offset from the database's clock. A node corrects its own time if it differs from
-//! the median by more than `TOLERATED_SKEW_MS` and at most `CORRECTED_SKEW_MS_MAX`.
+//! records its offset from the database's clock. Each node then corrects its own time to match the
+//! median. Very small and very large differences are not corrected (see the constants below).
 //!
 //! The database's clock is only a reference point. It is not used as the common time, because it
 //! can be wrong too, and it changes with a failover.
@@ -37,8 +37,8 @@ impl ClockOffsets {
         Some(all.get(all.len().saturating_sub(1) / 2)? - self.ahead_ms)
     }
 
-    /// Returns the correction to add to this node's clock, given the correction that is currently
-    /// applied.
+    /// Returns the milliseconds to add to this node's clock so that it matches the cluster's common
+    /// time. `current_ms` is the correction that has been used until now.
     #[must_use]
     pub fn correction(&self, current_ms: i64) -> i64 {
         let Some(target_ms) = self.skew_ms() else {

@@ -16,18 +16,18 @@ pub enum Feature {
     /// Stored files. An older node would return file references where clients expect inline files,
     /// and would delete tasks without deleting their files.
     Files,
-    /// Events that are stored once for a task and all its retries. An older node would not find the
-    /// events of the original task.
+    /// Sharing events between a task and its retries. The events are stored only once, so an older
+    /// node that runs a retry would not find them.
     RetryChains,
-    /// Streams that are owned by the node that stored their task. An older node would choose a
-    /// different owner.
+    /// The rule that a task's stream is owned by the node that stored the task. An older node would
+    /// choose a different owner.
     CreatedStreams,
     /// Idempotency keys for transfers and votes, and the ability of one agent to close a payment
     /// channel alone. An older node would drop this data when it rewrites a stored channel or vote.
     DealKeys,
-    /// The `@paid` meter (the counter that sums the prices of tasks), tasks that are paid under
-    /// a negotiated agreement, and child tasks that are created by a handoff (one agent's offer of
-    /// a task to another agent). An older node would ignore their options.
+    /// This group has three features: the `@paid` meter (which sums the prices of tasks), payment
+    /// under a negotiated agreement, and child tasks that are handed off to another agent. An older
+    /// node would ignore the task options for these features.
     PaidWork,
     /// This group has four features:
     ///

@@ -52,7 +52,7 @@ pub struct NodeFrameHeader {
     /// (see [`super::session`]).
     #[serde(default)]
     pub epoch: u64,
-    /// The receiver's epoch as the sender knows it, or 0.
+    /// The last session epoch that the sender has seen from the receiver, or 0 if it has seen none.
     #[serde(default)]
     pub peer_epoch: u64,
     /// The frame's number in the session, counted from 1. A frame without messages has the
@@ -71,11 +71,13 @@ pub struct NodeFrameHeader {
     /// The sender's monotonic clock, in microseconds, or 0.
     #[serde(default)]
     pub sent_us: u64,
-    /// Echoes the `sent_us` of the latest frame that came from the receiver, or is 0. The receiver
-    /// uses the echo to measure the round-trip time.
+    /// A copy of `sent_us` from the last frame that travelled in the opposite direction, or 0 if
+    /// there was none. The node that gets its timestamp back uses it to measure the round-trip
+    /// time.
     #[serde(default)]
     pub echo_us: u64,
-    /// The time between receiving the echoed value and sending it back.
+    /// How long the sender waited before it returned the timestamp in `echo_us`, in microseconds.
+    /// This wait is not part of the round-trip time.
     #[serde(default)]
     #[serde(rename = "held_us")]
     pub echo_delay_us: u64,
@@ -89,9 +91,9 @@ pub struct NodeFrameHeader {
     /// When the sender last received a frame from each of its peers. Not every frame includes this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sightings: Option<Vec<Sighting>>,
-    /// The id of the direct connection on which the sender currently gets frames from the receiver,
-    /// or 0 if there is none. This tells the receiver whether its direct connection works. If it
-    /// does not, the receiver sends its frames by another route.
+    /// Tells the receiver whether its direct connection to the sender works. The value is the id of
+    /// the connection on which the receiver's frames currently arrive, or 0 if there is none. If
+    /// the connection does not work, the receiver sends its frames by another route.
     #[serde(default)]
     #[serde(rename = "hears")]
     pub receiving_connection: u64,

@@ -39,8 +39,9 @@ struct LocalSubscription {
     subscribers: usize,
     /// Peers that have not acknowledged the subscription.
     unconfirmed: HashSet<NodeKey>,
-    /// The last token that was issued before this subscription began. An acknowledgement with this
-    /// token or a lower one is for an earlier subscription to the topic, and is ignored.
+    /// The value of `last_token` just before this subscription began. Acknowledgements with a token
+    /// up to this value are ignored, because they belong to an earlier subscription to the same
+    /// topic.
     stale_token: u64,
 }
 
@@ -52,8 +53,9 @@ struct PeerSubscriptions {
     /// The announcements that this peer has not acknowledged yet, as lists of topics by token.
     unacknowledged: BTreeMap<u64, Vec<SmolStr>>,
     is_suspect: bool,
-    /// Whether the peer has reported that it supports the wildcard. This is cleared when the peer
-    /// may have missed messages. Older versions treat the wildcard as a plain topic.
+    /// Whether the peer has reported that it supports the wildcard `agent:*`, which subscribes to
+    /// all agents' topics. Older releases treat the wildcard as a plain topic. The flag is cleared
+    /// when the peer may have missed messages.
     knows_wildcard: bool,
 }
 
@@ -142,8 +144,8 @@ impl ClusterSubscriptions {
         (outgoing, true)
     }
 
-    /// Announces to all peers which of these topics have local subscribers, without requesting an
-    /// acknowledgement.
+    /// Tells all peers whether this node is now subscribed to each of these topics. The peers are
+    /// not asked to acknowledge this update.
     fn announce_without_ack(&self, topics: &[SmolStr]) -> Announcements {
         let (wanted, unwanted) = topics
             .iter()
@@ -203,7 +205,9 @@ impl ClusterSubscriptions {
         messages
     }
 
-    /// Removes a peer. Returns the topics that were waiting only for this peer's acknowledgement.
+    /// Removes a peer, and stops waiting for its acknowledgements. Returns the topics whose
+    /// subscription is complete as a result, because all other peers have already acknowledged
+    /// them.
     pub fn remove_peer(&mut self, peer_key: &NodeKey) -> Vec<SmolStr> {
         let Some(peer) = self.peers.remove(peer_key) else {
             return Vec::new();

@@ -17,9 +17,10 @@ use super::reachability::{LastContact, Reachability, Sighting, fit_in_header};
 use super::{ClusterMember, ClusterMembers};
 use crate::base::node_key::NodeKey;
 
-/// A process is rejected if a node with the same name and a later start time is known. The
-/// rejection ends once that node is down and has been silent for this long. The machine's clock is
-/// then assumed to have been set back.
+/// How long an older process is barred from the cluster. If two processes have the same node name,
+/// the one with the earlier start time is rejected. It is admitted once the other process is down
+/// and has been silent for this long. In that case, it is probably a restart on a machine whose
+/// clock was set back.
 const OLDER_INCARNATION_REJECTED_MS: u64 = 60_000;
 
 /// Failure detection timeouts, in milliseconds.
@@ -111,12 +112,14 @@ pub struct PeerRecord {
 /// early. A paused or partitioned process does not refuse connections, so it gets the normal
 /// timeout.
 const REFUSED_DOWN_AFTER_MS: u64 = 1_500;
-/// If heartbeats are infrequent, [`REFUSED_DOWN_AFTER_MS`] is extended to one heartbeat interval
-/// plus this margin.
+/// How late a heartbeat may be. A node that refuses connections is always allowed one heartbeat
+/// interval plus this margin before it counts as down, even if that is longer than
+/// `REFUSED_DOWN_AFTER_MS`.
 const HEARTBEAT_LATE_MS: u64 = 500;
 
 impl PeerRecord {
-    /// Whether the peer is up, suspect or not.
+    /// Whether the peer counts as up. A peer that has only missed a few heartbeats (`Suspect`)
+    /// still counts.
     #[must_use]
     pub fn is_up(&self) -> bool {
         matches!(self.liveness, Liveness::Up | Liveness::Suspect)
@@ -357,8 +360,9 @@ impl ClusterMembership {
         }
     }
 
-    /// Records that the transport cannot reach this process. The process may only be reconnecting,
-    /// so this counts as a refused connection only if it lasts from one heartbeat to the next.
+    /// Records that the transport cannot reach a peer. The peer may only be reconnecting, so one
+    /// failure has no effect. If the peer stays unreachable for a whole heartbeat interval, it is
+    /// treated as refusing connections, and is soon declared down.
     pub fn record_unreachable(&mut self, key: &NodeKey, now_ms: u64) {
         let heartbeat_ms = self.timing.heartbeat_ms;
         if let Some(peer) = self

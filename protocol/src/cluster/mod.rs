@@ -60,9 +60,10 @@ pub struct ClusterMember {
 pub struct ClusterMembers {
     /// The live nodes including this one, sorted by name.
     pub nodes: Vec<ClusterMember>,
-    /// Whether this node expects peers but receives frames from none of them. An isolated node does
-    /// not become the owner of any more streams or hosted agents, because the other nodes may
-    /// consider it dead and have taken over its work.
+    /// Whether this node is cut off from the cluster, which means that it expects other nodes but
+    /// receives frames from none of them. The other nodes may consider it dead and have taken over
+    /// its work. An isolated node therefore does not become the owner of any more streams or hosted
+    /// agents.
     pub isolated: bool,
 }
 
@@ -119,7 +120,8 @@ pub struct MailboxUpdates {
 /// A change to the set of topics that the sending node subscribes to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SubscriptionUpdate {
-    /// Unless this is 0, the receiver must echo it in a [`NodeMessage::InterestAck`].
+    /// Identifies this update, so that the receiver can acknowledge it with an `InterestAck`. The
+    /// value 0 means that no acknowledgement is needed.
     pub token: u64,
     /// Whether this replaces all of the sender's earlier subscriptions.
     #[serde(rename = "whole")]

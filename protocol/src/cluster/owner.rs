@@ -16,16 +16,17 @@ use crate::base::ids::TaskId;
 use crate::base::node_key::NodeKey;
 use crate::hosted::names::InstanceKey;
 
-/// Returns the owner of a task's stream. Nodes that are not shutting down are preferred. Among
-/// those nodes, the ones that every other node can reach are preferred.
+/// Returns the node that owns a task's stream. Nodes that are shutting down are chosen only as a
+/// last resort. A node that every other node can reach is preferred over one that some cannot.
 #[must_use]
 pub fn owner_of(task_id: TaskId, nodes: &[ClusterMember]) -> Option<&NodeKey> {
     highest_scoring_node(task_id.as_bytes(), nodes)
 }
 
-/// Like [`owner_of`], but prefers the node that the stream's worker is connected to.
-/// `producer_node` is the [`NodeKey`] of the worker's node, as text. The worker's node is the owner
-/// for as long as it is among the preferred nodes.
+/// Returns the node that owns a task's stream, preferring the node that the task's worker is
+/// connected to. `producer_node` is the `NodeKey` of the worker's node, as text. If that node is
+/// not among the `candidates`, for example because it is shutting down, the result is the same as
+/// that of `owner_of`.
 #[must_use]
 pub fn owner_with_producer<'a>(
     task_id: TaskId,
@@ -38,7 +39,7 @@ pub fn owner_with_producer<'a>(
     producer.or_else(|| owner_of(task_id, nodes))
 }
 
-/// Like [`owner_of`] for a hosted agent.
+/// Returns the node that runs a hosted agent. The node is chosen in the same way as in `owner_of`.
 #[must_use]
 pub fn owner_of_agent<'a>(agent: &InstanceKey, nodes: &'a [ClusterMember]) -> Option<&'a NodeKey> {
     highest_scoring_node(agent.to_string().as_bytes(), nodes)
@@ -48,8 +49,9 @@ fn highest_scoring_node<'a>(item_key: &[u8], nodes: &'a [ClusterMember]) -> Opti
     candidates(nodes).max_by_key(|key| (score(&key.name, item_key), &key.name))
 }
 
-/// Returns the nodes that can be owners, which are the nodes with the highest rank. A node ranks
-/// higher if it is not shutting down, and then if all other nodes reach it.
+/// Returns the nodes that are best suited to be owners. Nodes that are not shutting down rank
+/// first. Among equal nodes, those that all other nodes can reach rank first. Only the nodes with
+/// the best rank are returned.
 fn candidates(nodes: &[ClusterMember]) -> impl Iterator<Item = &NodeKey> {
     let rank = |member: &ClusterMember| (!member.draining, member.is_reached_by_all);
     let best_rank = nodes.iter().map(rank).max();

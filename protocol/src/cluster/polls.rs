@@ -16,7 +16,7 @@ pub struct ForwardedPoll {
     pub message: PollPeerMessage,
 }
 
-/// See [`ForwardedPoll`].
+/// The content of a message between two nodes about a forwarded long-poll request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PollPeerMessage {
     /// A forwarded request, sent to the session's node.

@@ -41,8 +41,9 @@ use crate::base::json::{Json, as_bytes};
 use crate::base::node_key::NodeKey;
 use crate::limits::Limits;
 
-/// A presence message between nodes. In a request, a version refers to the receiver's entries. In
-/// all other messages, it refers to the sender's entries.
+/// A message that replicates presence entries between nodes. Each node numbers the versions of its
+/// own entries. The requests (`RequestChanges` and `RequestSnapshot`) contain a version of the
+/// receiving node. All other messages contain a version of the sending node.
 ///
 /// The names in `#[serde(rename)]` are older than the names in the code, and cannot change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -76,7 +77,8 @@ pub enum PresenceMessage {
     RequestSnapshot {
         /// The snapshot must have this version or a later one.
         version: u64,
-        /// The entry offset to resume at, if the version matches.
+        /// The index of the entry at which to resume an interrupted transfer. It is used only if
+        /// the receiver's snapshot has exactly `version`.
         at: u64,
     },
     /// Part of a snapshot.
@@ -95,8 +97,9 @@ pub enum PresenceMessage {
     /// An event for the clients that watch a presence key.
     #[serde(rename = "Tell")]
     WatcherEvent(WatcherEvent),
-    /// Wraps another encoded message, which is about the entries of realtime channels. Those
-    /// entries are replicated separately, and only to nodes that watch the channel.
+    /// Wraps a presence message about the members of realtime channels. Those members are
+    /// replicated separately from other presence entries, and only to the nodes that watch the
+    /// channel.
     Channels(EncodedBatch),
 }
 
@@ -177,8 +180,8 @@ pub struct ReplicationLimits {
     pub piece_bytes_max: usize,
     /// The maximum number of batches or pieces in the response to one request.
     pub response_pieces_max: usize,
-    /// The maximum size of one peer's events that are buffered until the changes before them
-    /// arrive.
+    /// The maximum total size of the buffered events from one peer. An event is buffered if it
+    /// arrives before the presence changes that precede it.
     pub buffered_events_bytes_max: usize,
     /// The maximum length of a topic or a key.
     pub name_bytes_max: usize,
@@ -212,8 +215,8 @@ impl From<&Limits> for ReplicationLimits {
 pub struct ReplicationEffects {
     /// The messages to send, in this order.
     pub messages: Vec<(NodeKey, PresenceMessage)>,
-    /// Changes to remote entries, in order. Their track ids, which identify connections, are valid
-    /// only in this process.
+    /// The changes to other nodes' entries, in order. The track ids in them are meaningful only in
+    /// this process.
     pub changes: Vec<EntryChange>,
     /// Events for local watchers, to deliver after the changes.
     pub events: Vec<WatcherEvent>,
@@ -227,13 +230,14 @@ pub struct ReplicationCounters {
     pub change_requests: u64,
     /// Requests sent for a snapshot.
     pub snapshot_requests: u64,
-    /// How often a replica had the writer's version but different entries.
+    /// How often a replica was found to be wrong. Its version matched the peer's version, but its
+    /// entries did not.
     pub diverged: u64,
     /// Peer entries rejected by the count or size limit.
     pub entries_refused: u64,
     /// Invalid messages from peers.
     pub malformed: u64,
-    /// Peer events that could not be buffered until the preceding change arrived.
+    /// Events from peers that were dropped because they arrived early and the buffer was full.
     pub events_dropped: u64,
     /// Local entries too large to replicate.
     pub too_large: u64,
@@ -316,12 +320,12 @@ impl PresenceReplicator {
     /// Returns how many entries a topic has in the whole cluster. `known_track_ids` are the ids of
     /// the topic's entries that this node has, whether local or replicated.
     pub fn count(&self, topic: &SmolStr, known_track_ids: impl Iterator<Item = TrackId>) -> usize {
-        // This node may not have all of a peer's entries, so a count that the peer has reported
-        // takes precedence. Only the entries of the remaining nodes are counted individually.
+        // This node may have only some of a peer's entries. If a peer has reported its own count
+        // for the topic, that count is used. For all other nodes, the entries in `known_track_ids`
+        // are counted.
         //
-        // A track id identifies one entry. It combines the peer's origin (a number that identifies
-        // the peer in this process) with the peer's own number for the entry. The map's keys are
-        // track ids whose entry number is 0, so each key identifies a peer.
+        // The map is keyed by peer. A track id consists of a peer's number (its origin) and an
+        // entry number. The track id with entry number 0 serves as the peer's key.
         let mut reported_counts: BTreeMap<TrackId, usize> = BTreeMap::new();
         for peer in self.peers.values() {
             if let Some(count) = channels::reported_count(peer, topic) {
@@ -337,7 +341,8 @@ impl PresenceReplicator {
             .fold(unreported_count, usize::saturating_add)
     }
 
-    /// Queues an event for a key's remote watchers, ordered after all changes so far.
+    /// Queues an event for the clients on other nodes that watch `key`. The event is delivered
+    /// after all presence changes that were made before this call.
     pub fn queue_event(&mut self, topic: &SmolStr, key: &SmolStr, event: &str, payload: &Json) {
         if !self.peers.is_empty() {
             let topic = topic.clone();
@@ -538,8 +543,8 @@ impl PresenceReplicator {
     }
 }
 
-/// Responds to a peer's request from the local entries, or applies the peer's changes to its
-/// replica.
+/// Handles a presence message from a peer. A request is answered from this node's own entries. Any
+/// other message is applied to this node's copy of the peer's entries.
 fn handle_message(
     message: PresenceMessage,
     local: &mut LocalEntries,

@@ -19,17 +19,18 @@ use crate::base::node_key::NodeKey;
 /// A safety margin, in heartbeats. Two nodes detect the same failure at slightly different times,
 /// and the margin is longer than that difference. It is used in two checks:
 ///
-/// * A node that this node no longer hears from counts as alive only if a peer has seen it at least
-///   this much more recently.
-/// * A connection counts as broken only after a node has been missing from a report for this long.
+/// * When this node has lost a peer, another node's report can show that the peer is still alive.
+///   The report must be newer than this node's last contact by at least the margin.
+/// * A connection between two nodes counts as broken only after one has been missing from the
+///   other's reports for the whole margin.
 const MARGIN_HEARTBEATS: u64 = 2;
 /// For how many heartbeats a node's last report stays valid.
 const REPORT_VALID_HEARTBEATS: u64 = 5;
 /// The maximum size of a report. A larger report is not sent.
 pub const SIGHTINGS_BYTES_MAX: usize = 1_024;
 
-/// A node that the sender receives frames from: its name, its incarnation, and the milliseconds
-/// since its last frame.
+/// One line of a node's report on which peers it hears from. The fields are the peer's name, the
+/// peer's start time (incarnation), and the milliseconds since the peer's last frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sighting(pub SmolStr, pub u64, pub u64);
 
@@ -66,8 +67,8 @@ struct PeerReport {
     received_at_ms: u64,
     /// When the reporting node last saw each node.
     last_seen_ms: BTreeMap<NodeKey, u64>,
-    /// The nodes that are up but missing from the report, each with the time since which it has
-    /// been missing.
+    /// The nodes that this node considers up, but that the reporting node does not hear from. The
+    /// value is the time at which each node first went missing from the reports.
     missing_since_ms: BTreeMap<NodeKey, u64>,
 }
 
@@ -128,8 +129,9 @@ impl Reachability {
     /// (`me`) and `live_nodes`. `silent_nodes` lists the nodes that this node has declared down
     /// after a timeout.
     ///
-    /// A candidate is excluded if it has lost its connection to another candidate, or if it cannot
-    /// reach a silent node that some peer still hears from.
+    /// A candidate is excluded in two cases. The first is that it has lost its connection to
+    /// another candidate. The second is that it cannot reach one of the `silent_nodes`, although
+    /// some other peer still can.
     #[must_use]
     pub fn nodes_reached_by_all(
         &self,
@@ -171,8 +173,9 @@ impl Reachability {
             let since_ms = self
                 .current_report(reporter, now_ms)
                 .and_then(|report| report.missing_since_ms.get(node.key));
-            // If this node received a frame from the missing node after the reporter lost it, the
-            // missing node is alive and only the connection is broken.
+            // The reporter stopped hearing from `node` at `since_ms`. If this node has heard from
+            // `node` after that time, `node` has not crashed. Only the connection between those two
+            // is broken.
             since_ms.is_some_and(|since_ms| {
                 now_ms >= since_ms + margin_ms && node.last_seen_ms > *since_ms
             })
@@ -198,9 +201,9 @@ impl Reachability {
             }
         }
 
-        // `alive_elsewhere` lists the nodes that this node cannot reach, although a peer can. If
-        // there is such a node, this node is not reached by all. The same is true of every peer
-        // that has not seen that node recently.
+        // `alive_elsewhere` lists the nodes that this node cannot reach, although a peer can. Those
+        // nodes are alive, so a node counts as reached by all only if it has recently heard from
+        // each of them. This node itself therefore does not qualify unless the list is empty.
         let is_reached_by_all = |node: LastContact<'_>| {
             !cut_off.contains(node.key)
                 && alive_elsewhere

@@ -11,9 +11,10 @@
 //! side sees the higher epoch, it resets too. Every frame carries both epochs, and is accepted only
 //! if both are current. A frame from before a reset is therefore never accepted after the reset.
 //!
-//! No frame number repeats within a pair of epochs, because numbering restarts at 1 exactly when
-//! the pair changes, and epochs only increase. The epoch given to [`ReliableSession::new`] must
-//! therefore exceed every epoch that this process has used with that peer.
+//! Frame numbers restart at 1 only when one of the two epochs changes, and epochs only increase. A
+//! frame is therefore uniquely identified by its number and both epochs. To preserve this, the
+//! epoch given to [`ReliableSession::new`] must be higher than every epoch that this process has
+//! used with that peer.
 
 use std::collections::VecDeque;
 
@@ -28,8 +29,8 @@ const FRAMES_IN_FLIGHT_MAX: usize = 8;
 /// After receiving this many frames, a node sends an acknowledgement at once instead of adding it
 /// to its next frame.
 const ACK_AFTER_FRAMES: u64 = FRAMES_IN_FLIGHT_MAX as u64 / 2;
-/// An acknowledgement is also sent at once when the unacknowledged bytes reach the window size
-/// divided by this number.
+/// A node also acknowledges at once when the received but unacknowledged bytes reach
+/// `window_bytes_max / ACK_WINDOW_DIVISOR`.
 const ACK_WINDOW_DIVISOR: usize = 4;
 /// The retransmission timeout on a lossy transport.
 const RETRY: Backoff = Backoff {
@@ -151,7 +152,8 @@ pub struct ReliableSession {
 }
 
 impl ReliableSession {
-    /// `epoch` must exceed any used before with this peer.
+    /// Creates a session with a peer. `epoch` must be higher than every epoch that this process has
+    /// used with that peer.
     #[must_use]
     pub fn new(epoch: u64, limits: SessionLimits) -> Self {
         Self {
@@ -238,7 +240,8 @@ impl ReliableSession {
         Some(self.outgoing(peer_epoch, number, items))
     }
 
-    /// Records that the transport did not accept the last frame, so that it is returned again.
+    /// Records that the transport did not accept the frame from the last `poll`. The next `poll`
+    /// returns the same frame again.
     pub fn mark_unsent(&mut self) {
         self.handed_to_transport = self.handed_to_transport.saturating_sub(1);
     }
@@ -269,7 +272,8 @@ impl ReliableSession {
         self.must_reply || self.last_received > self.last_acknowledged
     }
 
-    /// Handles a frame from the peer's process addressed to this one.
+    /// Handles a frame from the peer. The caller must have checked that the frame is addressed to
+    /// this process.
     pub fn receive(&mut self, frame: NodeFrame) -> ReceivedMessages {
         let NodeFrameHeader {
             epoch,

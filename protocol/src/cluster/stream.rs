@@ -27,14 +27,17 @@ use crate::tasks::record::{TaskOutcome, TaskStatus};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StreamMessage {
     pub task: TaskId,
-    /// Which of the follower's attempts to follow the stream this message belongs to.
+    /// The follower numbers its attempts to follow the stream, and this is the number of the
+    /// attempt that the message belongs to. It lets the follower recognise late messages from an
+    /// earlier attempt.
     #[serde(rename = "follow")]
     pub follow_attempt: u64,
     #[serde(rename = "what")]
     pub message: StreamPeerMessage,
 }
 
-/// See [`StreamMessage`].
+/// The content of a message about a task's stream. The *owner* is the node that writes the stream.
+/// A *follower* is another node that has readers or writers of the stream.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum StreamPeerMessage {
     /// To the owner: starts following.
@@ -58,14 +61,16 @@ pub enum StreamPeerMessage {
         again: bool,
         request: StreamRequest,
     },
-    /// To a follower: the stream's current position. Chunks follow.
+    /// To a follower: confirms a `Follow` request, and reports the stream's current position. The
+    /// chunks are sent in later messages.
     Following {
         /// The owner's epoch.
         epoch: u64,
         /// The oldest sequence number that is still available.
         first_seq: u64,
-        /// The owner sends the chunks after this sequence number. It is later than requested if the
-        /// chunks in between are only in the store.
+        /// The owner sends the chunks after this sequence number. This is normally the position
+        /// that the follower requested. It is higher if the owner no longer has the earlier chunks
+        /// in memory. Those chunks are then only in the store.
         from: u64,
         /// The sequence number of the newest chunk. The follower is behind until that chunk
         /// arrives. Older versions omit this field.
@@ -162,7 +167,8 @@ impl From<WireChunk> for Chunk {
 pub struct WireNewChunk {
     #[serde(rename = "c")]
     pub content: String,
-    /// The halves of UTF-16 surrogate pairs that were split at the start or end of the chunk.
+    /// A chunk boundary can split a UTF-16 surrogate pair. This field contains any such half at the
+    /// start or end of the chunk.
     #[serde(
         rename = "h",
         default,

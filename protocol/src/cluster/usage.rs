@@ -30,8 +30,8 @@ use crate::base::ids::{AgentId, CredentialId};
 use crate::base::node_key::NodeKey;
 use crate::limits::rate_limiter::Rate;
 
-/// Small usage is not reported. With the value 8, the unreported usage of all nodes together is at
-/// most one eighth of a limit.
+/// Controls how small a node's usage must be to go unreported. With the value 8, all nodes together
+/// leave at most one eighth of a limit unreported.
 const UNREPORTED_DIVISOR: usize = 8;
 pub const KEYS_PER_REPORT_MAX: usize = 20_000;
 /// The maximum number of keys that a node reports, and that a peer stores for that node.
@@ -65,7 +65,8 @@ impl NodeUsageReport {
     }
 }
 
-/// Returns the smallest usage that a node reports for a limit of this size.
+/// Returns the usage at which a node starts to report a key to the other nodes. `limit` is the
+/// cluster-wide limit, and `nodes` is the number of nodes.
 #[must_use]
 pub fn report_threshold(limit: usize, nodes: usize) -> usize {
     (limit / (UNREPORTED_DIVISOR * nodes.max(1))).max(1)
@@ -90,8 +91,9 @@ impl<K> Default for ReportedCounts<K> {
 }
 
 impl<K: Copy + Eq + Hash> ReportedCounts<K> {
-    /// Returns the counts that changed since the last report, with 0 for keys that are no longer
-    /// reported. Returns all counts if `is_snapshot` is true.
+    /// Returns the counts to send in the next report. If `is_snapshot` is true, these are all
+    /// counts. Otherwise, they are only the counts that changed since the last report. A key that
+    /// has disappeared is then sent with the count 0.
     pub fn changes(
         &mut self,
         counts: impl Iterator<Item = (K, u32)>,

@@ -15,9 +15,9 @@ use crate::tasks::record::trigger::Trigger;
 use crate::tasks::record::{Task, TaskStatus, error_reason};
 use crate::tasks::triggered::TriggeredTask;
 
-/// A handler's error is truncated to this length. The setting `limits.message_reason_chars_max`
-/// does not apply here. It applies only to reasons in requests, which the server rejects if they
-/// are too long.
+/// The maximum length of a handler's error when it is used as the reason for rejecting a message.
+/// Longer errors are truncated. This is separate from `limits.message_reason_chars_max`, which
+/// limits the reasons that clients send in requests.
 const REASON_CHARS_MAX: usize = 500;
 
 /// Builds the task that handles a message, if the recipient has a handler for the message's type.
@@ -44,8 +44,9 @@ pub fn task_for_message(
     Some(task.build(TaskId::from_bytes(*message.id.as_bytes()), now))
 }
 
-/// Returns whether a handler's task acknowledges or rejects its message. Returns `None` if the task
-/// has no message, is still open, or ended after the message expired.
+/// Converts the outcome of a message handler's task into a verdict on the message: acknowledged or
+/// rejected. Returns `None` if no message triggered the task, if the task is still open, or if it
+/// ended after the message expired.
 #[must_use]
 pub fn verdict_from_task(task: &Task) -> Option<(MessageId, MessageVerdict)> {
     let record = task.queue.as_ref()?;

@@ -149,8 +149,9 @@ impl Handoff {
         }))
     }
 
-    /// Accepts a new handoff on behalf of a task handler that accepts handoffs automatically. That
-    /// handler never sees the message, so the sender's context is copied into the task's metadata.
+    /// Accepts a new handoff automatically, because the recipient's handler was declared with
+    /// `handoffs`. The handler receives only the task and not the message. The sender's context is
+    /// therefore copied into the task's metadata.
     pub fn accept_for_handler(&mut self, task: &mut Task, limits: &Limits) {
         #[derive(Serialize)]
         struct Metadata<'a> {
@@ -200,7 +201,7 @@ impl Handoff {
         }
     }
 
-    /// The recipient's view.
+    /// Returns the handoff in the form that the API shows to its recipient.
     #[must_use]
     pub fn view<'a>(&'a self, task: &'a Task) -> HandoffView<'a> {
         HandoffView {
@@ -341,9 +342,10 @@ impl HandoffRequest {
             .filter_map(|(field, id)| Some((field, id?)))
     }
 
-    /// Checks that the recipient has all `required_capabilities`. It must also have the capability
-    /// of the `task` field, unless the recipient lists no capabilities at all. The capability of a
-    /// task that is copied by `task_id` is not checked.
+    /// Checks that the recipient has the capabilities that the handoff needs. These are all
+    /// `required_capabilities`, plus the capability in the `task` field. The latter is not required
+    /// of a recipient that lists no capabilities at all. The capability of a task that is copied by
+    /// `task_id` is never checked.
     ///
     /// # Errors
     /// Fails with `capability_mismatch`, which lists the missing capabilities.

@@ -5,10 +5,10 @@
 //! against the store, and reports the result.
 //!
 //! To *push* a message is to send it to the recipient. A message is *settled* once it has been
-//! acknowledged or rejected, or has expired. Before each push, the store counts the push with a
+//! acknowledged or rejected, or has expired. Each push is first recorded in the store with a
 //! compare-and-set, which fails for a settled message. Several nodes can therefore serve one
-//! recipient, each on its own connections. If a message is settled during a store call
-//! ([`Mailbox::settle`]), it is not pushed, whatever that call returns.
+//! recipient, each on its own connections. A message can also be settled while a store call is
+//! running ([`Mailbox::settle`]). That message is not pushed, even if the call returns it.
 //!
 //! * The delay doubles with each retry. After the last retry, the previous delay applies once more
 //!   (16 s by default), and then the message fails. A later acknowledgement is still accepted.
@@ -27,7 +27,8 @@ use crate::base::ids::MessageId;
 
 /// The maximum number of pushes after the first one.
 pub const RETRIES_MAX: u32 = 5;
-/// The random byte for which the jitter leaves a delay unchanged.
+/// Passing this value as the random byte gives the exact retry delay, without jitter. It is the
+/// middle of the byte's range.
 const NO_JITTER: u8 = 128;
 
 /// Delivery limits for one recipient.
@@ -55,14 +56,15 @@ impl DeliveryPolicy {
 /// The caller's next action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MailboxStep {
-    /// Fetch up to `capacity` of the oldest messages that are not in flight, count their first
-    /// push, and push them.
+    /// Fetch up to `capacity` of the oldest messages that are not in flight. Record their first
+    /// delivery in the store, and then send them to the recipient.
     Fetch {
         /// The sequence numbers of the messages that are already in flight.
         in_flight_seqs: Vec<u64>,
         capacity: usize,
     },
-    /// Count a retry for each message, unless another node already has, and push the messages.
+    /// Send these messages to the recipient again. First increment each message's retry count in
+    /// the store, unless another node has already done so.
     Retry(Vec<RetryAttempt>),
     /// Fail these messages: their retries are exhausted.
     Fail(Vec<u64>),
@@ -70,7 +72,7 @@ pub enum MailboxStep {
     Wait(Option<u64>),
 }
 
-/// A push for the store to count.
+/// A redelivery of one message, which must be recorded in the store before the message is sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RetryAttempt {
     /// The message's sequence number in the recipient's queue.
@@ -79,7 +81,8 @@ pub struct RetryAttempt {
     pub retries: u32,
 }
 
-/// A message returned by the store after counting its push.
+/// A message that is ready to be sent to its recipient. The store has already recorded this
+/// delivery attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CountedPush {
     /// The message's sequence number in the recipient's queue.
@@ -169,8 +172,8 @@ impl Mailbox {
         self.has_more = true;
     }
 
-    /// Stops pushing a message that was acknowledged, rejected or has expired. Returns whether the
-    /// store may have more messages to take its slot in the window.
+    /// Stops delivering a message because it was acknowledged or rejected, or has expired. This
+    /// makes room for another message. Returns whether the store may have more messages to fetch.
     pub fn settle(&mut self, id: MessageId) -> bool {
         if self.is_calling_store {
             self.settled_during_call.insert(id);
@@ -252,7 +255,8 @@ impl Mailbox {
 
         let capacity = self.policy.window.saturating_sub(self.in_flight.len());
         if self.has_more && capacity > 0 {
-            // A message that arrives later sets the flag again.
+            // Clear the flag before fetching. If a new message arrives during the fetch,
+            // `mark_new_messages` sets the flag again.
             self.has_more = false;
             let in_flight_seqs = self.in_flight.keys().copied().collect();
             return self.begin_store_call(MailboxStep::Fetch {
@@ -261,8 +265,9 @@ impl Mailbox {
             });
         }
 
-        // Any message that is still due is out of retries. It can fail only after the recipient
-        // shows activity, so check again later.
+        // A message that is still due at this point has used all its retries. It is not marked as
+        // failed yet, because the recipient has shown no activity and may be offline. Check it
+        // again later.
         let recheck_at_ms = now_ms.saturating_add(self.policy.first_delay_ms.max(1));
         let wake_time_ms = |push: &UnackedPush| {
             if is_due(push) {
@@ -292,9 +297,10 @@ impl Mailbox {
         self.track_pushes(found, now_ms, jitter)
     }
 
-    /// Reports the result of a [`MailboxStep::Retry`]. `found` has the messages whose retry was
-    /// counted, by this node or another node. A requested message that is not in `found` is no
-    /// longer in flight. Returns the indexes to push, like [`Self::on_fetched`].
+    /// Reports the result of a [`MailboxStep::Retry`]. `found` contains the messages whose retry
+    /// was recorded in the store, by this node or by another. Any other requested message is
+    /// removed from the in-flight set. Returns the indexes of the messages in `found` that the
+    /// caller should send.
     pub fn on_retried(
         &mut self,
         requested: &[RetryAttempt],

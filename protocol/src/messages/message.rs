@@ -170,7 +170,8 @@ impl AgentMessage {
         }
     }
 
-    /// The full view, for sender and recipient.
+    /// Returns the message with all its fields, as the API shows it to its sender and its
+    /// recipient.
     #[must_use]
     pub fn view(&self) -> MessageView<'_> {
         MessageView {
@@ -413,7 +414,8 @@ impl MessageRequest {
         kinds::check(&self.kind, &self.payload)
     }
 
-    /// The effective delivery guarantee under a protocol version.
+    /// Returns the delivery guarantee that this request gets if the agents use the protocol
+    /// `version`.
     ///
     /// # Errors
     /// Fails if the request needs more than at-most-once delivery under version 1.0.0.

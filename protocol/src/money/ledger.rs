@@ -101,7 +101,7 @@ impl LedgerAccount {
         }
     }
 
-    /// The inverse of [`Self::key`] and [`Self::holder`].
+    /// Rebuilds an account from its stored columns, which come from `key` and `holder`.
     #[must_use]
     pub fn from_key(kind: &str, id: [u8; 16], side: i16, holder: Option<AgentId>) -> Option<Self> {
         Some(match (kind, side, holder) {
@@ -215,7 +215,8 @@ pub struct LedgerEntry {
     /// channel.
     pub reference: Option<String>,
     pub at: Timestamp,
-    /// One posting per account, in the store's lock order. The postings sum to 0.
+    /// The changes to the accounts, with one posting for each account. They sum to 0, and are
+    /// sorted in the order in which the store locks accounts.
     pub postings: Vec<Posting>,
 }
 
@@ -324,8 +325,8 @@ fn owner_name(account: &LedgerAccount) -> String {
     }
 }
 
-/// Builds the entry with which the operator adds money to an account. `name` must be unique among
-/// the account's credits.
+/// Builds the entry with which the operator adds money to an account. `name` identifies this
+/// credit, so that it cannot be applied twice. Each credit to an account needs a different name.
 #[must_use]
 pub fn credit(
     to: LedgerAccount,
@@ -511,8 +512,9 @@ impl ChannelAccounts {
     }
 
     /// Builds the entry that empties the channel. `balances` are the current balances of sides A
-    /// and B, and `payouts` are the amounts that their agents receive. Every payout of a channel
-    /// has the same operation name, so the store accepts only one.
+    /// and B, and `payouts` are the amounts that their agents receive. The entry's operation name
+    /// depends only on the channel, and the store rejects duplicate names. A channel can therefore
+    /// be paid out only once.
     #[must_use]
     pub fn payout(
         &self,
@@ -564,8 +566,8 @@ pub struct LedgerAudit {
 pub struct LedgerTotals {
     /// Platform fees not yet withdrawn.
     pub fees: Amount,
-    /// The operator's debits minus the operator's credits, which is the negative of all money in
-    /// the system.
+    /// The balance of the account that stands for the outside world. All money enters the system
+    /// from that account, so this is the total money in the system with a minus sign.
     pub external: Delta,
     /// The sum of all accounts, which is always 0.
     pub sum: Delta,

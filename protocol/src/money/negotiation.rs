@@ -181,7 +181,8 @@ pub enum NegotiationCommand {
         after_round: Option<u32>,
         /// The signature of the text that [`statement::offer`] builds.
         signature: Option<String>,
-        /// The agent's current key, used if none is pinned yet.
+        /// The agent's current public key. It is used only if the negotiation has not recorded a
+        /// key for this agent yet.
         key: Option<PublicKey>,
     },
     /// Accepts the mean of both sides' latest offers, or the other side's offer if this side has made none.
@@ -192,7 +193,8 @@ pub enum NegotiationCommand {
         amount: Option<Amount>,
         /// The signature of the text that [`statement::accept`] builds.
         signature: Option<String>,
-        /// The agent's current key, which is used if no key is pinned yet.
+        /// The agent's current public key. It is used only if the negotiation has not recorded a
+        /// key for this agent yet.
         key: Option<PublicKey>,
         /// The id for the new agreement.
         agreement: AgreementId,
@@ -324,8 +326,8 @@ impl Negotiation {
             .find(|offer| offer.agent_id == agent)
     }
 
-    /// Finds the recorded offer that an offer command created. A signature covers the offer's
-    /// number, so at most one offer matches.
+    /// If this offer command has already been applied, returns the offer that it created. At most
+    /// one offer can match, because each offer's signature covers the offer's number.
     #[must_use]
     pub fn find_recorded_offer(&self, command: &NegotiationCommand) -> Option<&NegotiationOffer> {
         let NegotiationCommand::Offer {
@@ -343,7 +345,8 @@ impl Negotiation {
         })
     }
 
-    /// The status at `now`, including an expiry that is not stored yet.
+    /// Returns the status at `now`. An open negotiation that is past its deadline is reported as
+    /// expired, even if the store has not recorded that yet.
     #[must_use]
     pub fn status_at(&self, now: Timestamp) -> NegotiationStatus {
         if self.is_past_deadline(now) {
@@ -413,7 +416,8 @@ impl Negotiation {
         }
     }
 
-    /// Pins the key that a side has just signed with.
+    /// Records the public key that a side has just signed with. The side must use the same key for
+    /// the rest of the negotiation.
     fn with_pinned_key(mut self, side: NegotiationSide, key: PublicKey) -> Self {
         match side {
             NegotiationSide::Client => self.client.key = Some(key),
@@ -606,9 +610,10 @@ impl Negotiation {
             .offers
             .last()
             .is_some_and(|latest| latest.agent_id == by);
-        // An agent normally cannot accept directly after its own offer. Even with
-        // `allow_self_accept`, it cannot if the other agent's offer has `after_round`, because that
-        // offer was made only in response to one specific earlier offer.
+        // An agent normally cannot accept directly after making an offer itself. The setting
+        // `allow_self_accept` permits that, with one exception. If the other agent's offer has
+        // `after_round`, it is valid only as a response to one earlier offer, and must not be
+        // combined with this agent's newer offer.
         if made_last_offer && (!settings.allow_self_accept || other_offer.after_round.is_some()) {
             return Err(ErrorCode::CannotAcceptOwnMove.into());
         }

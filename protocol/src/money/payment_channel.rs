@@ -259,8 +259,9 @@ impl PaymentChannelRecord {
         }
     }
 
-    /// If the channel is waiting for an agent to accept it or to sign its close, returns that agent
-    /// and the event that announces the request on the agent's own topic.
+    /// Returns the agent that the channel is waiting for, if any. A channel waits for an agent to
+    /// accept it, or to sign a close that the other agent has requested. Also returns the name of
+    /// the event that notifies the agent.
     #[must_use]
     pub fn awaited_agent(&self) -> Option<(AgentId, &'static str)> {
         if self.status == ChannelStatus::Pending {

@@ -169,8 +169,9 @@ pub fn failure_rate(
             && window.tasks_failed.saturating_mul(100) >= ended.saturating_mul(percent)
     };
 
-    // Hysteresis: an active alert lasts until the rate is a fifth below the threshold or the window
-    // has no failures.
+    // An active alert stays active until the failure rate falls below 80% of the threshold, or
+    // until no recent task has failed. Otherwise, a rate near the threshold would raise and clear
+    // the alert repeatedly.
     let is_still_high = |percent: u64| reaches(percent.saturating_mul(4) / 5);
     let has_enough_tasks = ended >= settings.failure_tasks_min.max(1);
     let error = settings.failure_error_percent;
@@ -359,8 +360,8 @@ impl ActiveAlerts {
     }
 
     /// Records a condition's current severity, and returns the change to report. A drop in severity
-    /// is not reported. `conditions_max` does not apply to alerts about the node itself, because
-    /// there are few of them.
+    /// is not reported. The number of active alerts is limited to `conditions_max`. Alerts about
+    /// the node itself are exempt from that limit, because there are few of them.
     pub fn record(
         &mut self,
         condition: AlertCondition,

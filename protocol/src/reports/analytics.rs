@@ -122,7 +122,9 @@ pub fn global_totals_id() -> AgentId {
 }
 
 impl AnalyticsEvent<'_> {
-    /// Returns the agent, the capability, the increments, and whether they also count in the global totals.
+    /// Returns what this event adds to the analytics. The tuple contains the agent, the capability,
+    /// the amounts to add to the counters, and whether to add those amounts to the global totals
+    /// too.
     #[must_use]
     pub fn counts(&self) -> (AgentId, SmolStr, Figures, bool) {
         let zero = Figures::default();
@@ -258,8 +260,9 @@ impl AnalyticsInterval {
         }
     }
 
-    /// Returns how long rows of this resolution are retained, which is slightly longer than the
-    /// longest period that uses them. Daily rows are retained forever.
+    /// Returns how long the store retains counters of this resolution. Each retention is slightly
+    /// longer than the longest reporting period that reads those counters. Returns `None` for daily
+    /// counters, which are retained forever.
     #[must_use]
     pub const fn retention_ms(self) -> Option<i64> {
         match self {
@@ -323,7 +326,8 @@ impl AnalyticsPeriod {
         }
     }
 
-    /// The interval whose rows are summed for this period. Its retention covers the period.
+    /// Returns the resolution (minutes, hours or days) of the counters that are summed to report on
+    /// this period. Counters of that resolution are retained for longer than the period.
     #[must_use]
     pub const fn interval(self) -> AnalyticsInterval {
         match self {

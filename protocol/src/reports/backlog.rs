@@ -10,7 +10,8 @@ use crate::admin::live::WorkerPoolRow;
 use crate::agents::capability::normalized;
 use crate::base::ids::UserId;
 
-/// The tasks of one owner's clients that need the same capability and version.
+/// Identifies a group of queued tasks. The tasks in a group were submitted by agents of the same
+/// owner, and need the same capability and handler version.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct BacklogQueue {
     /// `None` for all ownerless clients together.
@@ -19,8 +20,8 @@ pub struct BacklogQueue {
     pub version: Option<u32>,
 }
 
-/// The list of alerts derives its row keys from this text. Nodes of different releases merge their
-/// rows by key, so the text must stay as it was released.
+/// Do not change this output. The admin list of alerts uses it to derive each row's key, and nodes
+/// of different releases must derive the same key in order to merge their rows.
 impl std::fmt::Debug for BacklogQueue {
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
@@ -51,9 +52,9 @@ impl QueueLoad {
     /// Returns whether the queue seems to have no worker, because tasks are waiting and none is
     /// running. `pools` has the connected workers by normalized capability.
     ///
-    /// Returns `false` if suitable workers are connected but have no free slot, because they are
-    /// merely busy with other queues. Workers with a free slot do not count, because they evidently
-    /// cannot take these tasks.
+    /// There is one exception. If suitable workers are connected and all their slots are in use,
+    /// they are just busy with other queues, and the result is `false`. Idle workers make no
+    /// exception. If they could take these tasks, they would already have done so.
     #[must_use]
     pub fn has_no_worker(&self, pools: &BTreeMap<String, WorkerPoolRow>) -> bool {
         let is_busy = pools

@@ -34,8 +34,9 @@ pub fn canonical(name: &str, document: &Json) -> Result<Vec<u8>, Refusal> {
     serde_json_canonicalizer::to_vec(&value).map_err(unreadable)
 }
 
-/// Rejects values without a canonical form. `path` is the value's path, and is restored on
-/// success.
+/// Rejects a value that has no canonical form, such as an object with a duplicate key. `path` is
+/// the value's location, for error messages. The function extends `path` while it recurses, and
+/// restores it before returning `Ok`.
 fn check_unambiguous(value: &RawValue, path: &mut String) -> Result<(), Refusal> {
     let text = value.get();
     let parent_path_len = path.len();
@@ -136,8 +137,9 @@ impl Decimal {
 /// A number counts as lossless if it is a usual way to print the double. That is either the
 /// shortest form, or the exact value rounded to any number of digits.
 ///
-/// A fraction with up to 17 digits is also accepted, because its last digit is usually just
-/// rounding noise from a calculation. An integer gets no such allowance, because it may be an id.
+/// A number with a fractional part is also accepted if it has at most 17 digits. Any difference in
+/// its last digit is usually just rounding noise from a calculation. An integer must convert
+/// exactly, because it may be an id.
 fn is_lossless_as_double(number: &str) -> bool {
     let Ok(double) = number.parse::<f64>() else {
         return false;

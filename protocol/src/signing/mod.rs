@@ -128,8 +128,9 @@ pub fn signature_bytes(signature: &str) -> Option<[u8; 64]> {
     decode(signature)
 }
 
-/// Returns whether the y coordinate is below the field's prime, 2^255 - 19. This ensures that each
-/// point has only one valid encoding.
+/// Returns whether a public key is encoded canonically. An Ed25519 key encodes the y coordinate of
+/// a curve point, which must be below the prime 2^255 - 19. A larger value would be a second
+/// encoding of the same point.
 fn is_canonical(bytes: &[u8; 32]) -> bool {
     let all_ones_above = bytes[1..31].iter().all(|byte| *byte == 0xFF) && bytes[31] & 0x7F == 0x7F;
     !(all_ones_above && bytes[0] >= 0xED)

@@ -147,9 +147,9 @@ pub fn accept(
     )
 }
 
-/// The fields of an agreement that the server signs. They include everything that the two agents
-/// have not signed themselves, and the hashes of the agents' signatures, which bind those
-/// signatures to this agreement.
+/// The fields that the server signs for an agreement. They include every field that the two agents
+/// have not signed themselves. They also include the hashes of the agents' signatures, so that
+/// those signatures cannot be replaced with others.
 #[derive(Clone, Copy)]
 pub struct AgreementFields<'a> {
     pub agreement: &'a dyn Display,

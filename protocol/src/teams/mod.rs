@@ -122,7 +122,8 @@ pub struct TeamChange {
     pub entries: Vec<TeamLogEntry>,
     /// Events and payloads to publish to members.
     pub events: Vec<(TeamEvent, Json)>,
-    /// The results of the closed votes that tasks wait for.
+    /// The results of votes that have just closed. Only votes that a task is waiting for are
+    /// included.
     pub awaited_results: Vec<(VoteId, Json)>,
 }
 

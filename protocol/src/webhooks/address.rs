@@ -3,9 +3,9 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Whether an address is publicly routable. IPv6 forms that embed an IPv4 address (mapped,
-/// compatible, NAT64, 6to4, Teredo) never count as public: they are not needed, and they hide the
-/// real destination.
+/// Whether an address is publicly routable. An IPv6 address that embeds an IPv4 address (mapped,
+/// compatible, NAT64, 6to4, Teredo) never counts as public. Such an address could hide a private
+/// IPv4 destination, and no webhook needs one.
 #[must_use]
 pub fn is_public(address: IpAddr) -> bool {
     match address {

@@ -72,8 +72,9 @@ impl WebhookEvent {
             return Vec::new();
         };
 
-        // If a task is addressed to one agent and has no lease, its client does not see it move
-        // between that agent's workers. Only the first claim is then reported.
+        // Usually every claim by a worker produces an event. The exception is a task that is
+        // addressed to one agent and has no lease. Its client is not told when the task moves
+        // between that agent's workers, so only the first claim produces an event.
         let shows_claims = job.state.policy.are_claims_visible();
         let event_kinds = |effect: &JobEffect| match effect {
             JobEffect::Claimed(_)
@@ -140,7 +141,8 @@ impl WebhookEvent {
         events
     }
 
-    /// If the job's task has just asked a question, returns the root task of its tree.
+    /// If the job's task is a child task that has just asked a question, returns the id of its
+    /// top-level ancestor (the root task).
     #[must_use]
     pub fn root_to_notify(job: &Job) -> Option<TaskId> {
         let root_id = job.task()?.root()?;
@@ -151,9 +153,9 @@ impl WebhookEvent {
         has_asked_question.then_some(root_id)
     }
 
-    /// Returns the event for a question that a descendant asks after its root task has ended. The
-    /// event goes to the root task's client. Returns `None` while the root task is open, because
-    /// the root task then has a copy of the question and sends its own event.
+    /// Returns the event that tells a root task's client about a question from one of the task's
+    /// descendants. This is needed only after the root task has ended. While the root task is open,
+    /// the question is copied to it and it sends the event itself, so this returns `None`.
     #[must_use]
     pub fn for_background_question(job: &Job, root: &Task) -> Option<Self> {
         let task = job
@@ -189,8 +191,9 @@ impl WebhookEvent {
             return kinds.into_iter().map(event_for_both).collect();
         }
 
-        // Only the client may see `max_price`. The client's event comes first, because a webhook
-        // that covers both agents receives only the first of the two events.
+        // Each party gets its own version of the event, because only the client may see
+        // `max_price`. A webhook of a user who owns both agents receives only the first version.
+        // The client's version therefore comes first.
         let client_data = task_data(task.client_view());
         let event_for_each_party = |event| {
             [
@@ -358,9 +361,9 @@ impl WebhookEvent {
         })
     }
 
-    /// Returns the events for a payment channel that has just been disputed. Returns no events for
-    /// other changes. The events are never sent twice, because the only change to a disputed
-    /// channel is its resolution.
+    /// Returns the events for a payment channel that has just been disputed, and no events for a
+    /// channel in any other status. A dispute is reported only once, because a disputed channel
+    /// does not change again until the dispute is resolved.
     #[must_use]
     pub fn for_payment_channel(channel: &PaymentChannelRecord) -> Vec<Self> {
         let is_disputed = channel.status == ChannelStatus::Disputed;

@@ -153,7 +153,7 @@ pub struct Webhook {
     pub secret: String,
     pub events: WebhookEventSet,
     pub created_at: Timestamp,
-    /// The start of the current run of failures.
+    /// Since when every delivery to this webhook has failed. `None` if the webhook is not failing.
     pub failing_since: Option<Timestamp>,
     pub disabled_at: Option<Timestamp>,
 }
@@ -168,14 +168,15 @@ impl std::fmt::Debug for Webhook {
     }
 }
 
-/// A webhook's queue is divided into this many partitions by the first byte of the delivery id,
-/// which is uniformly distributed. To enforce the queue's limit, the store then has to count only
-/// one partition.
+/// The number of partitions in a webhook's delivery queue. The first byte of a delivery's id
+/// selects its partition, so deliveries are spread evenly. The queue's size limit is enforced for
+/// each partition, because counting one partition is cheaper than counting the whole queue.
 const PARTITIONS: usize = 256;
 /// The maximum number of pending deliveries in one partition. Further events are dropped.
 pub const PENDING_PER_PARTITION_MAX: usize = 64;
-/// The maximum number of pending deliveries for one webhook. With fewer than 10,000 pending
-/// deliveries, a partition rarely overflows.
+/// The maximum number of pending deliveries for one webhook, which is reached when all partitions
+/// of its queue are full. A single partition can fill up earlier and drop events, but that is rare
+/// below 10,000 pending deliveries.
 pub const PENDING_DELIVERIES_MAX: usize = PARTITIONS * PENDING_PER_PARTITION_MAX;
 /// The number of attempts that each webhook's log retains.
 pub const LOGGED_ATTEMPTS_MAX: usize = 100;
@@ -196,9 +197,9 @@ pub fn partition_range(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
     (first, last)
 }
 
-/// Returns the due time to store for a first attempt. The time is far in the past, so that first
-/// attempts sort before all retries. If a receiver keeps rejecting one kind of event, the retries
-/// of those events then do not delay new events.
+/// Returns the due time to store for a delivery's first attempt. Deliveries are sent in order of
+/// due time. This time is far in the past, so new events are sent before all retries. Events that
+/// the receiver keeps rejecting therefore cannot delay new events.
 #[must_use]
 pub fn first_attempt_due_ms(created_at: Timestamp) -> i64 {
     created_at.unix_ms().saturating_sub(1 << 52)
@@ -217,7 +218,8 @@ pub struct WebhookDelivery {
 }
 
 impl WebhookDelivery {
-    /// Builds the request body, which the webhook's secret signs.
+    /// Builds the body of the HTTP request. This is the text that is signed with the webhook's
+    /// secret.
     #[must_use]
     pub fn body(&self) -> Json {
         #[derive(Serialize)]

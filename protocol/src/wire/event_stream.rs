@@ -70,8 +70,8 @@ pub fn write_in_generation(out: &mut Vec<u8>, seq: u64, generation: u64, name: &
 pub fn write_event(out: &mut Vec<u8>, cursor: Option<ResumeCursor>, name: &str, data: &[u8]) {
     out.reserve(data.len() + name.len() + 64);
     if let Some(cursor) = cursor {
-        // This id is not the sequence number of a chunk. Users' scripts treat every line that
-        // starts with `id: ` as one, so the optional space is omitted here.
+        // Omit the optional space after `id:`. Users' scripts assume that every line starting with
+        // `id: ` (with the space) contains a chunk's sequence number, and this id is not one.
         out.extend_from_slice(format!("id:{cursor}\n").as_bytes());
     }
     out.extend_from_slice(format!("event: {name}\ndata: ").as_bytes());

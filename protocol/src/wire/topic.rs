@@ -277,9 +277,9 @@ pub mod event {
     pub const TASK_REQUEUED: &str = "task.requeued";
     /// The worker is waiting for the client's input.
     pub const TASK_INPUT_NEEDED: &str = "task.input_needed";
-    /// A new attempt restarts a stream's text.
+    /// A task is being tried again, so the text of its stream starts over.
     pub const STREAM_RESTART: &str = "stream.restart";
-    /// A new attempt restarts the output on a task channel.
+    /// A task is being tried again, so the output on its task channel starts over.
     pub const OUTPUT_RESTART: &str = "output_restart";
     pub const HIRING_CREATED: &str = "hiring.created";
     pub const HIRING_COMPLETED: &str = "hiring.completed";

@@ -91,8 +91,8 @@ impl ActiveConnections {
         is_current || slot.candidates.contains(&id)
     }
 
-    /// Makes a connection the active connection. If the node already has an active connection, that
-    /// connection is returned as the error.
+    /// Makes `connection` the active connection to its remote node. If another connection to that
+    /// node is already active, nothing changes, and the other connection is returned as the error.
     pub fn try_activate(
         &self,
         connection: &Arc<NodeConnection>,

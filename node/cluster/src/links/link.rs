@@ -45,8 +45,8 @@ fn sessionless_frame() -> OutgoingFrame {
     }
 }
 
-/// Records that an acknowledgement-only frame could not be sent, so that the next tick sends the
-/// acknowledgement.
+/// Call this if a frame that contained only an acknowledgement could not be sent. The
+/// acknowledgement is then sent again on the next tick.
 fn requeue_ack(state: &mut RemoteNodeState) {
     if let Some(open) = state.session.as_mut() {
         open.session.mark_empty_frame_unsent();
@@ -219,8 +219,9 @@ impl LinkActor {
             direct.last_received_ms = now_ms;
         }
 
-        // `receiving_connection` is the direct connection on which the peer has recently received
-        // frames. If that is the current connection, this node's frames are getting through.
+        // In `receiving_connection`, the peer reports the direct connection on which it has
+        // recently received frames from this node. If that is the current connection, the
+        // connection works in the outgoing direction too.
         if let Some(direct) = direct.as_mut()
             && direct.connection.id == header.receiving_connection
         {
@@ -231,8 +232,9 @@ impl LinkActor {
             return;
         };
 
-        // To measure the round trip, each side sends the other side's latest timestamp back
-        // (`echo_us`), together with the time for which it held that timestamp.
+        // Save the peer's timestamp and its arrival time. The next outgoing frame returns that
+        // timestamp (`echo_us`) and says how long this node waited before returning it. The peer
+        // calculates the round-trip time from these two values.
         if header.to.is_some() && header.sent_us > 0 {
             *echo = Some((header.sent_us, now_us));
         }
@@ -262,8 +264,8 @@ impl LinkActor {
                 tracing::warn!(peer = %key, "the session with a node was reset, so some messages between the two nodes may have been lost");
                 self.raise_reset(key.clone());
             }
-            // Within this scope, an idle actor handles its message on this thread, without a task
-            // switch.
+            // Inside `inline::scope`, a message to an idle actor is handled immediately on this
+            // thread. That avoids switching to another tokio task for each message.
             inline::scope(|| {
                 for item in received.items {
                     self.deliver_message(&key, &item);
@@ -284,9 +286,9 @@ impl LinkActor {
     }
 
     /// Replies to a broadcast announcement from a process that has no session with this node yet.
-    /// The announcement alone does not mark its sender as up, because it could be an old message
-    /// from a dead process. The reply prompts the sender to send a frame that is addressed to this
-    /// process. That frame proves that the sender was alive after this process started.
+    /// The sender is not marked as up yet, because the announcement could be an old message from a
+    /// dead process. If the sender is alive, it answers this reply with a frame that is addressed
+    /// to this process. That frame marks the sender as up.
     fn reply_to_announcement(&self, key: &NodeKey) {
         let state = self.peer.state.lock();
         if let Some(fallback) = self.fallback() {
@@ -389,8 +391,8 @@ impl LinkActor {
         }
     }
 
-    /// Returns the fallback transport if it is up. Its id is even, because direct connections have
-    /// odd ids.
+    /// Returns the fallback transport (Redis) if it is up. The transport is given an even id, so
+    /// that it is never confused with a direct connection, whose id is always odd.
     fn fallback(&self) -> Option<ActiveTransport> {
         let connection = self.nodes.fallback.as_ref()?.connection_number()?;
         Some(ActiveTransport {

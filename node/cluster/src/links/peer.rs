@@ -78,9 +78,9 @@ pub(crate) struct RemoteNodeState {
     pub(crate) next_heartbeat_ms: u64,
     /// When messages were last sent, on the monotonic clock.
     pub(crate) sent_at_ms: u64,
-    /// Two times for the last frame from the peer, in microseconds: when the peer sent it (by the
-    /// peer's clock), and when it arrived (by the local clock). Outgoing frames report this back,
-    /// so that the peer can measure the round trip.
+    /// The send time and the arrival time of the peer's last frame, in microseconds. The send time
+    /// is from the peer's clock, and the arrival time from this node's clock. Outgoing frames use
+    /// both values to let the peer measure the round-trip time.
     pub(crate) echo: Option<(u64, u64)>,
     /// Last round trip, in microseconds.
     pub(crate) round_trip_us: Option<u64>,
@@ -133,7 +133,8 @@ impl RemoteNode {
     /// Returns whether a tick would have nothing to do. This is the case if the direct connection
     /// has worked in both directions since `recent_ms`, and no heartbeat or acknowledgement is due.
     pub fn can_skip_tick(&self, now_ms: u64, recent_ms: u64) -> bool {
-        /// On a busy link, another frame follows within this time and carries the acknowledgement.
+        /// On a busy link, the next frame is expected within this time. That frame carries any
+        /// pending acknowledgement, so no separate acknowledgement is needed.
         const NEXT_FRAME_MS: u64 = 200;
         let state = self.state.lock();
         let (Some(direct), Some(open), Some(carrier)) =

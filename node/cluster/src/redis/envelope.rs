@@ -36,9 +36,10 @@ const HEADER_BYTES: usize = 1 + SENDER_ID_BYTES + 8;
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + MAX_TAG_LEN;
 /// The HKDF context label.
 const PURPOSE: &[u8] = b"muster cluster envelope 1";
-/// The number of senders that are tracked for replay protection. Beyond this limit, the least
-/// recently active sender is forgotten, and its envelopes could then be replayed. Each sender is
-/// one process, so that happens only after a node has heard from this many processes.
+/// The maximum number of sending processes that are remembered in order to detect replayed
+/// messages. Above this limit, the least recently active sender is forgotten, and its old messages
+/// could be replayed. That is unlikely, because a node would first have to hear from this many
+/// different processes.
 const SENDERS_MAX: usize = 4_096;
 
 type EnvelopeSenderId = [u8; SENDER_ID_BYTES];

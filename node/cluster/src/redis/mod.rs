@@ -447,9 +447,10 @@ impl RedisTransportState {
         self.metrics.unheard.inc_by(without_subscribers as u64);
     }
 
-    /// Reports the nodes whose channels had no subscriber, which means that the process has exited
-    /// or lost its connection to Redis. Nothing is reported shortly after connecting, because Redis
-    /// may have just restarted and the other process may not have subscribed again yet.
+    /// Reports each recipient in `batch` whose Redis channel had no subscriber. Such a node has
+    /// exited or has lost its connection to Redis. Nothing is reported shortly after this node has
+    /// connected. Redis may have just restarted, and the other nodes may not have subscribed again
+    /// yet.
     fn report_absent_nodes(
         &self,
         batch: &[QueuedFrame],

@@ -17,22 +17,22 @@ use crate::base::amount::Amount;
 use crate::base::json;
 use crate::base::json::Json;
 
-/// Identifies a tracked meta within a process. Built by [`track_id`].
+/// Identifies one connection's presence data (a meta) within this process. `track_id` builds it.
 pub type TrackId = u64;
 
 /// How many bits of a [`TrackId`] contain the meta's number. This is enough for a million metas a
 /// second for eight years.
 const TRACK_NUMBER_BITS: u32 = 48;
 
-/// Builds an id from a meta's number and its node, so that the ids of different nodes do not
-/// collide. `origin` is the number by which this process knows the meta's node. It is 0 for this
-/// node.
+/// Builds the id of a meta (one connection's presence data). `number` is unique only on the node
+/// that created the meta, so it is combined with `origin`, which identifies that node. Each process
+/// numbers the nodes itself, and uses 0 for its own node.
 #[must_use]
 pub const fn track_id(origin: u16, number: u64) -> TrackId {
     ((origin as u64) << TRACK_NUMBER_BITS) | track_number(number)
 }
 
-/// Returns the number that a meta has on its own node.
+/// Removes the node's part from an id. The result is the `number` that was passed to `track_id`.
 #[must_use]
 pub const fn track_number(id: TrackId) -> u64 {
     id & ((1 << TRACK_NUMBER_BITS) - 1)
@@ -148,7 +148,8 @@ fn write_entries<'a>(
     for (key, metas) in entries {
         let mut is_first_meta = true;
         for meta in metas.iter().filter(|meta| is_visible(key, meta)) {
-            // A key is written only once it is known to have a visible meta.
+            // Write the key just before its first visible meta. A key without visible metas is
+            // therefore omitted.
             if is_first_meta {
                 if !is_first_key {
                     out.push(b',');
@@ -175,7 +176,8 @@ fn write_entries<'a>(
 #[derive(Debug, Default)]
 pub struct TopicPresence {
     entries: BTreeMap<SmolStr, Vec<Arc<PresenceMeta>>>,
-    /// For each key that has changed since the last flush, the metas that it had at that flush.
+    /// The previous metas of every key that has changed since the last flush. The next flush
+    /// compares them with `entries` to compute the diff.
     published: BTreeMap<SmolStr, Vec<Arc<PresenceMeta>>>,
     snapshot: Option<Json>,
     /// The size of the last snapshot. The buffer for the next snapshot is allocated with about this
@@ -331,8 +333,8 @@ impl TopicPresence {
         Json::from_trusted_bytes(out.into())
     }
 
-    /// Returns the last published metas of the selected keys. When a subscriber's filter changes,
-    /// these metas are sent to it as joins or leaves.
+    /// Returns the metas of the selected keys, as they were at the last flush. This is used when a
+    /// subscriber changes its filter. The subscriber then receives these metas as joins or leaves.
     #[must_use]
     pub fn published_metas(
         &self,
@@ -369,8 +371,8 @@ impl TopicPresence {
         self.entries.is_empty() && self.published.is_empty()
     }
 
-    /// Saves a key's published metas before its first change, so that the next flush can compute
-    /// the diff.
+    /// Call this before changing a key. On the key's first change since the last flush, this saves
+    /// a copy of its metas. The next flush computes the diff from that copy.
     fn save_published(&mut self, key: &SmolStr) {
         if !self.published.contains_key(key) {
             let before = self.entries.get(key).cloned().unwrap_or_default();

@@ -20,15 +20,18 @@ use crate::base::node_key::NodeKey;
 use crate::wire::topic::without_subtopic;
 
 const ALL_AGENTS: SmolStr = SmolStr::new_static("agent:*");
-/// With fewer peers than this, the round trips cost less than the rest of a join, so the wildcard
-/// is not used.
+/// The minimum number of peers for using the wildcard subscription. In a smaller cluster, waiting
+/// for every peer's acknowledgement is only a small part of a join's cost.
 const PEERS_MIN: usize = 5;
-/// The join rate at which the wildcard becomes worthwhile. Subscribing to the wildcard costs about
-/// as much as this many joins.
+/// A node subscribes to the wildcard once this many agent topics are joined within one second. The
+/// wildcard subscription itself costs about as much as this many joins, so a lower rate would save
+/// nothing.
 const JOINS_PER_SECOND_MIN: usize = 2;
-/// The credit is capped at the amount that this many joins earn.
+/// Limits the credit, which is the number of unneeded events that a node tolerates under the
+/// wildcard. A node can save up the credit of at most this many joins.
 const CREDITED_JOINS_MAX: usize = 64;
-/// An unneeded event uses one extra credit for each this many bytes of payload.
+/// Large events use more of the wildcard's credit. An unneeded event costs one credit, plus one
+/// more for every `BYTES_PER_CREDIT` bytes of payload.
 const BYTES_PER_CREDIT: usize = 4_096;
 const PAUSE_SECONDS: u8 = 30;
 
@@ -81,8 +84,9 @@ impl ClusterSubscriptions {
         }
     }
 
-    /// Accounts for an event from a peer on a topic that the wildcard matches. If the event was
-    /// unneeded and the credit has run out, the wildcard is withdrawn.
+    /// Records an event that a peer forwarded for an agent's topic. If no local client subscribes
+    /// to the topic, the event was unneeded and uses up credit. When no credit is left, this node
+    /// unsubscribes from the wildcard.
     pub fn record_received_event(&mut self, topic: &str, bytes: usize) -> Announcements {
         if !self.local_topics.contains_key(&ALL_AGENTS) || self.local_topics.contains_key(topic) {
             return Vec::new();
@@ -100,7 +104,8 @@ impl ClusterSubscriptions {
         self.withdraw_wildcard()
     }
 
-    /// Counts a new topic, and subscribes to the wildcard if that has become worthwhile.
+    /// Counts a join to a new topic. If agents' topics are being joined often enough, this node
+    /// subscribes to the wildcard that covers all of them.
     pub(super) fn count_join(&mut self, topic: &str) -> Announcements {
         let peer_count = self.peers.len();
         if !matches_wildcard(topic) || peer_count < PEERS_MIN {

@@ -110,9 +110,9 @@ pub(super) struct ChannelReplicator {
     /// The channels whose summaries have changed since they were last recorded.
     changed: BTreeSet<SmolStr>,
     peers: BTreeMap<SmolStr, ChannelPeer>,
-    /// The version at which replication to a new peer starts. It is higher than any version that
-    /// was sent to a removed peer. A removed peer may come back without knowing that it was
-    /// considered down, and would then still have its old replica.
+    /// The first version number to use when replicating to a new peer. It is higher than every
+    /// version that was sent to a peer that has since been removed. Such a peer may come back with
+    /// its old replica, and would ignore lower versions as outdated.
     first_version: u64,
     limits: ReplicationLimits,
 }
@@ -191,7 +191,9 @@ impl ChannelReplicator {
                 .any(|peer| peer.sent.has_unsent_changes())
     }
 
-    /// Records each changed summary once, however many entries have changed.
+    /// Writes the summary (member count and watch flag) of each changed channel to `shared`, which
+    /// is replicated to all nodes. A channel's summary is written once, even if many of its members
+    /// have changed.
     pub fn summarize(&mut self, shared: &mut LocalEntries) {
         for topic in std::mem::take(&mut self.changed) {
             let id = PresenceEntryId::new(&SUMMARIES_TOPIC, &topic, 0);
@@ -271,8 +273,9 @@ impl ChannelReplicator {
         }
     }
 
-    /// Starts or stops sending a channel's entries to a peer, depending on whether its summary says
-    /// that it watches the channel.
+    /// Applies a peer's updated summary of one channel. If the peer now watches the channel, this
+    /// node starts sending it the channel's entries. If the peer no longer watches the channel,
+    /// this node stops.
     pub fn apply_summary(&mut self, node: &NodeKey, change: EntryChange) {
         let Some(peer) = self.peers.get_mut(&node.name) else {
             return;

@@ -98,9 +98,9 @@ impl LocalEntries {
         self.sent_version < self.version()
     }
 
-    /// Adds or updates an entry. If the entry or its name is too large to replicate, this returns
-    /// `false` and removes the entry instead. Otherwise, the peers would keep an outdated version
-    /// of it.
+    /// Adds or updates an entry. Returns `false` if the entry or its name is too large to
+    /// replicate. In that case, any earlier version of the entry is removed, so that the peers do
+    /// not keep outdated data.
     pub fn put(
         &mut self,
         id: PresenceEntryId,
@@ -124,8 +124,8 @@ impl LocalEntries {
         true
     }
 
-    /// Removes an entry. Nothing is logged for an entry that was never recorded because it was too
-    /// large.
+    /// Removes an entry, and logs the removal for the peers. Does nothing if the entry is unknown,
+    /// which is the case if it was too large to replicate.
     pub fn remove(&mut self, id: PresenceEntryId, limits: &ReplicationLimits) {
         /// Size of a removal, excluding its key and topic.
         const REMOVAL_BYTES: usize = 32;
@@ -157,7 +157,8 @@ impl LocalEntries {
             .map_or(0, |oldest| self.logged_bytes - oldest.bytes_before)
     }
 
-    /// The version before the oldest change in the history.
+    /// Returns the version to which the oldest change in the history was applied. A peer with an
+    /// older version cannot catch up from the history.
     fn version_before_history(&self) -> u64 {
         self.version() - u64::try_from(self.history.len()).unwrap_or(u64::MAX)
     }
@@ -254,8 +255,9 @@ impl LocalEntries {
         batches
     }
 
-    /// Returns pieces of a snapshot that has `version` or a later version. If the version matches
-    /// exactly, the transfer resumes at the entry with index `offset`.
+    /// Answers a peer's request for a snapshot, by returning the next few pieces. The snapshot has
+    /// at least the requested `version`. If it has exactly that version, the pieces start at entry
+    /// `offset`. Otherwise, they start at the first entry.
     pub fn snapshot_pieces(
         &mut self,
         version: u64,

@@ -14,7 +14,7 @@ use super::{
     WatcherEvent, wire,
 };
 
-/// A peer's entries, as they were at one of its versions.
+/// This node's copy of another node's presence entries. The copy may be a few versions behind.
 #[derive(Debug)]
 pub(super) struct PeerReplica {
     node: NodeKey,
@@ -90,8 +90,8 @@ impl PeerReplica {
         ids.into_iter().map(|id| EntryChange { id, meta: None })
     }
 
-    /// Allows a request to be repeated if it has made no progress for a second. Call this every
-    /// second.
+    /// Call this every second. If nothing has arrived from the peer in the last second, the pending
+    /// request is considered lost, so that it can be sent again.
     pub fn tick_second(&mut self) {
         if !self.has_progressed {
             self.has_pending_request = false;
@@ -388,8 +388,8 @@ impl PeerReplica {
         }
 
         state.set_version(version);
-        // A diverged replica may have the same version as the snapshot, and `merge` would then
-        // ignore the snapshot. `replace` is used in that case.
+        // `merge` ignores a snapshot unless it is newer than the replica. A replica with wrong
+        // entries may already have the snapshot's version, so it must use `replace`.
         out.changes.extend(if self.has_diverged {
             self.state.replace(state)
         } else {

@@ -19,9 +19,9 @@ const ENTRY_BYTES: usize = 256;
 
 /// Identifies one of a node's entries.
 ///
-/// Ids sort by key and track before topic, so one connection's entries in several topics are
-/// adjacent. These entries usually have the same content, and adjacent entries send their content
-/// only once.
+/// The field order matters. Ids sort by `key`, then `track`, then `topic`, so the entries of one
+/// connection are adjacent. Those entries usually have the same content, and the wire format omits
+/// content that repeats the previous entry's.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PresenceEntryId {
     /// Who is present, such as an agent's id.

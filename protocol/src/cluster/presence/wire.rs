@@ -74,7 +74,8 @@ impl<'de> Deserialize<'de> for EncodedBatch {
     }
 }
 
-/// Field names are short because every change repeats them.
+/// A change to a presence entry, as it is sent between nodes. The serialized field names are short,
+/// because every change repeats them.
 #[derive(Serialize, Deserialize)]
 struct WireChange<'a> {
     #[serde(rename = "t")]

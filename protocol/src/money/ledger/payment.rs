@@ -51,8 +51,9 @@ impl LedgerEntry {
             return None;
         }
 
-        // Money in an escrow or channel account counts as its holder's money, so that paying out an
-        // agent's own channel balance is not a payment.
+        // Sum the changes for each agent. An escrow or channel account is counted as belonging to
+        // the agent whose money it holds. Moving an agent's own money out of a channel therefore
+        // sums to zero, and is not a payment.
         let mut changes: BTreeMap<AgentId, i64> = BTreeMap::new();
         let mut fee = 0;
         for posting in &self.postings {

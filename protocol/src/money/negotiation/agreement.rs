@@ -260,8 +260,8 @@ impl AgreementDocument {
             ("provider_offer", provider, &self.provider_offer),
         ] {
             let Some(offer) = offer else {
-                // A side without an offer is bound to the agreement only if that side signed the
-                // acceptance.
+                // Each agent must have signed something. If this agent made no offer, it must be
+                // the one that signed the acceptance.
                 if self.accept.agent_id != agent {
                     return Err(format!(
                         "`{label}` is missing, so the agreement has a signature from only one of the two agents"

@@ -27,7 +27,8 @@ use crate::signing::statement::Digest;
 #[derive(Clone, Debug)]
 pub struct NewNegotiation {
     pub id: NegotiationId,
-    /// See [`Negotiation::sort_id`].
+    /// The server-generated id by which lists of negotiations are sorted. It becomes
+    /// `Negotiation::sort_id`.
     pub listed_as: NegotiationId,
     pub client: NegotiationParty,
     pub provider: NegotiationParty,
@@ -39,7 +40,8 @@ pub struct NewNegotiation {
     pub terms: Option<Json>,
     /// The first proposal.
     pub amount: Amount,
-    /// An unsigned proposal cannot be accepted.
+    /// The signature of the first proposal. It is optional, but the other agent cannot accept an
+    /// unsigned proposal.
     pub signature: Option<String>,
 }
 

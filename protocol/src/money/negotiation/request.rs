@@ -40,8 +40,8 @@ pub struct OpenNegotiationRequest {
 }
 
 impl OpenNegotiationRequest {
-    /// Returns the other agent, if the request names one. Fails if the two fields name different
-    /// agents.
+    /// Returns the other agent of the negotiation, if the request names one. Fails if `to_agent_id`
+    /// and `provider_agent_id` name different agents.
     pub fn counterparty(&self) -> Result<Option<AgentId>, Refusal> {
         match (self.to_agent_id, self.provider_agent_id) {
             (Some(to), Some(provider)) if to != provider => {
@@ -56,8 +56,9 @@ impl OpenNegotiationRequest {
         }
     }
 
-    /// Returns whether this request repeats the request with which `by` opened `negotiation`. The
-    /// other agent, the task, the terms and the first offer must all match.
+    /// Returns whether this request is a duplicate of the request that opened `negotiation`. `by`
+    /// is the agent that sends it. The other agent, the task, the terms and the first offer must
+    /// all match.
     #[must_use]
     pub fn is_opening_of(&self, negotiation: &Negotiation, by: AgentId) -> bool {
         let invited = negotiation.party(negotiation.opened_by.other()).agent;
@@ -143,7 +144,8 @@ pub struct AcceptRequest {
 }
 
 impl AcceptRequest {
-    /// `agreement` is the id for the resulting agreement.
+    /// Converts the request into an `Accept` command. `agreement` is the id that the resulting
+    /// agreement gets.
     #[must_use]
     pub fn command(self, agent: &Agent, agreement: AgreementId) -> NegotiationCommand {
         let Self {
@@ -167,7 +169,7 @@ pub struct RejectRequest {
 }
 
 impl RejectRequest {
-    /// Fails if the reason is invalid.
+    /// Converts the request into a `Reject` command. Fails if the reason is invalid.
     pub fn command(self, agent: &Agent, limits: &Limits) -> Result<NegotiationCommand, Refusal> {
         check_reason(self.reason.as_deref(), limits)?;
         Ok(NegotiationCommand::Reject {

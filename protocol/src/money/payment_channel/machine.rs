@@ -68,8 +68,8 @@ pub struct PaymentChannelNotification {
     pub payload: Json,
 }
 
-/// Builds a notification that relays one agent's request to the other agent, under the request's
-/// own event name.
+/// Builds a notification that forwards one agent's request to the other agent. The notification has
+/// the same event name as the request.
 fn relay_to_other_side(
     by: ChannelSide,
     event: &'static str,
@@ -99,7 +99,8 @@ pub struct PaymentChannelChange {
 pub struct PaymentChannelTimeouts {
     /// How long a proposal can be acknowledged.
     pub proposal_ms: i64,
-    /// How long a channel that one side has closed can still be disputed.
+    /// The notice period. After one agent closes the channel alone, the other agent has this long
+    /// to dispute the close.
     pub notice_ms: i64,
 }
 
@@ -294,7 +295,8 @@ impl PaymentChannelRecord {
                 .with_detail("available", &self.balance(from))
         };
 
-        // Check everything that could fail the acknowledgement now, before the payee signs.
+        // Run all checks when the transfer is proposed, so that it does not fail after the payee
+        // has signed it.
         let (statement, _) = self
             .transfer_statements(from, *amount, *nonce)
             .ok_or_else(insufficient_balance)?;
@@ -345,8 +347,9 @@ impl PaymentChannelRecord {
         ))
     }
 
-    /// Returns a success reply if the request repeats the pending proposal or the last executed
-    /// one. An error would make the payer sign the next nonce, and so pay twice.
+    /// Returns a success reply if the request is a duplicate of the pending transfer or of the last
+    /// executed transfer. If the payer got an error instead, it would retry with the next nonce and
+    /// pay twice.
     ///
     /// A repeat of a rejected or expired proposal gets no special treatment, because that proposal
     /// moved no money.
@@ -365,9 +368,9 @@ impl PaymentChannelRecord {
         let payer = self.agent(from);
         let key = transfer.key_hash(payer);
 
-        // Compare signatures only if the request has no idempotency key. Two separate payments of
-        // the same amount from the same state have the same signature, and only their keys tell
-        // them apart.
+        // A request without an idempotency key is recognised as a duplicate by its signature. A
+        // request with a key is recognised only by that key. Two separate payments can have the
+        // same signature, if they have the same amount and start from the same channel state.
         let is_same = |earlier: (u64, Amount, AgentId), statement: &str| {
             key.is_none()
                 && earlier == (*nonce, *amount, payer)
@@ -412,8 +415,8 @@ impl PaymentChannelRecord {
             return Ok((None, reply));
         }
         if *nonce <= self.nonce {
-            // The nonce belongs to a transfer that was executed with other content, was rejected or
-            // has expired.
+            // This nonce has already been used. Its transfer was rejected, has expired, or was
+            // executed but differs from this request.
             return Err(
                 Refusal::new(ErrorCode::InvalidNonce).with_detail("expected", &(self.nonce + 1))
             );

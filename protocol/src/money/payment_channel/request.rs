@@ -95,7 +95,8 @@ pub struct SignedTransfer {
     pub amount: Amount,
     /// The transfer's sequence number, which is the channel's last nonce plus one.
     pub nonce: u64,
-    /// The signature of the sender's text from [`PaymentChannelRecord::transfer_statements`].
+    /// The signature of the agent that sends this request.
+    /// `PaymentChannelRecord::transfer_statements` builds the text to sign.
     pub signature: String,
     /// The idempotency key of a proposal. A payer pays once for each key, whatever the nonce.
     pub key: Option<String>,

@@ -78,9 +78,9 @@ pub fn metrics(
 /// Maximum points per response.
 pub const POINTS_MAX: usize = 1_000;
 
-/// Returns the interval to use for a time series. Starts from the requested interval, and switches
-/// to a coarser one if the period would need more than [`POINTS_MAX`] points, or goes back further
-/// than the interval's rows are retained.
+/// Returns the interval to use for a time series. This is normally the requested interval. A
+/// coarser one is used if the series would have more than [`POINTS_MAX`] points, or if data at the
+/// requested interval is not retained for the whole period.
 #[must_use]
 pub fn effective_interval(
     period: AnalyticsPeriod,

@@ -35,7 +35,8 @@ pub fn parse_version(vsn: Option<&str>) -> Option<SerializerVersion> {
 
 /// Sub-protocol that carries a token: `base64url.bearer.phx.<token>`.
 const TOKEN_PREFIX: &str = "base64url.bearer.phx.";
-/// The sub-protocol of Phoenix itself. A client that offers it requires it in the response.
+/// The name of Phoenix's WebSocket sub-protocol. If a client offers it, the server's response must
+/// select it.
 pub const SUBPROTOCOL: &str = "phoenix";
 
 /// The decoder for tokens. Despite the `base64url` in their prefix, tokens use the standard

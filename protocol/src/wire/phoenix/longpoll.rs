@@ -20,7 +20,8 @@ use crate::wire::websocket::{CloseCode, Opcode, ProtocolError, encoder};
 
 /// Header for the session token. Takes precedence over the `token` parameter.
 pub const TOKEN_HEADER: &str = "x-phoenix-longpoll-token";
-/// Header for the credential that a WebSocket sends as a sub-protocol. Not base64-encoded.
+/// The header in which a long-polling client sends its credential. A WebSocket client sends the
+/// credential as a base64-encoded sub-protocol instead. The header's value is not encoded.
 pub const AUTH_TOKEN_HEADER: &str = "x-phoenix-authtoken";
 /// Content type of a POST with a message on each line.
 pub const LINES_TYPE: &str = "application/x-ndjson";
@@ -285,11 +286,11 @@ pub struct PollResponse {
     message_bytes: usize,
     bytes_max: usize,
     /// The payload of the last ping that was queued before this response's first message.
-    /// Long-polling clients send no pongs. Instead, this poll proves that the client has received
-    /// everything before the ping.
+    /// Long-polling clients send no pongs, so this poll counts as the pong. It proves that the
+    /// client has received all messages before that ping.
     pub ping_before: Option<Vec<u8>>,
-    /// The payload of the last ping that was queued after a message of this response. The client's
-    /// next poll counts as the pong.
+    /// The payload of the last ping that was queued after one of this response's messages. The
+    /// client has not received that message yet, so only its next poll counts as the pong.
     pub ping_within: Option<Vec<u8>>,
 }
 
@@ -379,8 +380,9 @@ impl Outbox {
         false
     }
 
-    /// Returns how many more bytes the last frame needs, or 0 if it is complete. If even its header
-    /// is incomplete, the result is the number of bytes that the longest header would need.
+    /// Returns how many more bytes are needed to complete the last buffered frame, or 0 if it is
+    /// complete. If the frame's header is incomplete, its size is unknown. The result is then the
+    /// bytes needed to complete a header of the maximum length.
     #[must_use]
     pub fn missing_bytes(&self) -> usize {
         let mut rest = &self.bytes[self.read_offset..];

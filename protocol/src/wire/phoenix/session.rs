@@ -38,9 +38,10 @@ pub enum MessageRoute<'s, H> {
     Join,
     /// Reject the join, because the connection has reached its limit.
     TooManyJoins,
-    /// Forward to the join.
+    /// Pass the message to the handler of the topic that it was sent on.
     Push(&'s H),
-    /// Forward to the join, ending it.
+    /// The client is leaving the topic. Pass the message to the topic's handler, and end the
+    /// subscription.
     Leave(&'s H),
     /// Reply with ok and echo both references. The client is leaving a topic that it has not
     /// joined.

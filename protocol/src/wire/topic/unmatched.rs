@@ -78,7 +78,8 @@ fn closest_pattern(name: &str) -> Option<&'static (&'static str, &'static str, &
         letters.map(|letter| letter.to_ascii_lowercase()).collect()
     };
 
-    // The id may follow another separator, or be missing.
+    // Take the text before the id as the topic's prefix. The client may have used a separator other
+    // than `:`, or may have left out the id.
     let prefix = normalize(name.split([':', '/', '.', ' ']).next().unwrap_or_default());
     let normalized_name = normalize(name);
     if normalized_name.ends_with("discovery") {

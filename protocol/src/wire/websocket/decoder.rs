@@ -48,8 +48,8 @@ const BAD_TEXT: ProtocolError = ProtocolError {
 /// The result of decoding the start of a buffer.
 #[derive(Debug, PartialEq, Eq)]
 pub enum DecodedFrame<'a> {
-    /// The frame is incomplete. `need` is a lower bound on its size, always greater than the
-    /// buffer's length.
+    /// More bytes must be read before the frame can be decoded. The frame is at least `need` bytes
+    /// long, which is more than the buffer contains.
     Incomplete {
         /// The size of the frame including its header, as far as it is known yet.
         need: usize,

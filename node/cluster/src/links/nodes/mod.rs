@@ -402,9 +402,9 @@ impl ClusterNodes {
         }
     }
 
-    /// Reports a Redis outage to the membership as one peer that has not responded, because other
-    /// nodes may exist that this node cannot see. This applies only if nodes find each other solely
-    /// through Redis.
+    /// While Redis is unreachable, this node cannot tell whether other nodes exist. This method
+    /// therefore reports one unresponsive address to the membership, so that a node without live
+    /// peers considers itself isolated. It does nothing unless Redis is the only transport.
     fn report_redis_reachability(&self) {
         if self.config.transport == TransportChoice::Redis {
             let is_up = self
