@@ -59,8 +59,9 @@ pub fn client_address(peer: IpAddr, headers: &HeaderMap, trusted: &Networks) -> 
     let hops: Vec<&str> = forwarded.flat_map(|value| value.split(',')).collect();
     let mut client = peer;
 
-    // The nearest hop is checked first, because everything to the left of an untrusted or malformed
-    // hop may be forged.
+    // Each proxy appends one address (a hop) to the header, so the hops are checked from right to
+    // left. The search stops at the first untrusted or malformed hop, because the client may have
+    // forged everything to its left.
     for hop in hops.into_iter().rev() {
         let Some(address) = hop_address(hop.trim()) else {
             break;

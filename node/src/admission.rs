@@ -23,13 +23,14 @@ use parking_lot::Mutex;
 pub const SMALL_BYTES: usize = 64 * 1024;
 /// How many read requests of one tenant may use the store at once. Each may load a large task.
 const READS_PER_TENANT: usize = 16;
-/// How many write requests of one tenant may use the store at once. This is enough to group them
-/// into shared commits, and few enough to keep the store's queue short.
+/// How many write requests of one tenant may use the store at once. The limit is high enough that
+/// several writes can share one commit, and low enough to keep the store's queue short.
 const WRITES_PER_TENANT: usize = 64;
-/// A write takes one extra permit for every this many bytes in its body.
+/// A write request needs more permits the larger it is. It takes one extra permit for each block of
+/// this size in its body.
 const BYTES_PER_WRITE: usize = 256 * 1024;
-/// A tenant's writes above this size run one at a time, because each blocks the store for all other
-/// tenants.
+/// A tenant can run only one write above this size at a time. While such a write runs, no other
+/// tenant can use the store.
 const LARGE_WRITE_BYTES: usize = 1024 * 1024;
 /// While other tenants are active, a large write pauses before it starts, so that the other
 /// tenants' requests go first. The pause in milliseconds is the size of the write divided by this
@@ -85,8 +86,9 @@ pub struct AdmissionControl {
     /// Limits the total bytes of large request bodies and socket messages that have not been
     /// handled yet.
     pub large_bytes: TenantPool,
-    /// Bytes of large responses. This pool is separate from `large_bytes`, because requests and
-    /// responses could otherwise deadlock on each other's permits.
+    /// Limits the total bytes of large responses. Responses do not use the pool `large_bytes`. With
+    /// one shared pool, requests could hold all the permits while waiting for permits for their
+    /// responses, which would be a deadlock.
     response_bytes: FairSemaphore<Tenant>,
     /// Bytes of task output that the protocol endpoints (OpenAI, A2A and so on) buffer for their
     /// open streams.
@@ -111,7 +113,8 @@ pub struct EndUserRequestPermit {
 }
 
 impl EndUserRequestPermit {
-    /// Counts the request for as long as its response streams.
+    /// Moves this permit into the response. The request then counts against the end user's limit
+    /// until the response has finished streaming.
     #[must_use]
     pub fn attach(self, response: Response<Body>) -> Response<Body> {
         if response.body().size_hint().exact().is_some() {
@@ -204,8 +207,8 @@ impl AdmissionControl {
         })
     }
 
-    /// Waits for a permit to use the store. `written_bytes` is `None` for a request that only
-    /// reads.
+    /// Waits for a permit to use the store. `written_bytes` is the size of the request's write, or
+    /// `None` if the request only reads.
     pub async fn store_permit(
         &self,
         tenant: Tenant,

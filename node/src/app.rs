@@ -127,9 +127,10 @@ impl App {
             .is_ok()
     }
 
-    /// Refunds the rate-limit token of a connection that failed authentication. Otherwise a client
-    /// that keeps retrying with an old key would use up the limit of every client at the same
-    /// address. Refunds have their own rate limit.
+    /// Each new connection takes a token from its IP address's rate limit. This method returns that
+    /// token after the connection has failed authentication. Otherwise one client that keeps
+    /// retrying with an old key would use up the limit for all clients at its address. Refunds are
+    /// themselves rate-limited.
     pub fn refund_connection(&self, client_ip: IpAddr) {
         let key = limit_key(client_ip);
         let now_ms = self.core.environment.monotonic_ms();
@@ -152,7 +153,8 @@ impl App {
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
-    /// Takes a permit from the credential's limit of open sockets.
+    /// Counts one more open socket for the credential. Fails if the credential already has the
+    /// maximum number of sockets.
     pub fn reserve_socket(&self, credential: CredentialId) -> Result<SocketReservation, Refusal> {
         let limit = limit!(self.config.limits, sockets_per_credential_max);
         self.core

@@ -1,7 +1,7 @@
 //! The audit log: one line for each administrative change, with who made it.
 //!
-//! All lines have this module as their target, so `log.level` can keep them while it drops other
-//! lines.
+//! All lines use this module's path as their log target. The `log.level` setting can therefore keep
+//! the audit lines while it drops other lines.
 
 use std::net::IpAddr;
 
@@ -31,8 +31,7 @@ pub struct AuditChange {
     pub on_behalf_of: Option<String>,
     /// A JSON object with the main values, such as a new status.
     pub details: Option<String>,
-    /// Whether the request ended with a server error, after which the change may or may not be
-    /// stored.
+    /// Whether it is unknown if the change was stored. That is the case after a server error.
     pub is_uncertain: bool,
 }
 
@@ -46,8 +45,8 @@ pub fn created_id(data: &serde_json::Value) -> Option<String> {
 }
 
 impl AuditActor {
-    /// Returns the actor for an authenticated caller. The operator is logged as the operator even
-    /// while acting for an account.
+    /// Returns the identity to log for an authenticated caller. If the server's operator acts on
+    /// behalf of an account, the log names the operator and not that account.
     #[must_use]
     pub fn from_principal(principal: &Principal) -> Self {
         let address = principal.address;

@@ -8,7 +8,7 @@ use muster_actors::services::Core;
 use muster_platform::system_clock;
 use muster_protocol::cluster::clocks::ClockOffsets;
 
-/// Clock skew that cannot be corrected is logged if it exceeds this.
+/// A clock difference that the node cannot correct is logged if it is larger than this.
 const SKEW_LOG_THRESHOLD_MS: i64 = 10_000;
 /// Whether excessive skew has already been logged.
 static HAS_LOGGED_SKEW: AtomicBool = AtomicBool::new(false);

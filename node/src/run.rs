@@ -281,7 +281,8 @@ fn check_plaintext(config: &Config, has_tls: bool) -> Result<(), RunError> {
         .into())
 }
 
-/// A cluster needs a shared store, which the embedded one is not.
+/// Rejects a cluster that is configured with the embedded store, because several nodes cannot share
+/// that store.
 fn check_cluster(config: &Config) -> Result<(), RunError> {
     if config.cluster.is_clustered() && config.store.is_embedded() {
         return Err("the nodes of a cluster cannot share the embedded store. Set `store.url` or \
@@ -300,7 +301,8 @@ async fn join_cluster(
     registry: &mut Registry,
 ) -> Result<(Arc<dyn Cluster>, Option<Arc<ClusterNodes>>), RunError> {
     if !config.cluster.is_clustered() {
-        // No other node sees the name of a single node, so the name need not be configured.
+        // A standalone node does not need a configured name, because no other node ever sees its
+        // name.
         let me =
             muster_cluster::identity(&config.cluster, environment).unwrap_or_else(|_| NodeKey {
                 name: "alone".into(),

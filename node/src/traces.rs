@@ -44,7 +44,8 @@ const SERVICE_NAME: &str = "service.name";
 const TIMEOUT_MS: u64 = 10_000;
 /// The default of `OTEL_BSP_MAX_QUEUE_SIZE`.
 const QUEUED_MAX: usize = 2_048;
-/// The span numbers of steps start here, so that they cannot collide with those of periods.
+/// Each span of a task has a number. Steps are numbered from this value, so that their numbers
+/// differ from those of the task's periods (its times queued, running or waiting).
 const FIRST_STEP_SPAN: u64 = 1 << 32;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -171,8 +172,9 @@ impl OtlpExporter {
     }
 
     fn enqueue(&self, span: SpanData) {
-        // Only failures are recorded in this log. Even while the queue overflows regularly, many
-        // spans are queued successfully, and the log would report each of them as a recovery.
+        // Record only dropped spans in this log, and never successes. The log treats a success
+        // after a failure as a recovery. While the queue is overflowing, the log would report such
+        // recoveries constantly.
         static DROPPED: FailureLog = FailureLog::new("trace queue");
         if self.queued.fetch_add(1, Ordering::Relaxed) < self.queued_max {
             self.processor.on_end(span);
@@ -195,8 +197,8 @@ impl OtlpExporter {
     }
 }
 
-/// Describes this node. The SDK reads the same variables, but does not percent-decode the
-/// attributes.
+/// Builds the OpenTelemetry resource, which describes this node in every trace. The SDK could read
+/// the same environment variables itself, but it does not percent-decode the attributes.
 fn resource(attributes: &str, service_name: Option<String>) -> Resource {
     let decoded = |text: &str| {
         percent_decode_str(text.trim())
@@ -353,8 +355,8 @@ impl TraceExporter for OtlpExporter {
         }
 
         let span_of_step = |number: u32| span_context_for(FIRST_STEP_SPAN + u64::from(number));
-        // A step without an attempt ran in an earlier task, of which this task is a retry. It gets
-        // no span here.
+        // If this task is a retry, it inherits steps from the original task. Those steps have no
+        // attempt number, and get no span here.
         for step in steps.iter().filter(|step| step.attempt.is_some()) {
             let attributes = [
                 Some(id.clone()),

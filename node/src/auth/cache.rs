@@ -16,15 +16,15 @@ use muster_protocol::base::time::Timestamp;
 #[derive(Clone)]
 pub(super) struct CheckedCredential {
     pub credential: Arc<StoredCredential>,
-    /// The owning agent, if any. Cached only during a lockout, or by
-    /// [`CredentialCache::insert_with_agent`].
+    /// The record of the agent that owns the credential, if any. The record is cached only during a
+    /// lockout of the client's address, or by [`CredentialCache::insert_with_agent`].
     pub agent: Option<Arc<Agent>>,
     /// The user who owns the credential, or who owns its agent.
     pub user: Option<UserId>,
     /// False if the owning agent is suspended or banned.
     pub may_act: bool,
-    /// The node's count of revocations (of credentials and agents) at the time of the lookup. Only
-    /// later revocations can affect this result.
+    /// How many revocations of credentials and agents this node had seen at the time of the lookup.
+    /// The lookup already reflects those revocations, so only later ones need to be checked.
     pub revocation_count: u64,
     /// The node's count of changes to agents at the time of the lookup. If the count has grown
     /// since, `agent` may be stale.
@@ -64,8 +64,9 @@ impl InvalidCredential {
         })
     }
 
-    /// Returns whether the credential is still invalid at `now`. An expiry is checked again,
-    /// because the clock may have been wrong at the first check.
+    /// Returns whether the credential is still invalid at `now`. A revocation is permanent. An
+    /// expiry time is compared with `now` again, because the clock may have been wrong at the first
+    /// check.
     pub fn is_still_invalid_at(&self, now: Timestamp) -> bool {
         self.expired_at.is_none_or(|end| end <= now)
     }
@@ -83,8 +84,9 @@ pub(super) struct CredentialCache {
     /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real
     /// credentials.
     unknown_secrets: Cache<[u8; 32], u64>,
-    /// Records that a user's token may act as an agent, because the user owns the agent. An entry
-    /// is valid only for the lookup of the token that its value identifies.
+    /// Records that a user owns an agent, so that the user's token may act as that agent. The key
+    /// is the pair of token and agent. The value identifies one lookup of the token, and the entry
+    /// becomes invalid when the token is looked up again.
     verified_ownerships: Cache<(CredentialId, AgentId), LookupId>,
 }
 
@@ -140,8 +142,9 @@ impl CredentialCache {
         });
     }
 
-    /// Returns whether the user's ownership of the agent was verified after this lookup of the
-    /// token. The verification therefore expires together with the cached lookup.
+    /// Returns whether the cache confirms that the token's user owns the agent. The confirmation
+    /// counts only if it was stored for the same lookup of the token (`lookup_id`). It therefore
+    /// expires together with that lookup.
     pub fn is_ownership_verified(
         &self,
         ownership_key: (CredentialId, AgentId),

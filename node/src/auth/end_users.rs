@@ -31,8 +31,8 @@ use serde::Deserialize;
 use super::jwks::Jwks;
 use super::token;
 
-/// The prefix of the key id (`kid`) in a token that Muster issued at the request of an app's agent.
-/// The full key id is `agent:<app id>:<id of the agent's key>`.
+/// An app's agent can ask Muster to issue a token for an end user. The key id (`kid`) of such a
+/// token starts with this prefix. The full form is `agent:<app id>:<id of the agent's key>`.
 const AGENT_KID_PREFIX: &str = "agent:";
 /// Clock skew allowed for `nbf`.
 const NOT_BEFORE_SKEW_MS: i64 = 30_000;
@@ -56,8 +56,8 @@ pub enum EndUserToken<'a> {
 }
 
 impl<'a> EndUserToken<'a> {
-    /// Returns `None` for any other kind of credential, including a JWT that an API gateway added
-    /// for its own use.
+    /// Returns `None` if the text is not an end user's token. For example, the text may be a JWT
+    /// that an API gateway added for its own use.
     #[must_use]
     pub fn parse(text: &'a str) -> Option<Self> {
         if !text.contains('.') {

@@ -20,12 +20,12 @@ use crate::outbound::webhook::WebhookClient;
 const FRESH_MS: i64 = 600_000;
 /// How long old keys remain in use while the provider cannot be reached.
 const USABLE_MS: i64 = 86_400_000;
-/// The minimum time before the next fetch, after a fetch that failed or that an unknown key id
-/// (`kid`) caused. Without this delay, anybody could cause a flood of fetches by sending made-up
-/// key ids.
+/// The minimum delay before the keys are fetched again. It applies after a failed fetch, and after
+/// a fetch for a token with an unknown key id (`kid`). Without this delay, anybody could cause a
+/// flood of fetches by sending made-up key ids.
 const FETCH_INTERVAL_MS: i64 = 60_000;
-/// Replaces [`FETCH_INTERVAL_MS`] while there are no keys at all, because nobody can sign in
-/// meanwhile.
+/// The delay to use instead of [`FETCH_INTERVAL_MS`] if none of the provider's keys are cached. It
+/// is short, because nobody can sign in until a fetch succeeds.
 const FETCH_INTERVAL_WITHOUT_KEYS_MS: i64 = 2_000;
 const SET_BYTES_MAX: usize = 256 * 1024;
 const KEYS_MAX: usize = 32;
@@ -42,7 +42,7 @@ struct KeySet {
 }
 
 impl KeySet {
-    /// The usable keys with this `kid`; without a `kid`, all usable keys.
+    /// Returns the usable keys with this key id. If `kid` is `None`, returns all usable keys.
     fn find(&self, kid: Option<&str>, now: Timestamp) -> Vec<DecodingKey> {
         if now.ms_since(self.fetched_at) >= USABLE_MS {
             return Vec::new();

@@ -1,8 +1,8 @@
 //! Authentication: resolves the secret in a request to its credential, agent and user.
 //!
-//! An unknown secret counts as a "guess", and an IP address that makes too many guesses is locked
-//! out. A lockout slows only the guessing, because valid credentials from that address are still
-//! accepted. A missing secret, or a secret that was once valid, does not count as a guess.
+//! A request with an unknown secret counts as a "guess". An IP address that makes too many guesses
+//! is locked out. Valid credentials from that address are still accepted during the lockout. A
+//! missing secret, or a secret that was once valid, does not count as a guess.
 //!
 //! A successful check is cached for a second. The cache serves new connections, stream chunks and
 //! every request from a locked-out address. Many agents that connect at once with one key therefore
@@ -45,8 +45,8 @@ pub struct Caller {
     pub principal: Principal,
     /// The agent the caller acts as.
     pub agent: Option<Arc<Agent>>,
-    /// The credential that is recorded as the creator of new keys and webhooks. For a session
-    /// token, this is the key that the session was created with.
+    /// If this caller creates a key or a webhook, this credential is recorded as the creator. If
+    /// the caller uses a session token, this is the key that opened the session.
     pub creator_credential_id: CredentialId,
 }
 
@@ -122,8 +122,9 @@ impl Authenticator {
         Err(ErrorCode::Forbidden.into())
     }
 
-    /// Returns whether the secret is the operator's token. Unlike in [`Self::require_operator`], a
-    /// mismatch does not count as a guess, which suits endpoints that other callers may use too.
+    /// Returns whether the secret is the operator's token. Unlike [`Self::require_operator`], this
+    /// method does not count a mismatch towards a lockout of the address. Use it on endpoints that
+    /// also accept other credentials.
     #[must_use]
     pub fn is_operator(&self, secret: Option<&Secret>, client_ip: IpAddr) -> bool {
         let matches_token = secret.is_some_and(|secret| secret.hash() == self.operator.hash);
@@ -135,8 +136,9 @@ impl Authenticator {
                     .is_some())
     }
 
-    /// Returns whether the secret is the operator's token, even during a lockout. Callers use this
-    /// to avoid forwarding that token.
+    /// Returns whether the secret is the operator's token, ignoring any lockout. The result must
+    /// not grant access. Its purpose is to find the token in a request, so that the token is not
+    /// forwarded.
     #[must_use]
     pub fn matches_operator_token(&self, secret: &Secret) -> bool {
         secret.hash() == self.operator.hash
@@ -249,9 +251,9 @@ impl Authenticator {
             .and_then(|requested_agent| requested_agent.parse().ok());
         let lookup_id = (checked.checked_at_ms, checked.revocation_count);
 
-        // A user's token may act only as an agent that the user owns. Skip the store if that
-        // ownership is cached. The agent may have been suspended or banned since, but that counts
-        // as a revocation, which `may_be_revoked` notices.
+        // A user's token may act only as an agent that the user owns. If the cache confirms that
+        // ownership, the store is not read. This is safe even if the agent has since been suspended
+        // or banned, because `may_be_revoked` detects both.
         let cached_principal = self.build_principal(&checked, agent_id, client_ip);
         let ownership_key = agent_id.map(|agent_id| (credential.id, agent_id));
         if ownership_key
@@ -295,7 +297,8 @@ impl Authenticator {
                     None => None,
                     Some(requested_agent) => {
                         let id = requested_agent.parse().map_err(|_| cannot_act_as_agent())?;
-                        // Another user's agent is indistinguishable from a missing one.
+                        // Another user's agent gets the same error as a missing agent, so the
+                        // caller cannot learn which agents exist.
                         let agent = self
                             .find_active_agent(id)
                             .await?
@@ -315,9 +318,9 @@ impl Authenticator {
         }
     }
 
-    /// Returns the credential of a secret, or `None` if the secret grants nothing. An unknown
-    /// secret does not count as a guess here. Only endpoints that require a credential count
-    /// guesses.
+    /// Returns the credential that a secret belongs to, or `None` if the secret is not valid. An
+    /// unknown secret does not count towards a lockout of the address here. Only endpoints that
+    /// require a credential count wrong secrets.
     ///
     /// # Errors
     /// Fails if the store is unavailable, or if the address is locked out and has too many lookups
@@ -337,7 +340,8 @@ impl Authenticator {
     }
 
     /// Like [`Self::find_credential`], for endpoints that also accept anonymous callers. An expired
-    /// or revoked user token is an error, because its sender does not intend to be anonymous.
+    /// or revoked user token is an error here. Its sender meant to act as that user, and must not
+    /// silently be treated as anonymous.
     pub async fn find_optional_credential(
         &self,
         secret: Option<&Secret>,
@@ -389,7 +393,8 @@ impl Authenticator {
                 );
                 return Err(lockout.refusal(self.now_ms()));
             }
-            // The operator's token is not in the store, but it must not count as a guess.
+            // The lookup finds nothing for the operator's token, because that token is not a stored
+            // credential. Sending it must not count towards a lockout of the address.
             (SecretLookup::Unknown, None) if self.is_operator(Some(secret), client_ip) => {
                 self.log_rejection(client_ip, None, "the operator token is not valid here");
             }
@@ -439,8 +444,9 @@ impl Authenticator {
         };
 
         let now_ms = self.now_ms();
-        // Read the counters before reading the store. A revocation that happens during the lookup
-        // then counts as newer than the lookup, and closes the connection that is being opened.
+        // Read the counters before reading the store. If the credential is revoked during the
+        // lookup, the revocation then appears to be newer than the lookup. The connection that is
+        // being opened is therefore closed.
         let revocation_count = self.core.connections.revocation_count();
         let agent_change_count = self.core.online.change_count();
         let (credential, agent) = match Box::pin(self.core.accounts.caller_by_hash(hash)).await {
@@ -480,7 +486,8 @@ impl Authenticator {
             checked_at_ms: now_ms,
         };
 
-        // Agent records are large, so here they are cached only during a lockout.
+        // Agent records are large, so this lookup caches the record only if the client's address is
+        // locked out.
         let cached_agent = if lockout.is_some() {
             checked.agent.clone()
         } else {
@@ -539,8 +546,10 @@ impl Authenticator {
         };
 
         let has_current_agent = agent.is_some() && *changes == self.core.online.change_count();
-        // A user's token needs no agent record. For an agent's key, the cached record must be
-        // current, unless the agent was allowed to act and the caller does not need the record.
+        // The cached entry has enough data in three cases. First, the credential is a user's token,
+        // which needs no agent record. Second, the cached agent record is up to date. Third, the
+        // caller does not need the record, and the agent was neither suspended nor banned at the
+        // lookup.
         let has_needed_data =
             owner.is_none() || has_current_agent || (*may_act && !needs_agent_record);
 
@@ -562,8 +571,8 @@ impl Authenticator {
         }
     }
 
-    /// Counts a guess for an unknown secret that the caller looked up itself. Fails if the address
-    /// is locked out.
+    /// Counts a wrong secret towards a lockout of the address. This is for code that has looked the
+    /// secret up by other means, and found nothing. Fails if the address is locked out.
     pub fn record_guess(&self, client_ip: IpAddr, why: &'static str) -> Result<(), Refusal> {
         self.log_rejection(client_ip, None, why);
         let now_ms = self.now_ms();

@@ -306,7 +306,8 @@ impl Benchmark {
     async fn measure(&self, streams: &mut [BenchStream]) -> Result<Vec<Value>, RunError> {
         let started_us = self.environment.monotonic_us();
         let end_us = started_us + self.arguments.seconds * 1_000_000;
-        // Adding the index spreads the remainder of the division over the streams.
+        // The chunks may not divide evenly among the streams. Adding the index gives one extra
+        // chunk to some streams, so that the total is exact.
         let chunks_for_stream =
             |index: u32| (self.arguments.chunks + index) / self.arguments.streams;
         let runs = streams

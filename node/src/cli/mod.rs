@@ -276,8 +276,8 @@ enum ClusterCommand {
 }
 
 impl ServerArguments {
-    /// Returns a client that waits for the node to come up, because users often paste a command
-    /// together with the command that starts the node.
+    /// Returns a client that waits for the node to start. Users often paste two commands at once:
+    /// one that starts the node, and one that calls it.
     fn client(&self) -> Result<HttpClient, RunError> {
         Ok(self.client_without_waiting()?.waiting())
     }

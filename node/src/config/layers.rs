@@ -46,9 +46,9 @@ const CLIENT_VARIABLES: [&str; 14] = [
 ];
 /// An unknown variable within this edit distance of a setting's variable is treated as a typo.
 const TYPO_DISTANCE_MAX: usize = 2;
-/// Variables that do not count as unset when they are empty, so that validation rejects them. An
-/// empty value here usually means that a secret failed to load. If the variable were ignored, the
-/// node would open the wrong store or run without TLS.
+/// An empty variable normally counts as unset. These variables are applied even if they are empty,
+/// so that validation rejects them. An empty value here usually means that a secret failed to load.
+/// Ignoring it would make the node open the wrong store or run without TLS.
 const APPLIED_EVEN_IF_EMPTY: [&str; 6] = [
     "MUSTER_STORE_URL",
     "MUSTER_STORE_SCHEMA",

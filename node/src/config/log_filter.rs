@@ -36,8 +36,8 @@ const LEVELS: [(&str, &[&str]); 6] = [
     ("trace", &["all", "finest", "silly"]),
 ];
 
-/// Known crate name prefixes. A word that starts with one of these is a valid directive without a
-/// level.
+/// The prefixes of known crate names. A word in the filter that starts with one of these is
+/// accepted as a module name, even if no `=level` follows it.
 const KNOWN_MODULES: [&str; 13] = [
     "muster", "ractor", "rmcp", "hyper", "h2", "rustls", "tokio", "tower", "axum", "redis",
     "deadpool", "mio", "postgres",

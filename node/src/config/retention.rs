@@ -60,8 +60,9 @@ pub(super) const RETENTION_PERIODS: [RetentionPeriod; 7] = [
     },
 ];
 
-/// Returns a warning if a period is suspiciously short. That is the case if it is under an hour, or
-/// if it looks like a number of days that was given in seconds instead of milliseconds.
+/// Returns a warning if a retention period is suspiciously short. A period under an hour is
+/// suspicious. So is a value that seems to be in seconds instead of milliseconds, such as 86400 for
+/// one day.
 #[must_use]
 pub fn short_period_warning(setting: &str, ms: u64, consequence: &str) -> Option<String> {
     let looks_like_seconds = ms < DAY_MS && ms.is_multiple_of(DAY_S) && !ms.is_multiple_of(HOUR_MS);

@@ -23,7 +23,7 @@ pub fn unquoted(text: &str) -> &str {
     let text = trimmed(text);
     let inside = |(open, close): (char, char)| {
         let inside = text.strip_prefix(open)?.strip_suffix(close)?;
-        // Two quoted values in a row are not one quoted value.
+        // Text such as `"a" "b"` starts and ends with a quote, but is not one quoted value.
         (!inside.contains([open, close])).then_some(inside)
     };
     QUOTES.into_iter().find_map(inside).map_or(text, trimmed)
@@ -64,8 +64,8 @@ pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
         .unwrap_or_else(|| Value::String(bare.to_owned()))
 }
 
-/// Converts a value from a file, which already has a type. If that is not the setting's type, the
-/// value is parsed as text.
+/// Converts a value from the configuration file to the setting's type. If the value has a different
+/// type, such as the string `"10s"` for an integer setting, it is parsed as text.
 pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
     let text = match (&value, sample) {
         (Value::String(text), Value::String(_)) => {
@@ -154,9 +154,9 @@ fn parse_number(path: &[String], text: &str) -> Option<Value> {
 
     let name = path.last()?;
     if name.ends_with("_ms") {
-        // Other durations are lowercased, so `M` means minutes, which keeps existing configurations
-        // working. Retention periods are not lowercased, so `M` is rejected. The operator might
-        // mean months, and reading months as minutes would delete nearly all data.
+        // In most durations, `M` is read as `m` (minutes), because existing configurations rely on
+        // that. In a retention period, `M` is rejected. The operator might mean months, and reading
+        // months as minutes would delete nearly all data.
         let is_retention_period = RETENTION_PERIODS
             .iter()
             .any(|period| period.setting == path.join("."));

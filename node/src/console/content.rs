@@ -168,8 +168,8 @@ fn part_json(kind: &str, text: &str, documents: &[(&str, Option<String>)]) -> Va
     json!({ "kind": kind, "text": truncate_middle(text, TEXT_CHARS_MAX), "documents": documents })
 }
 
-/// Adds a part, and joins consecutive text parts. Two text parts are consecutive if the part
-/// between them, such as a step, is not shown.
+/// Adds a part of a task's output to `visible`. If the new part and the last visible part are both
+/// text, they are joined. This also happens if a hidden part, such as a step, lay between them.
 fn push_text(visible: &mut Vec<Value>, kind: &str, text: &str) {
     let before = visible
         .pop_if(|last| kind == "text" && last["kind"] == kind)

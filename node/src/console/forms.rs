@@ -393,7 +393,8 @@ async fn change_account(
             caller.principal.agent = Some(require_own_agent(&app, &caller, path_id(id)?).await?.id);
             let name = form.field("name").unwrap_or_default().to_owned();
 
-            // A mistyped name must not look like a successful erasure.
+            // Report an error if no end user has this name. Otherwise a mistyped name would look
+            // like a successful deletion.
             let erased = erasure::remove_external_client(app, caller, Id(name)).await?;
             if erased.data()["found"] == false {
                 return Err(Refusal::with_message(

@@ -39,8 +39,8 @@ pub const PATH: &str = "/console/live";
 /// The maximum number of live pages per token on one node. Hidden tabs close their socket, so they
 /// do not count.
 const PAGES_MAX: usize = 32;
-/// The pause after a rendering lasts this many times as long as the rendering took. An open page
-/// therefore uses at most 0.4% of a core.
+/// After each rendering, the node pauses for this many times the duration of the rendering. An open
+/// page therefore uses at most 0.4% of a CPU core.
 const PAUSE_TO_RENDER_RATIO: u64 = 250;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
@@ -122,9 +122,9 @@ pub async fn connect<B>(
 }
 
 impl LivePage {
-    /// Renders and sends the page until the socket closes. A rendering is never cancelled midway.
-    /// Cancelling would release the lock that makes queries run one at a time, while the
-    /// rendering's query kept running in the database.
+    /// Renders and sends the page repeatedly, until the socket closes. A rendering that has started
+    /// always runs to its end, because it holds the lock that makes database queries run one at a
+    /// time. Cancelling the rendering would release that lock while its query was still running.
     async fn keep_current(&self) -> Result<(), Refusal> {
         let clock = &self.app.core.environment;
         let mut last_sent_html = String::new();
@@ -141,8 +141,9 @@ impl LivePage {
                 last_sent_html = html;
             }
 
-            // The pause at most doubles each time. One slow rendering may be an exception, for
-            // example because it waited for a node that has just died.
+            // Slow renderings make the pause longer, but the pause can at most double each time. A
+            // single slow rendering may be an outlier, for example because it waited for a node
+            // that had just died.
             let target_pause =
                 Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_TO_RENDER_RATIO);
             pause = target_pause.min(pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);

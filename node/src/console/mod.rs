@@ -163,7 +163,7 @@ async fn page(app: State, origin: RequestOrigin, head: Parts) -> Response {
     };
     match pages::load(&app, &administrator, &head.uri).await {
         Ok(mut page) => {
-            // These lists belong to features that are not in use on this server.
+            // Tell the template which lists belong to features that are not in use on this server.
             page["unused"] = app.admin.unused_lists().await.unwrap_or_default().into();
             render_page(&app, StatusCode::OK, Some(&administrator), page)
         }
@@ -191,11 +191,12 @@ async fn stream(
     let (task, roles) = tasks::visible_task(&app, &caller, id).await?;
     let mut principal = session.limit_expiry(caller.principal);
 
-    // Streaming requires the `connect` scope. Adding that scope reveals nothing new, because `read`
-    // alone can fetch the same chunks as JSON.
+    // Streaming requires the `connect` scope, so that scope is granted here. This is safe, because
+    // the caller's `read` scope already allows fetching the same chunks as JSON.
     principal.scopes = Scopes::from_list(&[Scope::Read, Scope::Connect]);
 
-    // If the user owns the task's provider but not its client, read the stream as the provider.
+    // The user may own the agent that runs the task (the provider), but not the agent that
+    // submitted it (the client). In that case, read the stream as the provider.
     if !roles.contains(&tasks::TaskRole::Client) {
         principal.agent = Some(task.provider);
     }

@@ -128,8 +128,8 @@ impl ConsoleSession {
         Administrator::authenticate(app, Some(&self.token), client_ip, scope).await
     }
 
-    /// Returns the principal with an expiry no later than this session's, so that its connections
-    /// end with the session.
+    /// Shortens the principal's expiry time to this session's expiry time, if that is earlier. The
+    /// principal's connections then close when the session ends.
     pub fn limit_expiry(&self, principal: Principal) -> Principal {
         let expires_at = principal
             .expires_at

@@ -120,7 +120,7 @@ pub fn layout(
     let task_segments = without_overlaps(task_segments);
     let mut inherited = Vec::new();
     for step in &report.steps {
-        // The row of a child task replaces the row of the call that created it.
+        // Skip a step that created a child task, because the child task already has its own row.
         if children
             .iter()
             .any(|(child, _)| Some(child.id) == step.child_task_id)
@@ -129,7 +129,8 @@ pub fn layout(
         }
 
         let mut row = json!({ "step": step, "ms": step.duration_ms });
-        // A step has no attempt number if it ran in an earlier task, of which this task is a retry.
+        // If this task is a retry, it inherits steps from the original task. Those steps have no
+        // attempt number.
         if step.attempt.is_some() {
             bars.push(Bar {
                 start: step.started_at.unix_ms(),
@@ -213,8 +214,8 @@ fn child_bar(child: &TaskRow, periods: &[TaskPeriod], now: Timestamp) -> Bar {
     }
 }
 
-/// Returns the segments of a step's bar. A step cannot run while its task waits, so the bar is
-/// interrupted by each wait among the task's segments (`task`).
+/// Returns the segments of a step's bar. `task` holds the segments of the whole task. A step cannot
+/// run while its task is waiting, so each of the task's waits interrupts the step's bar.
 fn step_segments(step: &StepView, task: &[BarSegment]) -> Vec<BarSegment> {
     let phase = match step.status {
         StepStatus::Pending => return Vec::new(),
@@ -227,8 +228,9 @@ fn step_segments(step: &StepView, task: &[BarSegment]) -> Vec<BarSegment> {
 
     let mut start = step.started_at.unix_ms();
     let end = start + step.duration_ms;
-    // Only plain steps and the branches of a race run code. Every other kind, such as a sleep, only
-    // waits. It is drawn as one wait, followed by a mark for its outcome.
+    // Only two kinds of step run code: plain steps, and branches that race against each other.
+    // Every other kind, such as a sleep, only waits. Such a step is drawn as one wait, followed by
+    // a mark for its outcome.
     if !matches!(step.kind, StepKind::Step | StepKind::Branch) {
         let mut segments = vec![BarSegment {
             phase: TimelinePhase::Waiting,
@@ -268,8 +270,8 @@ fn step_segments(step: &StepView, task: &[BarSegment]) -> Vec<BarSegment> {
     segments
 }
 
-/// Scales segments to the axis. Touching rectangles of one phase are merged, which bounds their
-/// number.
+/// Converts segments to rectangles on the time axis. Adjacent rectangles with the same phase are
+/// merged, so that a bar never has very many rectangles.
 fn rectangles(mut segments: Vec<BarSegment>, first: i64, total_ms: i64) -> Vec<Value> {
     segments.sort_by_key(|part| (part.phase, part.start));
     let mut merged: Vec<(TimelinePhase, i64, i64)> = Vec::new();

@@ -55,7 +55,8 @@ const DURATION_UNITS: &[(i64, &str)] = &[
 ];
 const SIZE_UNITS: &[(i64, &str)] = &[(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
 
-/// Larger bounds are machine limits, and not worth documenting.
+/// An upper bound above this value is left out of the documentation, because it only reflects the
+/// size of an integer type.
 const BOUND_MAX: u64 = 1 << 53;
 
 /// A struct field parsed from source.

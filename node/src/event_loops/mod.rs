@@ -120,8 +120,9 @@ impl Drop for EventLoops {
     }
 }
 
-/// Wakes one connection, which it identifies by its slab key. A waker may outlive its connection.
-/// At worst, it then causes a harmless extra poll of a new connection that has the same key.
+/// Wakes the connection that is stored under `key` in the event loop's slab. The waker may outlive
+/// that connection, and a new connection may reuse the key. The new connection is then polled once
+/// without need, which is harmless.
 struct ConnectionWaker {
     inbox: Arc<LoopInbox>,
     key: u32,
@@ -153,7 +154,8 @@ struct EventLoop {
     /// sockets that it watches.
     readiness: Readiness,
     entries: Slab<LoopEntry>,
-    /// An empty list that is swapped with the woken keys, so that a round does not allocate.
+    /// An empty list that each round swaps with the inbox's `woken_keys`. Reusing the two lists
+    /// avoids an allocation in every round.
     spare_keys: Vec<usize>,
     wakeups: Wakeups,
 }
@@ -177,9 +179,10 @@ impl EventLoop {
                 tokio::task::yield_now().await;
             }
 
-            // Disable tokio's cooperative budget. A message handler runs inline until it has to
-            // wait, and only then needs an actor. An exhausted budget would force handlers to wait
-            // needlessly.
+            // Disable tokio's cooperative budget, which makes a task yield after a number of
+            // operations. A message handler runs directly in this loop, and is moved to an actor
+            // only if it has to wait. A forced yield would look like a wait, and would move the
+            // handler needlessly.
             tokio::task::unconstrained(async { self.run_round() }).await;
         }
     }

@@ -76,9 +76,9 @@ impl Readiness {
             .epoll
             .try_io_mut(tokio::io::Interest::READABLE, |epoll| {
                 epoll.poll(&mut self.events, Some(Duration::ZERO))?;
-                // If the list is not full, there are no more events. `WouldBlock` then tells tokio
-                // to clear its readiness flag, which lets the loop sleep without another system
-                // call.
+                // If the event list is not full, the kernel has no more events. Return `WouldBlock`
+                // in that case, so that tokio marks the epoll instance as not ready. The loop can
+                // then sleep without another system call.
                 if self.events.iter().count() < EVENTS_MAX {
                     Err(io::ErrorKind::WouldBlock.into())
                 } else {

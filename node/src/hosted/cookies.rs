@@ -15,15 +15,16 @@ use smol_str::SmolStr;
 
 use super::PREFIX;
 
-/// Replaces the prefix `__Host-` in the name of a cookie that is sent to the browser. Browsers
-/// accept a `__Host-` cookie only with the path `/`, which hosted agents may not use.
+/// If a hosted agent sets a cookie whose name starts with `__Host-`, the browser receives this
+/// prefix instead. Browsers accept a `__Host-` cookie only with the path `/`, and hosted agents may
+/// not use that path.
 const HOST_PREFIX_SUBSTITUTE: &str = "__Secure-Host-";
 const HOST_PREFIX: &str = "__Host-";
 
 /// Whether a `Cookie` or `Set-Cookie` entry has a name reserved for the server.
 pub fn is_reserved_cookie(cookie: &str) -> bool {
-    // Strip a leading `=`. A browser sends a cookie with an empty name as only its value, so
-    // `=muster_x=1` would come back as a reserved cookie.
+    // Strip a leading `=`. The header `=muster_x=1` sets a cookie with an empty name. The browser
+    // sends only that cookie's value back, which is `muster_x=1` and looks like a reserved cookie.
     let cookie = cookie
         .trim_start_matches([' ', '\t', '='])
         .to_ascii_lowercase();
@@ -59,8 +60,9 @@ pub struct CookieScope<'a> {
 }
 
 impl CookieScope<'_> {
-    /// Rewrites `Set-Cookie` headers, and drops those that are not allowed. A cookie for a parent
-    /// path, such as `/`, is set once for each class of the owner.
+    /// Restricts `Set-Cookie` headers to the allowed paths and sizes, and drops the headers that do
+    /// not comply. A cookie for a broad path such as `/` is replaced with several copies: one for
+    /// the path of each class that has the same owner.
     #[must_use]
     pub fn confine(&self, headers: &[String]) -> Vec<String> {
         let mut browser_cookies: Vec<String> = self

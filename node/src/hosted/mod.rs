@@ -74,8 +74,9 @@ pub fn is_hosted_path(path: &str) -> bool {
     path.starts_with(PREFIX)
 }
 
-/// Parses the class and the instance name from a path. Both are percent-decoded, because a client
-/// compares the name that the server reports with the unencoded name in its configuration.
+/// Parses the class and the instance name from a path, and percent-decodes both. The server later
+/// reports the name to the client, which expects it to equal the unencoded name in its
+/// configuration.
 fn parse_instance_key(path: &str) -> Option<InstanceKey> {
     let mut parts = path.strip_prefix(PREFIX)?.split('/');
     // Clients do not escape a literal %, so a name that does not decode to UTF-8 is used verbatim.
@@ -169,9 +170,10 @@ async fn check_access(
             if access == Access::Owner {
                 return Err(AccessDenial::NotOwner);
             }
-            // Limit how fast an address creates instances, although this caller is authenticated.
-            // Anyone may be able to register an agent and get a key. The class's own access check
-            // does not help, because it runs only after the instance has started.
+            // The caller is authenticated, but the rate at which its address creates instances is
+            // still limited. On some servers, anyone can register an agent and get a key. The
+            // class's own access check cannot prevent the creation, because it runs only after the
+            // instance has started.
             if app.is_limited(client_ip) && hosted.is_new(key).await {
                 app.may_create_instance(client_ip)?;
             }
@@ -236,8 +238,8 @@ async fn prepare_client(
     key: InstanceKey,
     client_ip: IpAddr,
 ) -> Result<HostedClientAdmission, AccessDenial> {
-    // A raw class implements the client's wire protocol itself, so the server does not restrict its
-    // features.
+    // A "raw" class handles its clients' messages in its own code. Its clients may therefore use
+    // features that the server itself does not support.
     let is_raw = || app.hosted.offers.is_raw(&key.class);
     if query_parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb")
         && !is_raw()
@@ -298,10 +300,9 @@ async fn connect(
     };
     let (head, body) = request.into_parts();
 
-    // Clients retry a failed handshake forever. That is right for an error that can go away, such
-    // as an expired session, so those errors fail the handshake. For other errors, the server
-    // accepts the socket and then closes it with a close code. A code of 4000 or above stops the
-    // retries.
+    // Clients retry a failed handshake forever. The handshake therefore fails only for errors that
+    // can go away, such as an expired session. For other errors, the server accepts the socket and
+    // then closes it with a close code. A code of 4000 or above tells the client not to retry.
     let new_client = match prepare_client(app, &head, key, client_ip).await {
         Ok(new_client) => Ok(new_client),
         Err(AccessDenial::Refused(refusal)) => return error_response(app, refusal),

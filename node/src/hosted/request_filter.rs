@@ -44,8 +44,8 @@ pub fn find_credential(head: &Parts) -> Option<Secret> {
     let in_query = ["token", "api_key"]
         .into_iter()
         .filter_map(|name| Secret::parse(&query_parameter(head, name)?));
-    // A secret in Muster's format is preferred, because the others may be the hosted agent's own
-    // tokens.
+    // The request may contain several secrets. Prefer one in Muster's format, because the others
+    // may be tokens that are meant for the hosted agent's own code.
     presented_secret(&head.headers)
         .into_iter()
         .chain(in_query)
@@ -70,7 +70,7 @@ pub fn sanitized_url(app: &App, head: &Parts) -> String {
 pub fn sanitized_headers(app: &App, headers: &HeaderMap) -> Headers {
     let mut forwarded = Headers::new();
     for (name, value) in headers {
-        // One character per byte, as in the Fetch API.
+        // Convert each byte of the header to one character, as JavaScript's Fetch API does.
         let mut value: String = value.as_bytes().iter().copied().map(char::from).collect();
         if name == COOKIE {
             let others = value

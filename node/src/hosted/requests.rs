@@ -309,7 +309,8 @@ fn streaming_response(
             continue;
         }
 
-        // One byte per character where possible, as in the Fetch API.
+        // Convert each character to one byte, as JavaScript's Fetch API does. If a character does
+        // not fit in a byte, send the value as UTF-8.
         let bytes: Result<Vec<u8>, _> = value.chars().map(u8::try_from).collect();
         if let Ok(value) = HeaderValue::try_from(bytes.unwrap_or_else(|_| value.into_bytes())) {
             headers.append(name, value);

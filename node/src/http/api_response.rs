@@ -128,8 +128,9 @@ impl ApiResponse {
         })
     }
 
-    /// 200 with one page of a ranked list. `all` must hold the list from its first item to the end
-    /// of the page, plus one more item if another page follows.
+    /// Returns a 200 response with one page of a ranked list. `all` must contain the items of all
+    /// earlier pages and of this page. If another page follows, `all` must also contain at least
+    /// one item of that page.
     pub fn ranked_page<T: Serialize>(mut all: Vec<T>, skipped: usize, limit: usize) -> ApiResult {
         let total = all.len();
         let end = skipped.saturating_add(limit);
@@ -216,8 +217,9 @@ impl ApiResponse {
         }
     }
 
-    /// Filters the records of a list response. A query parameter acts as a filter if the handler
-    /// ignored it and `is_field` returns true for its name.
+    /// Filters the records of a list response by the query parameters that the handler did not use.
+    /// Such a parameter is applied only if `is_field` says that the records have a field of that
+    /// name.
     pub fn apply_list_filters(&mut self, request: &RawRequest, is_field: impl Fn(&str) -> bool) {
         let Ok(content) = self.content.as_mut() else {
             return;
@@ -239,7 +241,8 @@ impl ApiResponse {
         let unfiltered_count = records.len() as u64;
         records.retain(|record| filters.matches(record));
 
-        // The filtered total is known only if this page held the entire list.
+        // Correct the total only if this page held the entire list. Otherwise it is unknown how
+        // many records on the other pages match.
         if let Some(pagination) = &mut content.pagination
             && pagination.total_count == unfiltered_count
         {

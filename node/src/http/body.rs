@@ -59,8 +59,8 @@ fn is_uncompressed(encoding: &str, body: &[u8], content_type: Option<&str>) -> b
         .iter()
         .any(|known| encoding.eq_ignore_ascii_case(known))
     {
-        // The header names a real compression format. Overrule the header only if the body starts
-        // with valid JSON, because other text could be mistaken for compressed data.
+        // The header names a real compression format. Treat the body as uncompressed only if it
+        // starts with valid JSON. A weaker test could mistake compressed data for text.
         let mut values = serde_json::Deserializer::from_str(text).into_iter::<IgnoredAny>();
         text.trim_start().starts_with(['{', '[']) && matches!(values.next(), Some(Ok(_)))
     } else {

@@ -30,12 +30,13 @@ pub fn connections_allowed(connections_max: usize) -> usize {
 pub struct ConnectionSlots {
     all: FairSemaphore<IpAddr>,
     by_address: FairSemaphore<IpAddr>,
-    /// Extra slots for health probes. They exist only if the limit of open files is lower than the
-    /// configured connection limit.
+    /// Extra slots that let health probes connect while the node is full. These slots exist only if
+    /// the process's limit of open files is lower than the configured connection limit.
     for_probes: Option<FairSemaphore<IpAddr>>,
 }
 
-/// The key for the pools that are not divided by address.
+/// A `FairSemaphore` needs an address for each permit. Pools that are not divided by address use
+/// this placeholder for all connections.
 const SHARED_POOL_KEY: IpAddr = IpAddr::V4(std::net::Ipv4Addr::UNSPECIFIED);
 
 /// The permits of one open connection.

@@ -35,8 +35,9 @@ pub fn preflight(
 /// Headers that scripts of another origin may read.
 const EXPOSED_HEADERS: &str = "accept-ranges, content-disposition, content-range, etag, idempotency-replayed, mcp-session-id, mcp-protocol-version, retry-after, x-ratelimit-limit, x-ratelimit-remaining, x-request-id, x-should-retry";
 
-/// Lets scripts from allowed origins read the response. All origins are allowed by default, which
-/// is safe because browsers never attach an API credential automatically, as they do with cookies.
+/// Lets scripts from allowed origins read the response. All origins are allowed by default. That is
+/// safe because the API does not authenticate with cookies, so a browser never adds a credential to
+/// a request by itself.
 pub fn allow_origin(policy: &OriginPolicy, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
     let Some(origin) = origin else { return };
     match policy {

@@ -42,9 +42,9 @@ impl KeepAlive {
 /// How long a cancelled stream waits for its peer to read pending output.
 const LINGER_MS: u64 = 2_000;
 
-/// Streams `events`, whose items must each hold complete encoded events. The next item is polled
-/// only when the connection can take it. If `abort` is given, a client that stops reading is
-/// disconnected.
+/// Sends `events` as the response body. Each item must consist of complete, encoded events. The
+/// next item is requested only when the connection is ready for more data. If `abort` is given, a
+/// client that stops reading is disconnected.
 pub fn respond(
     app: &App,
     principal: &Principal,
@@ -119,8 +119,8 @@ impl EventStreamBody {
 /// about this much.
 const CHUNK_BYTES: usize = 16 * 1024;
 
-/// Returns where to split `text`, so that the first piece is about `bytes` long and holds only
-/// complete events, at least one.
+/// Returns the length of the next piece of `text` to send. The piece is about `bytes` long, and
+/// always ends at the end of an event. It is longer if the first event alone exceeds `bytes`.
 ///
 /// Each piece becomes an HTTP/1.1 chunk. Python's `sseclient` does not strip the chunk framing, so
 /// it would corrupt an event that spans two chunks.
@@ -130,8 +130,8 @@ fn complete_events_len(text: &[u8], bytes: usize) -> usize {
         return text.len();
     }
     let last_end = memmem::rfind(&text[..bytes], END).map(|at| at + END.len());
-    // The two newlines that end an event may lie on both sides of the limit, so search from one
-    // byte earlier.
+    // An event ends with two newlines, and the limit may fall between them. The search therefore
+    // starts one byte before the limit.
     let from = bytes.saturating_sub(1);
     let next_end = || memmem::find(&text[from..], END).map(|at| from + at + END.len());
     last_end.or_else(next_end).unwrap_or(text.len())

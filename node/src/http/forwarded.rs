@@ -18,8 +18,9 @@ fn first_value(headers: &HeaderMap, name: &str) -> String {
         .to_ascii_lowercase()
 }
 
-/// Returns the value of `X-Forwarded-<name>` and that of the parameter `name` in `Forwarded`. A
-/// missing value is empty.
+/// Returns the two values that proxies can report for `name`. For `host`, these are the header
+/// `X-Forwarded-Host`, and the `host` parameter of the header `Forwarded`. A missing value is an
+/// empty string.
 fn forwarded_values(headers: &HeaderMap, name: &str) -> [String; 2] {
     let standard = first_value(headers, "forwarded").replace('"', "");
     let value = standard
@@ -57,7 +58,8 @@ pub fn original_host(headers: &HeaderMap) -> Option<Authority> {
         .find_map(|host| host.parse().ok())
 }
 
-/// The path prefix from `X-Forwarded-Prefix`: `/agents` for `/agents/mcp/sse`.
+/// Returns the path prefix that a proxy reports in `X-Forwarded-Prefix`. For example, the prefix is
+/// `/agents` if the proxy serves `/mcp/sse` as `/agents/mcp/sse`.
 #[must_use]
 pub fn prefix(headers: &HeaderMap) -> String {
     let header_value = headers

@@ -59,8 +59,9 @@ const fn credential_parameters(mount: Mount) -> &'static [&'static str] {
 /// (`apiKey`, `X-API-Key`).
 const ALIAS_PARAMETERS: [&str; 4] = ["apikey", "xapikey", "sessiontoken", "token"];
 
-/// The client's credential: a parameter, the transport's token or a header, in that order. Alias
-/// names are only a fallback, because applications use them for their own values.
+/// Finds the client's credential. It looks in the query parameters, then in `token`, and then in
+/// the headers. Parameters with an alternative name, such as `apiKey`, are only a fallback, because
+/// applications may use those names for their own values.
 pub(crate) fn find_credential(
     mount: Mount,
     params: &ConnectionParams,
@@ -88,8 +89,8 @@ pub(crate) fn find_credential(
         .or_else(|| secret_from_fallback_headers(headers))
 }
 
-/// Like [`find_credential`], but ignores the aliases, so the result is certain to be meant as a
-/// credential.
+/// Like [`find_credential`], but ignores parameters with an alternative name, such as `apiKey`. The
+/// client therefore certainly meant the result as a Muster credential.
 pub(crate) fn find_explicit_credential(
     mount: Mount,
     params: &ConnectionParams,

@@ -1,5 +1,6 @@
-//! Tracks unused query parameters and body fields for `meta.ignored`. Extractors record what they
-//! skipped; if a handler does not extract the query or body, all of it counts as ignored.
+//! Tracks the query parameters and body fields that a handler did not use. The response lists them
+//! in `meta.ignored`. Each extractor records the names that it skipped. If a handler never extracts
+//! the query or the body, all names in that part count as ignored.
 
 use std::sync::Arc;
 
@@ -71,8 +72,9 @@ impl IgnoredFields {
         find_alias(&request.body, field)
     }
 
-    /// Returns the ignored names. For a rejected request, it returns only the names that extractors
-    /// recorded, because the rest of the request was never examined.
+    /// Returns the names of the parameters and fields that the handler ignored. If the request was
+    /// rejected, the handler may have stopped before it parsed the query or the body. The names in
+    /// an unparsed part are then not reported.
     #[must_use]
     pub fn names(&self, request: &RawRequest, succeeded: bool) -> Vec<String> {
         let state = self.0.lock();

@@ -26,8 +26,9 @@ use super::route_options::BodyLimit;
 use crate::admission::SMALL_BYTES;
 use crate::app::App;
 
-/// The total size of the small bodies that one connection may send at once. An HTTP/2 connection
-/// can thus send as much as the six HTTP/1.1 connections that a browser would otherwise open.
+/// The total size of the small request bodies that one connection may send at once. Browsers open
+/// either six HTTP/1.1 connections or one HTTP/2 connection. The factor of six gives both cases the
+/// same capacity.
 const SMALL_BODY_BYTES_PER_CONNECTION: usize = 6 * SMALL_BYTES;
 /// How long the rest of a rejected body is read and discarded.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,8 +36,9 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// have arrived.
 const BYTES_PER_TIMEOUT: usize = 1024 * 1024;
 
-/// A chat request may be this many times larger than `limits.http_body_bytes_max`, because its
-/// oldest messages are dropped or its files are moved to file storage.
+/// A chat request may be this many times larger than `limits.http_body_bytes_max`. The server
+/// shrinks such a request while reading it, by dropping its oldest messages or by moving its files
+/// to file storage.
 pub const CHAT_BODY_LIMIT_FACTOR: usize = 32;
 
 /// A request extension that marks a chat request whose oldest messages were dropped.
@@ -139,7 +141,8 @@ pub async fn read_as_sent(
 /// Accumulates a body as it arrives.
 struct BodyBuffer {
     bytes: Vec<u8>,
-    /// Replaces `bytes` once a chat request exceeds the limit. It drops the oldest messages.
+    /// Set once a chat request exceeds the size limit. The trimmer then collects the body in place
+    /// of `bytes`, and drops the chat's oldest messages.
     trimmer: Option<HistoryTrimmer>,
     received_bytes: usize,
     has_lost_history: bool,

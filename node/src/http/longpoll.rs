@@ -53,14 +53,15 @@ struct PollRequest {
     /// The credential for a new session. It may come from any accepted parameter, including
     /// aliases.
     credential: Option<Secret>,
-    /// The credential that must match the credential of an existing session. It never comes from an
-    /// alias parameter such as `apiKey`, because applications may use those names for their own
-    /// values. Clients send a credential only with GET requests.
+    /// The credential to compare with the credential of an existing session. Parameters with an
+    /// alternative name such as `apiKey` are ignored here, because applications may use those names
+    /// for their own values. Clients send a credential only with GET requests.
     explicit_credential: Option<Secret>,
 }
 
 impl PollRequest {
-    /// The session that the token names, unless the request presents a different credential.
+    /// Returns the session on this node that the request's token names. Returns `None` if the
+    /// request has a credential other than the one that opened the session.
     fn find_local_session(&self, app: &App) -> Option<Arc<PollSession>> {
         let credential_hash: Option<SecretHash> =
             self.explicit_credential.as_ref().map(Secret::hash);
@@ -246,8 +247,8 @@ async fn open_session(
     Ok(app.longpolls.open(opening))
 }
 
-/// Builds the response to a rejected request. A transient error gets no body, because clients act
-/// on the `status` in a body and retry only if there is none.
+/// Builds the response to a rejected request. A transient error gets an empty body, because
+/// long-poll clients retry only if the response has no body with a `status` field.
 fn rejection_response(refusal: &Refusal) -> Response<Body> {
     match refusal.code {
         ErrorCode::RateLimited | ErrorCode::StoreUnavailable | ErrorCode::Overloaded => {
@@ -349,8 +350,8 @@ async fn deliver_post(
         return Err(StatusCode::BAD_REQUEST);
     }
 
-    // A session handles one POST at a time, which is how clients send them. Further POSTs wait here
-    // before their bodies are read.
+    // A session handles one POST at a time. Normal clients never send several at once. Any
+    // additional POST waits here, before its body is read.
     let Some(_lock) = session.lock_posts().await else {
         return Ok(LongpollStatus::NotAccepted);
     };

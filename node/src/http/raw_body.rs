@@ -14,8 +14,8 @@ use parking_lot::Mutex;
 
 use super::incoming;
 
-/// The bytes that the client must still send in the current time window. An upload holds memory, so
-/// a client that is too slow is disconnected.
+/// Enforces a minimum upload speed: the client must send `bytes_left` more bytes within
+/// `time_left`. A slower client is disconnected, because its upload occupies memory.
 #[derive(Clone, Copy)]
 struct MinimumUploadRate {
     bytes_left: usize,

@@ -8,7 +8,8 @@ use muster_protocol::base::json::Json;
 use serde::{Serialize, Serializer};
 
 thread_local! {
-    /// Serde cannot pass state to nested values, so a secret sets this flag when it is serialized.
+    /// Set when a secret is serialized, so that the response can be marked as containing a secret.
+    /// A thread-local is needed because serde cannot pass state to nested values.
     static IS_REVEALED: Cell<bool> = const { Cell::new(false) };
 }
 

@@ -46,8 +46,8 @@ type FastPathHandler = for<'a> fn(
     TaskId,
 ) -> BoxFuture<'a, ApiResponse>;
 
-/// The credentials that a route accepts. The router uses this to find the tenant whose quotas the
-/// request counts against. The handler's extractor enforces it.
+/// The kinds of credential that a route accepts. The router uses this value only to decide whose
+/// quotas the request counts against. The handler's extractor is what rejects other credentials.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum AcceptedCredential {
     /// A user token or an agent key. The operator's token is also accepted, but only for reading.
@@ -67,7 +67,8 @@ pub enum AcceptedCredential {
 pub enum BodyLimit {
     /// The body is read before the handler runs, up to `limits.http_body_bytes_max`.
     Buffered,
-    /// Like `Buffered`, but the oldest of a chat's `messages` are dropped until the rest fits.
+    /// Like `Buffered`, for a chat request. If the body is too large, the oldest entries of
+    /// `messages` are dropped until it fits.
     WithHistory,
     /// Like `Buffered`, but for a conversation's saved state, which may be as large as
     /// `limits.turn_state_bytes_max`.
@@ -97,11 +98,11 @@ pub enum IdempotencyMode {
     /// Like `Stored`, but without the size limit. This is for responses that the client cannot
     /// fetch in any other way.
     StoredAtAnySize,
-    /// Like `ByHandler` if the function returns true for the request body, and like `Stored`
-    /// otherwise.
+    /// The function inspects the request body. If it returns true, the handler deduplicates the
+    /// request, as in `ByHandler`. Otherwise the response is stored, as in `Stored`.
     StoredUnless(fn(&[u8]) -> bool),
-    /// Like `StoredUnless`, but if the request is large, a repeat runs the handler again. The
-    /// handler then looks up what the first request created.
+    /// Like `StoredUnless`, except for a large request. If the client repeats a large request, the
+    /// handler runs again and returns the record that the first request created.
     StoredOrRunAgain(fn(&[u8]) -> bool),
 }
 
@@ -111,10 +112,12 @@ pub enum IdempotencyMode {
 pub enum RequestDuration {
     /// The request holds one of its tenant's store permits.
     Short,
-    /// The request takes no permit. Either it does not need one, or it may wait for other requests,
-    /// which could need the permit that it would hold.
+    /// The request is short, but takes no store permit. This is for requests that need no permit,
+    /// and for requests that may wait for other requests. A waiting request must not hold a permit
+    /// that those other requests need.
     ShortWithoutPermit,
-    /// The request waits on purpose, so it takes no permit and is left out of the latency metric.
+    /// The request is meant to wait, as in long polling. It takes no store permit, and is left out
+    /// of the latency metric.
     Long,
     /// Long if the query has this parameter, and otherwise short.
     LongWith(&'static str),
@@ -133,8 +136,8 @@ pub enum ErrorFormat {
     Unchanged,
 }
 
-/// Identifies the task for which a request uploads output. If the request is rejected, the error is
-/// recorded on that task. The task's client can then see the cause if the worker gives up.
+/// Says which task a request uploads output for. If the request is rejected, the error is recorded
+/// on that task. If the worker then gives up, the agent that submitted the task can see why.
 #[derive(Clone, Copy)]
 pub enum OutputTarget {
     TaskInPath,

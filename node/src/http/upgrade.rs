@@ -68,8 +68,8 @@ pub async fn handle(
         Err(refusal) => return mark_credential_rejected(rejection_response(&refusal)),
     };
 
-    // A direct connection already passed the rate check when it was accepted, so only a proxied
-    // one is rejected here.
+    // Reject only clients behind a proxy here. For a direct connection, the listener already
+    // checked the connection rate when it accepted the connection.
     let is_proxied = address != peer.address.to_canonical();
     let rate_check = handshake::check_connection_rate(&app, address);
     if is_proxied && let Err(refusal) = rate_check {
@@ -174,7 +174,8 @@ pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'
         .map(|value| value.to_str().unwrap_or("null"))
 }
 
-/// Why a request is not a valid upgrade, using Phoenix's messages where they help.
+/// Returns the reason why a request is not a valid WebSocket upgrade, or `None` if it is valid.
+/// Some of the messages are the same as in the Phoenix framework.
 pub(crate) fn upgrade_header_problem<B>(request: &Request<B>) -> Option<String> {
     let format_values = |name: &str| {
         let values: Vec<_> = request
@@ -228,7 +229,7 @@ pub(crate) fn upgrade_header_problem<B>(request: &Request<B>) -> Option<String> 
     None
 }
 
-/// A WebSocket key is 16 bytes in base64.
+/// The length of the `Sec-WebSocket-Key` header. Its 16 bytes take 24 characters in base64.
 const WEBSOCKET_KEY_BYTES: usize = 24;
 
 pub(crate) fn text_response(status: StatusCode, text: String) -> Response<Body> {

@@ -21,8 +21,8 @@ pub(super) async fn wait(app: &App) {
 }
 
 pub(super) async fn run(app: &App) -> Result<(), RunError> {
-    // `check` reads the next deadline from the store, and returns whether it has passed. The second
-    // call finds the deadline to wait for after the sweep.
+    // `check` reads the earliest deadline from the store, and returns whether it has passed. After
+    // the sweep, `check` is called again to find out which deadline to wait for next.
     if app.core.deadlines.check().await? {
         sweep(app).await?;
         app.core.deadlines.check().await?;

@@ -1,19 +1,10 @@
 //! The table of all periodic jobs: maintenance work that a node runs on a timer.
 //!
-//! Some jobs work on the shared store, so one node can run them for the whole cluster. This is done
-//! by the "first node", which is the first in the cluster's member list. The other nodes run those
-//! jobs only occasionally. A job's `skipping` function returns how many periods a node skips
-//! between runs.
+//! Some jobs work on the shared store, so one node can run them for the whole cluster. That node is
+//! the "first node" in the cluster's member list. The other nodes run those jobs only occasionally.
+//! A job's `skipping` function returns how many periods a node skips between runs.
 //!
-//! The jobs' names appear in the log. These names need an explanation:
-//!
-//! * "deal news" wakes the tasks that wait for the outcome of a negotiation or a vote.
-//! * "declined handoffs" cancels tasks that were offered to another agent, which turned them down.
-//! * "erasures" resumes the unfinished deletion of an account's data.
-//! * "free room" returns unused space in the database to the file system.
-//! * "figures" writes the statistics of tasks to the store.
-//! * "hosts" and "agent timers" serve hosted agents, which are long-lived objects whose code runs
-//!   in a user's process (a host).
+//! Each job's name appears in the log.
 
 mod deadlines;
 mod runner;
@@ -34,8 +25,8 @@ use self::runner::PeriodicJob;
 use crate::app::App;
 use crate::clock_sync;
 
-/// How many last-seen times are written concurrently. The number is high, so that the writes for
-/// all agents of a failed node are grouped into few transactions.
+/// How many agents can have their last-seen time written at once. Many agents go offline together
+/// when a node fails. A high limit lets the store group their writes into few transactions.
 const LAST_SEEN_WRITES_MAX: usize = 256;
 
 static LAST_SEEN_FAILURES: FailureLog = FailureLog::new("last-seen times");
@@ -60,88 +51,138 @@ macro_rules! job {
 
 #[rustfmt::skip]
 fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
-    // Check 50 times per timeout, so that a stalled task is reported soon after its timeout has
-    // passed.
+    // A task counts as stalled if its agent has been absent for `provider_absent_ms`. Check about
+    // 50 times in that period, so that a stall is reported promptly.
     let stalls_ms = (app.config.limits.provider_absent_ms / 50).clamp(50, 15_000);
     let alerts_ms = app.core.alerts.every_ms();
 let webhooks_ms = app.config.webhooks.poll_ms.max(10);
     let tasks_ms = (app.config.tasks.retention_ms / 2).clamp(1_000, 30_000);
     let has_connections = |app: &App| !app.core.connections.is_empty();
     let mut jobs = vec![
+        // Closes connections that are idle or whose credential has expired. Also checks that the
+        // nodes agree on who is online.
         job!("connections and presence", EveryMs(1_000), |app| sweep_connections(&app.core).await),
+        // Stores when each offline agent was last seen, and raises an alert if it has open tasks.
         job!("offline agents", EveryMs(5_000), |app| record_offline_agents(&app.core, app.core.limits.agent_return_ms).await),
+        // Expires overdue payment proposals, negotiations, votes and requests for a person's
+        // decision. Also starts scheduled tasks.
         job!("deadlines", EveryMsOrOn(1_000, |app| Box::pin(deadlines::wait(app))), |app| deadlines::run(app).await?)
             .skipping(skips_unless_first_node),
+        // Wakes the tasks that wait for the outcome of a negotiation or a vote.
         job!("deal news", On(|app| Box::pin(app.core.deal_waits.wait_for_change())), |app| app.core.deal_waits.sweep().await?),
+        // A handoff offers a task to another agent. This job cancels the task if that agent has
+        // declined it, in case a node crashed before it could cancel the task.
         job!("declined handoffs", EveryMs(1_000), |app| app.core.handoffs.cancel_declined().await?)
             .skipping(skips_unless_first_node),
+        // Adds old entries of the teams' histories to the search index. These entries were written
+        // before the index existed.
         job!("team index", EveryMs(1_000), |app| app.core.teams.index_older_entries().await?)
             .skipping(skips_unless_first_node),
+        // Reports the open tasks whose agent has been absent for too long.
         job!("stalled tasks", PauseMs(stalls_ms), |app| app.core.stalls.check().await?),
+        // Stores which task notifications each agent and user has received, so that a client that
+        // reconnects gets only the notifications that it missed.
         job!("read positions", EveryMs(250), |app| app.core.task_notifications.flush().await?),
         job!("message expiry", EveryMs(5_000), |app| expire_messages(&app.core).await?)
             .skipping(|app| skips_unless_first_node_or_behind(app, ExpiringData::Messages)),
+        // Deletes expired rows from the store. Messages, conversations, tasks and files have their
+        // own jobs for this.
         job!("retention", EveryMs(30_000), |app| app.core.maintenance.purge(&app.closing).await)
             .skipping(skips_to_share_load),
+        // Maintains a PostgreSQL store. For example, it closes idle database connections.
         job!("store upkeep", EveryMs(30_000), |app| app.core.maintenance.clean_up().await?),
         job!("conversation retention", EveryMs(30_000), |app| app.core.conversations.purge(&app.closing).await?)
             .skipping(|app| skips_unless_first_node_or_behind(app, ExpiringData::Conversations)),
         job!("task retention", EveryMs(tasks_ms), |app| app.core.tasks.retention.purge(&app.closing).await?)
             .skipping(skips_in_large_cluster),
+        // Deletes abandoned uploads, and stored files that are not attached to any task.
         job!("files", EveryMs(tasks_ms), |app| app.core.files.purge(&app.closing).await?)
             .skipping(|app| skips_unless_first_node_or_behind(app, ExpiringData::Files)),
+        // Finishes deleting an account's data if an error or a node failure interrupted the
+        // deletion.
         job!("erasures", EveryMs(30_000), |app| app.erasure.resume().await?)
             .skipping(skips_unless_first_node),
+        // Drops the cached agent records after an agent has been deleted.
         job!("erased agents", On(|app| Box::pin(app.core.agent_erased.notified())), |app| app.auth.forget_agents()),
+        // Returns unused space in the embedded database to the file system.
         job!("free room", EveryMs(10_000), |app| app.core.maintenance.shrink(&app.closing).await?),
+        // Each user has a storage quota. This job adds the estimated size of this node's recent
+        // writes to each user's total in the store.
         job!("usage estimates", EveryMs(1_000), |app| app.core.quotas.flush().await?),
+        // Corrects the estimated storage totals, by counting the rows that each user really has.
         job!("usage counts", PauseMs(5_000), |app| app.core.quotas.run_due_counts().await?)
             .skipping(skips_unless_first_node),
+        // Writes the task statistics that this node has collected to the store.
         job!("figures", EveryMs(1_000), |app| app.core.analytics.flush().await?),
+        // Deletes expired task statistics.
         job!("figure retention", EveryMs(600_000), |app| purge_analytics(app).await?)
             .skipping(skips_unless_first_node),
+        // Raises and clears the alerts about agents, such as an offline agent with open tasks.
         job!("alerts", PauseMs(alerts_ms), |app| app.core.alerts.check_agents().await?),
+        // Raises and clears the alerts about this node's health, such as a failing store.
         job!("node alerts", EveryMs(alerts_ms), |app| app.core.alerts.check_node()),
+        // Raises and clears the alerts about task queues and storage quotas.
         job!("backlog alerts", PauseMs(alerts_ms), |app| app.admin.check_backlog().await?),
+        // Sends the server-wide statistics to the clients on this node that subscribe to them.
         job!("global stats", EveryMs(global_stats::REFRESH_MS), |app| app.core.stats.refresh().await?),
+        // Sends the webhook deliveries that are due.
         job!("webhooks", EveryMsOrOn(webhooks_ms, |app| Box::pin(app.core.webhooks.wait())),
             |app| app.core.webhooks.send_due().await?)
             .skipping(skips_to_share_load),
+        // Raises an alert if this node has found rows in the store that it cannot decode.
         job!("damage alert", EveryMs(alerts_ms), |app| app.core.alerts.record_damaged_rows(app.metrics.damaged_rows.get())),
+        // Updates the metric that shows how far the deletion of expired data is behind schedule.
         job!("expiry backlog", EveryMs(1_000), |app| report_expiry_backlog(app)),
+        // Writes the usage counts of each realtime (publish/subscribe) app to the store.
         job!("app usage", EveryMs(1_000), |app| app.realtime.meters.flush().await?),
+        // Closes the realtime connections whose tokens are about to expire.
         job!("token expiry", On(|app| Box::pin(app.realtime.expiries.wait(&app.core.environment))),
             |app| app.realtime.expiries.close_expired(app.core.environment.now())),
-        // These jobs continue during shutdown, because hosts and workers that are still connected
-        // keep working.
+        // The jobs with `during_drain` continue during shutdown, because the workers and hosted
+        // agents that are still connected keep working.
+        //
+        // This job offers queued tasks to workers, and handles the timeouts of those tasks.
         job!("work queues", Continuous, |app| app.core.sweeper.run().await)
             .during_drain(has_connections),
+        // Checks for claimed tasks whose worker has sent nothing within the inactivity timeout.
         job!("silent workers", EveryMs(1_000), |app| app.core.sweeper.check_silent_workers())
             .during_drain(has_connections),
+        // A claim is a worker's right to run a task. This job releases the claims of dead nodes,
+        // and of agents that may no longer run their tasks.
         job!("claims", EveryMs(1_000), |app| app.core.sweeper.check_claims().await?)
             .during_drain(has_connections),
+        // Refreshes the data that the task queues cache, such as their counts.
         job!("queue caches", EveryMs(5_000), |app| app.core.sweeper.refresh_caches().await?)
             .during_drain(has_connections),
+        // A host is a user's process that runs hosted agents (long-lived objects, such as chat
+        // rooms). This job sends heartbeats to hosts, and disconnects hosts that are silent.
         job!("hosts", EveryMsOrOn(500, |app| Box::pin(app.hosted.wait_for_hosts())), |app| app.hosted.tick())
             .during_drain(has_connections),
+        // Fires the timers that hosted agents have set, once those timers are due.
         job!("agent timers", EveryMsOrOn(250, |app| Box::pin(app.hosted.timers.wait())),
             |app| app.hosted.timers.poll(app.core.is_draining()).await?)
             .during_drain(|app| app.hosted.is_handing_over()),
     ];
 
     if app.config.store.is_embedded() {
+        // Measures the free disk space, and raises an alert if it is low.
         jobs.push(job!("disk", EveryMs(alerts_ms), |app| check_disk(app).await?));
     }
     if app.core.tasks.traces.exporter.get().is_some() {
+        // Exports the OpenTelemetry spans of the tasks that have ended.
         jobs.push(job!("traces", EveryMs(250), |app| app.core.tasks.traces.export().await?));
     }
 
     if app.nodes.is_some() {
         jobs.extend([
+            // Tells the other nodes which agent topics this node has newly subscribed to.
             job!("subscriptions", EveryMs(1_000), |app| app.core.pubsub.every_second())
                 .during_drain(has_connections),
+            // Polls the store for revoked credentials, and closes their connections. This is needed
+            // in case the notification from another node was lost.
             job!("revocations", EveryMs(1_000), |app| app.core.agent_notifications.poll_revocations().await?)
                 .skipping(skips_in_large_cluster),
+            // Adjusts this node's clock to the median of all nodes' clocks.
             job!("clocks", EveryMs(2_000), |app| clock_sync::synchronize(&app.core).await)
                 .skipping(skips_in_large_cluster),
         ]);
@@ -150,8 +191,9 @@ let webhooks_ms = app.config.webhooks.poll_ms.max(10);
     jobs
 }
 
-/// Returns how many periods this node skips between runs. The first node skips none. The other
-/// nodes skip so many that all of them together run the job about once per period.
+/// Returns how many periods this node skips between runs of a job. The first node in the cluster's
+/// member list skips none. In a cluster of N nodes, each other node runs the job once every N
+/// periods. Together, those nodes add about one run per period.
 fn skips_to_share_load(app: &App) -> usize {
     if app.core.presence.runs_singleton_jobs() {
         0
@@ -166,8 +208,9 @@ fn skips_to_share_load(app: &App) -> usize {
     }
 }
 
-/// Returns how many periods to skip for a job that every node must run. In a cluster of five or
-/// more nodes, every node except the first skips some periods, but at most nine in a row.
+/// Returns how many periods this node skips between runs of a job that every node must run. In a
+/// cluster of fewer than five nodes, no node skips any. In a larger cluster, every node except the
+/// first skips up to nine.
 fn skips_in_large_cluster(app: &App) -> usize {
     (skips_to_share_load(app) / 2).saturating_sub(1).min(9)
 }
@@ -178,9 +221,9 @@ fn skips_unless_first_node(app: &App) -> usize {
     10 * skips_to_share_load(app)
 }
 
-/// Like [`skips_unless_first_node`], but skips no periods while this node knows of a backlog of
-/// expired data. The node keeps reporting the backlog until it runs the job itself and finds that
-/// the backlog is gone.
+/// Like [`skips_unless_first_node`], but skips no periods while this node believes that the
+/// deletion of expired data is behind schedule. The node reports that backlog in a metric, and
+/// learns that the backlog is gone only by running the job itself.
 fn skips_unless_first_node_or_behind(app: &App, kind: ExpiringData) -> usize {
     if app.core.expiry.is_behind(kind) {
         0

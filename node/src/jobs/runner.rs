@@ -38,7 +38,8 @@ pub(super) enum JobTrigger<S> {
     PauseMs(u64),
     /// Runs each time this future resolves.
     On(JobFn<S, ()>),
-    /// A single run that schedules its own work, and is cancelled at shutdown.
+    /// Runs only once, and is cancelled at shutdown. The job has its own loop and does its own
+    /// timing.
     Continuous,
 }
 
@@ -57,8 +58,8 @@ impl<S> PeriodicJob<S> {
         }
     }
 
-    /// Returns the future that runs the job until `stop`. Its interval starts with this call, not
-    /// with the first poll.
+    /// Returns a future that runs the job repeatedly until `stop` is cancelled. The job's timer
+    /// starts when this function is called, and not when the future is first polled.
     pub fn run_until(self, state: Arc<S>, stop: CancellationToken) -> impl Future<Output = ()> {
         let timer = match self.period {
             JobTrigger::EveryMs(ms) | JobTrigger::EveryMsOrOn(ms, _) => Some(interval(ms)),

@@ -60,8 +60,9 @@ impl Default for ForwardedRequests {
     }
 }
 
-/// Guards a request that is pending on another node. If it is dropped before the reply arrives, for
-/// example because the client disconnected, it tells that node to cancel the request.
+/// Represents a request that another node is handling for this node. The guard may be dropped
+/// before the reply arrives, for example because the client disconnected. It then tells the other
+/// node to cancel the request.
 struct ForwardedRequestGuard<'a> {
     polls: &'a LongPollSessions,
     node: &'a NodeKey,
@@ -87,7 +88,8 @@ impl Drop for ForwardedRequestGuard<'_> {
     }
 }
 
-/// The node that has a token's session, if it is remote and up.
+/// Returns the other node that holds the token's session. Returns `None` if the token names this
+/// node, or a node that is down.
 fn session_node(polls: &LongPollSessions, token: &LongpollToken) -> Option<NodeKey> {
     let name = token
         .node()
@@ -146,7 +148,8 @@ pub async fn forward(
         return None;
     }
 
-    // Within one poll window, the node either replies or is detected as down.
+    // Two poll windows are long enough. Within one window, the other node either replies or is
+    // detected as down.
     let timeout = Duration::from_millis(2 * polls.core.limits.longpoll_window_ms);
     let response = tokio::time::timeout(timeout, response).await;
     drop(guard);

@@ -5,11 +5,13 @@
 //! Output waits as frames in the socket's sink (its bounded output queue) until a GET collects it.
 //! Fan-out, backpressure, slow readers and overload therefore work as for any other socket.
 //!
-//! Delivery is at most once, because clients do not acknowledge responses. Acknowledgements would
-//! need a new session token in each response, and a client that kept using its first token would
-//! receive the same messages forever. Losing a response does little harm: the npm clients start a
-//! new session after any failed GET, and streams resume by sequence number. If a client abandons a
-//! GET before the response, the messages stay queued.
+//! Each message is delivered at most once, because clients do not acknowledge responses. The server
+//! could treat a new session token in each response as an acknowledgement. However, a client that
+//! kept using its first token would then receive the same messages forever.
+//!
+//! Losing a response does little harm. The npm clients start a new session after any failed GET,
+//! and streams resume by sequence number. If a client abandons a GET before the response, the
+//! messages stay queued.
 //!
 //! A session ends after one and a half windows without a GET, or on anything that would close a
 //! WebSocket. A waiting GET then returns at once. The remaining output is kept for two seconds, so
@@ -74,8 +76,9 @@ pub struct LongPollSessions {
     unknown_session_limiter: RateLimitBuckets<[u8; 32]>,
 }
 
-/// Rate of immediate "session gone" responses per client. Without it, a client whose requests keep
-/// reaching the wrong node would retry in a tight loop.
+/// How often one client can get an immediate "session gone" response. Further responses are
+/// delayed. Otherwise a client whose requests keep reaching the wrong node would retry in a tight
+/// loop.
 const UNKNOWN_SESSION_RATE: Rate = Rate {
     tokens: 1,
     period_ms: 1_000,
@@ -260,7 +263,8 @@ struct SharedPollBuffer(Mutex<PollBuffer>);
 #[derive(Default)]
 struct PollBuffer {
     outbox: Outbox,
-    /// Bytes that may still be written; zero unless a GET is collecting.
+    /// How many more bytes the socket may write into this buffer. This is zero except while a GET
+    /// is collecting messages.
     writable_bytes: usize,
 }
 
@@ -398,9 +402,10 @@ impl PollSession {
         }
 
         drop(lifetime);
-        // Long-poll clients cannot answer pings. If no message of this response precedes a ping,
-        // the client has already received all earlier output, so the ping is answered now. Any
-        // later ping is answered by the next GET.
+        // A pong proves that the client has received all output before the ping. Long-poll clients
+        // send no pongs, so the server simulates them. A ping that comes before all messages of
+        // this response is answered now. A ping that follows one of the messages is answered when
+        // the next GET arrives.
         if let Some(ping) = response.ping_before.take() {
             self.socket
                 .liveness()
@@ -449,7 +454,8 @@ async fn run_session(polls: Arc<LongPollSessions>, session: Arc<PollSession>) {
     let closed = loop {
         let closed = poll_fn(|context| {
             let sink = session.socket.sink();
-            // This call only registers the waker. Pending requests collect any output themselves.
+            // Call `poll_work` only so that the sink wakes this task again. Its result is not
+            // needed, because the waiting GET requests collect the output themselves.
             let _ = sink.poll_work(context);
             session.changed.notify_waiters();
             if sink.is_closed() {

@@ -169,7 +169,8 @@ impl LegacySessions {
         }
 
         let (is_initialized, inbound, outbound) = match self.sessions.lock().get(id) {
-            // Another agent's session is indistinguishable from a missing one.
+            // Another agent's session gets the same error as a missing session, so that its
+            // existence is not revealed.
             Some(session) if Some(session.agent) == caller.principal.agent => (
                 session.is_initialized.clone(),
                 session.inbound.clone(),
@@ -219,8 +220,8 @@ impl LegacySessions {
             *is_initialized = true;
         }
 
-        // Tool handlers read the caller from the HTTP request's head. rmcp attaches the head itself
-        // only for Streamable HTTP.
+        // Attach the HTTP request's head to the message, because tool handlers read the caller from
+        // it. rmcp does this itself for the Streamable HTTP transport, but not for this transport.
         attach_request_head(&mut message, parts);
         enqueue_response(inbound.try_send(message))
     }
@@ -233,8 +234,9 @@ fn can_open_session(message: &ClientJsonRpcMessage) -> bool {
         if matches!(inner.request, ClientRequest::PingRequest(_) | ClientRequest::DiscoverRequest(_)))
 }
 
-/// Whether the client assumes an initialised session: the message is not `initialize`, and lacks
-/// the per-request protocol version used from 2026-07-28 on.
+/// Returns whether the message can be handled only in a session that is already initialised. Two
+/// kinds of message need no such session: `initialize` itself, and requests that state their own
+/// protocol version (as they do from version 2026-07-28 on).
 fn assumes_initialized_session(message: &ClientJsonRpcMessage) -> bool {
     match message {
         ClientJsonRpcMessage::Request(inner) => {

@@ -67,8 +67,8 @@ use crate::http::route_options;
 use crate::http::route_options::{OutputTarget, RouteOptions};
 use crate::http::routes::Routes;
 
-/// Marks the response to a tool call that waits on purpose, so that the call does not count as a
-/// slow request.
+/// Marks the response to a tool call that is meant to wait, such as `wait_task`. The metrics then
+/// do not count the call as a slow request.
 #[derive(Clone, Copy)]
 pub struct LongPollResponse;
 
@@ -230,7 +230,8 @@ impl McpServer {
             request.headers_mut().remove(SESSION_ID_HEADER);
             request.headers_mut().remove(VERSION_HEADER);
         } else if let Some(id) = request.headers().get(SESSION_ID_HEADER) {
-            // Another caller's session is indistinguishable from a missing one.
+            // Another caller's session gets the same error as a missing session, so that its
+            // existence is not revealed.
             let id = id.to_str().unwrap_or_default().to_owned();
             let found = self.sessions.find(&id, caller, request).await;
             session = Some(
@@ -311,7 +312,8 @@ impl McpServer {
             response = response_format::convert_response(response, format).await;
         }
 
-        // Only the long-lived GET stream shows that the client is still present.
+        // Only the event stream of a GET counts as an open stream of the session. That stream is
+        // long-lived, so it shows that the client is still connected.
         let stream_session = if method == Method::GET {
             session.as_ref()
         } else {

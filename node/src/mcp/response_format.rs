@@ -95,8 +95,8 @@ pub(super) fn is_stream(headers: &HeaderMap) -> bool {
         .is_some_and(|value| value.as_bytes().starts_with(EVENTS.as_bytes()))
 }
 
-/// Converts the response to a POST to `format`. It either waits for the last event of a stream, or
-/// wraps JSON in an event.
+/// Converts the response to a POST request into `format`. To turn an event stream into JSON, it
+/// waits for the stream's last event. To turn JSON into a stream, it wraps the JSON in one event.
 pub(super) async fn convert_response(
     response: Response<Body>,
     format: McpResponseFormat,
@@ -131,8 +131,8 @@ pub(super) async fn convert_response(
     Response::from_parts(head, Body::from(body))
 }
 
-/// The data of the last event that has any. Each event's data is one line: JSON has its line breaks
-/// escaped.
+/// Returns the data of the stream's last event, skipping events without data. An event's data is
+/// always on one line, because JSON escapes line breaks.
 fn last_event_data(stream: &str) -> Option<&str> {
     let data = stream
         .lines()

@@ -25,9 +25,11 @@ use muster_protocol::signing::statement::Digest;
 use rmcp::model::{ClientJsonRpcMessage, GetExtensions, RequestId, ServerJsonRpcMessage};
 use serde_json::json;
 
-/// Request id of the synthetic `initialize`.
+/// The request id of an `initialize` request that the server generates itself to recreate a
+/// session.
 const SYNTHETIC_INITIALIZE_ID: &str = "muster-resumes-the-session";
-/// Hex digits in each of a session id's process and owner parts.
+/// A session id contains two hashes: one of the process and one of the owner. Each has this many
+/// hex digits.
 const HASH_CHARS: usize = 16;
 /// Length of an rmcp session id, which is a UUID.
 const RMCP_ID_CHARS: usize = 36;
@@ -119,8 +121,9 @@ fn short_hash(bytes: &[u8]) -> String {
     hex(&Digest::hash_of(bytes).as_bytes()[..HASH_CHARS / 2])
 }
 
-/// Builds an `initialize` request on behalf of a client that sent its real one to an earlier
-/// process or stream.
+/// Builds an `initialize` request on behalf of a client. The client will not send one again,
+/// because it already initialised its session with an earlier server process or on an earlier
+/// stream.
 pub(super) fn synthetic_initialize(version: &str, head: Parts) -> Option<ClientJsonRpcMessage> {
     let client = json!({ "name": "resumed", "version": "0" });
     let params = json!({ "protocolVersion": version, "capabilities": {}, "clientInfo": client });

@@ -38,7 +38,7 @@ use super::{VERSION_HEADER, legacy};
 use crate::app::App;
 use crate::auth::Caller;
 
-/// Bound on remembered ids of adopted sessions that have ended.
+/// The maximum number of entries in `ended_adopted_ids`.
 const ENDED_MAX: usize = 16_384;
 /// The version assumed for a client that sends none, as Streamable HTTP requires.
 const VERSION_DEFAULT: &str = "2025-03-26";
@@ -163,7 +163,8 @@ pub(super) struct McpSessions {
     live: Mutex<HashMap<String, Arc<McpSession>>>,
     /// Sessions of earlier processes that are being adopted.
     pending_adoptions: Mutex<HashMap<String, PendingAdoption>>,
-    /// Adopted sessions that have ended, and must not be adopted again.
+    /// The ids of sessions that this node took over from an exited process, and that have since
+    /// ended. The ids are remembered so that a request cannot bring those sessions back.
     ended_adopted_ids: Cache<String, ()>,
     pub sessionless_presence: SessionlessPresence,
 }
@@ -329,8 +330,9 @@ impl McpSessions {
         }
     }
 
-    /// Closes the sessions that have expired or lost their credential. A session that has been idle
-    /// for the shorter WebSocket timeout stays open, but no longer keeps its agent online.
+    /// Closes the sessions that have expired or lost their credential. This method also applies a
+    /// second, shorter timeout, which is the idle timeout of WebSockets. After that timeout, a
+    /// session stays open but no longer keeps its agent online.
     async fn expire_idle(&self) {
         let limits = &self.app.config.limits;
         let now_ms = self.app.core.environment.monotonic_ms();

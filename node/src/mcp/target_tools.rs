@@ -123,7 +123,8 @@ fn to_rmcp_type<T: DeserializeOwned>(object: &Object) -> Result<T, Refusal> {
     })
 }
 
-/// Returns whether an MCP client can show the schema as an elicitation form.
+/// Returns whether an MCP client can show the schema to its user as an input form. MCP calls this
+/// elicitation.
 fn is_elicitation_form(schema: &Json) -> bool {
     schema
         .parse::<ElicitationSchema>()

@@ -360,8 +360,9 @@ impl AgentTools {
         }
 
         if let (Ok(json), Some(response_permit)) = (&outcome, response_permit) {
-            // The result is sent twice, as text and as structured content. The store permit is
-            // still held, which limits how many results can wait here for memory.
+            // Reserve twice the result's size, because the result is sent both as text and as
+            // structured content. The call keeps its store permit during this wait, so only a
+            // limited number of results can be waiting for memory.
             let bytes = 2 * json.as_bytes().len();
             admission
                 .reserve_response_memory(tenant, bytes, response_permit)
@@ -589,9 +590,9 @@ impl ServerHandler for AgentTools {
             .cloned();
         let arguments = arguments.map_or_else(Json::empty_object, |arguments| arguments.0);
 
-        // Unpaired UTF-16 surrogates were removed from the body. `task_emit_chunk` reads the
-        // original body instead, because the other half of a surrogate pair may be in the next
-        // chunk.
+        // Unpaired UTF-16 surrogates (halves of a character) were removed from the body before it
+        // was parsed. `task_emit_chunk` needs the original body, because a character may be split
+        // between this chunk and the next.
         let original_body = if request.name == "task_emit_chunk" {
             extensions.and_then(|extensions| extensions.get())
         } else {

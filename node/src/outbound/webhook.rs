@@ -46,7 +46,8 @@ const ADDRESSES_MAX: usize = 4;
 /// How long the client reads and discards a response body. If the connection closed at once, a
 /// receiver that is still writing might think that the delivery failed.
 const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// DNS timeout when a webhook is created. After a timeout, the name is checked only at delivery.
+/// The time limit for resolving a new webhook's host name. If the lookup times out, the webhook is
+/// accepted. Its addresses are still checked at each delivery.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub struct WebhookClient {
@@ -232,8 +233,8 @@ impl WebhookUrl {
             .method(method)
             .uri(path)
             .header(HOST, host)
-            // The connection is not reused, so a receiver that sends no length can end its response
-            // by closing it.
+            // Ask the receiver to close the connection, which is never reused. If the response has
+            // no `Content-Length`, the close then marks its end.
             .header(CONNECTION, "close")
             .header(USER_AGENT, concat!("muster/", env!("CARGO_PKG_VERSION")))
     }

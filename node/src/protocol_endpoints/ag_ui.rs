@@ -101,8 +101,9 @@ async fn start_run(
     }
 
     let mut new_message = run.new_message()?;
-    // A run that ends in an already stored message normally asks to regenerate the answer. That is
-    // not so if the run carries answers to questions, so no new turn is created then.
+    // If the request's last message is already stored, the client normally wants the answer to be
+    // generated again, in a new turn. However, this request may instead be answering the turn's
+    // questions. In that case, create no new turn.
     if run.is_resuming()
         && conversations
             .find_turn(conversation_id, run.last_turn())
@@ -116,9 +117,9 @@ async fn start_run(
     let has_follow_up = new_message
         .as_ref()
         .is_some_and(|new_message| !new_message.earlier_messages.is_empty());
-    // Pass the run's answers to the current turn, and queue any follow-up behind that turn. The
-    // exception is a run that cancels every question and sends a follow-up. That follow-up
-    // interrupts the turn instead.
+    // If the request answers questions, pass the answers to the current turn. A follow-up message
+    // in the same request is queued behind that turn. There is one exception: if the request
+    // cancels every question and has a follow-up, the follow-up interrupts the turn.
     if run.has_answers()
         && !(has_follow_up && run.cancels_all_interrupts())
         && let Some(answered) = answer_current_turn(client, conversation_id, run).await?
@@ -181,7 +182,8 @@ async fn answer_current_turn(
         return Ok(None);
     };
 
-    // The task is read first, because a snapshot must start from the state before the answer.
+    // Read the task before answering its questions. If the client needs a snapshot of the
+    // conversation, that snapshot must show the state before the answers.
     let task = client.app.core.tasks.queries.get(id).await?;
     let start = client
         .answer_open_questions(id, Some((AG_UI, &run.options)), |question| {

@@ -98,8 +98,8 @@ pub async fn send(
     Ok(stream_response(client, start, continued))
 }
 
-/// Resumes the stream of the current turn. A turn that has ended is also sent again, because a
-/// client that lost its connection would otherwise keep half an answer.
+/// Resumes the stream of the conversation's current turn. The stream is sent even if the turn has
+/// already ended. Otherwise a client that lost its connection would be left with half an answer.
 pub async fn resume(
     client: EndpointClient,
     path: IdPair<String, String>,

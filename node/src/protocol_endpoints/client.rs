@@ -39,7 +39,8 @@ use crate::rest::common::extract::Params;
 use crate::rest::common::party::AccountOrEndUser;
 use crate::rest::streams::events;
 
-/// How many times answers are retried after another device has answered one of the questions first.
+/// Submitting answers fails if another device has just answered one of the same questions. This is
+/// the maximum number of retries in that case.
 const ANSWER_RETRIES_MAX: usize = 3;
 
 #[derive(Deserialize)]
@@ -80,8 +81,8 @@ impl ResponseStart {
     }
 }
 
-/// The options that a client sent with its answers, and the protocol that it used. They replace the
-/// options that the task has for that protocol.
+/// A protocol's name, and the request options that a client sent together with its answers. These
+/// options replace the task's stored options for that protocol.
 pub type NewOptions<'a> = Option<(ProtocolName, &'a Object)>;
 
 /// Returns whether an answer or a cancellation failed because the question was already answered or
@@ -170,8 +171,9 @@ impl EndpointClient {
         events::admit(&self.app, self.party.principal())
     }
 
-    /// Acquires a permit to use the store. Handlers that go on to wait for a task acquire their own
-    /// permit, so that they can release it before the wait.
+    /// Acquires a permit to use the store. The router normally holds this permit for the whole
+    /// request. A handler that waits for a task calls this method instead, so that it can release
+    /// the permit before it waits.
     pub async fn store_permit(
         &self,
         written_bytes: Option<usize>,
@@ -221,8 +223,9 @@ impl EndpointClient {
         Ok(request)
     }
 
-    /// Submits a turn (a task that answers one message) to the conversation with this name. Also
-    /// returns the turn, unless this request repeats an earlier one.
+    /// Submits a turn (a task that answers one message) to the conversation with this name. Returns
+    /// the point in the turn's output at which the response starts. The second value is the new
+    /// turn, or `None` if this request repeats an earlier request.
     pub async fn send_turn(
         &self,
         target: &TaskTarget,

@@ -69,9 +69,10 @@ impl EndpointClient {
 
     /// Makes the files in `turns` readable for a web page. The turns must be ordered oldest first.
     ///
-    /// Files normally get signed URLs. However, a page that talks only to its own backend may be
-    /// unable to reach this server. If the caller is a backend and `http.public_url` is not set,
-    /// the newest files that arrived as `data:` URLs are therefore returned as `data:` URLs.
+    /// Files normally get signed URLs. However, if the caller is a backend and `http.public_url` is
+    /// not set, the web page may be unable to reach this server. In that case, files that were sent
+    /// as `data:` URLs are returned in the same form. Only the newest of those files are returned
+    /// this way, up to a size limit.
     pub async fn make_files_readable(&self, turns: Vec<&mut Turn>) -> Result<(), Refusal> {
         let config = &self.app.config;
         let can_reach_server = self.party.end_user().is_some() || config.http.public_url.is_some();
@@ -110,8 +111,8 @@ impl EndpointClient {
             return Err(too_large());
         }
 
-        // The reservation covers the rest of the body, plus one file in both its encoded and
-        // decoded form.
+        // Reserve enough memory for the body without its files, and for one file at a time. That
+        // file is in memory in both its encoded and its decoded form.
         let tenant = self.party.principal().tenant;
         let _memory_permit = self
             .app

@@ -121,8 +121,8 @@ pub async fn load_usage(
 /// Builds the response for a task that did not complete. The status is 400 if a model provider
 /// rejected the request, and otherwise 500 with `error` as the body.
 ///
-/// The task is read again because the provider's HTTP status is needed, and `error` may omit it for
-/// an end user.
+/// The task is read from the store again to get the model provider's HTTP status. `error` may not
+/// contain that status, because details are hidden from end users.
 pub async fn failed_task_response(
     client: &EndpointClient,
     task: TaskId,
@@ -204,8 +204,8 @@ async fn answer_tool_calls(
         is_trusted,
     ) {
         // The client has changed the earlier messages or the model, so the old task cannot
-        // continue. An end user cannot switch to a new task either, because only the text of an end
-        // user's history is kept, and the tool results would be lost.
+        // continue. A backend gets a new task instead, but an end user gets an error. A new task
+        // would keep only the text of an end user's history, and would lose the tool results.
         if !is_trusted {
             let message = "must repeat the earlier messages unchanged, followed by the tool calls and their \
                            results. Also use the same `model` as in the previous request";

@@ -145,9 +145,10 @@ pub async fn retrieve(
         return Err(Refusal::new(ErrorCode::StreamRestored).into());
     }
 
-    // A finished response cannot be streamed once its chunks have expired. A conversation turn
-    // still has the output, but in a merged form. Its events would not match the sequence numbers
-    // that the client has already seen.
+    // A finished response cannot be streamed once its chunks have expired. If the task is a
+    // conversation turn, its output still exists, but the chunks have been merged. Events built
+    // from that output would have different sequence numbers from those that the client has already
+    // seen.
     if client.has_expired_chunks(&task) {
         let message = "cannot be true, because this response's stream has expired. Retrieve the response \
                        without streaming";
@@ -188,8 +189,8 @@ impl EndpointClient {
         self.party.end_user().is_none()
     }
 
-    /// Returns whether the client's SDK copes with output being taken back. That happens when a new
-    /// attempt of the task replaces the text of an earlier attempt.
+    /// Returns whether the client's SDK can replace text that it has already received. This is
+    /// needed when a new attempt of the task discards the text of an earlier attempt.
     fn supports_retraction(&self, is_resumable: bool) -> bool {
         let header = |name| {
             self.headers
@@ -210,8 +211,9 @@ impl EndpointClient {
             .is_some_and(|at| self.app.core.environment.now().ms_since(at) >= retention_ms)
     }
 
-    /// Reads a task, and fails if its output has expired, because the response would otherwise look
-    /// empty. The output of a conversation turn does not expire with its chunks.
+    /// Reads a task. Fails if the task's output has expired, because the response would otherwise
+    /// look empty. This never happens to a conversation turn, which keeps its output after its
+    /// chunks have expired.
     async fn task_with_output(&self, id: TaskId) -> Result<Task, Refusal> {
         let task = self.get_task(id).await?;
         if task.conversation_if_turn().is_none() && self.has_expired_chunks(&task) {
@@ -529,8 +531,9 @@ async fn conversation_name(
     };
 
     let name = client.app.core.conversations.get(id).await?.name;
-    // A backend can read the tasks of its end users, but conversation names are separate for each
-    // end user. Check that the name leads back to the same conversation for this caller.
+    // A backend can read the tasks of all its end users. However, the same conversation name means
+    // a different conversation for each end user. Check that this caller would reach the task's
+    // conversation by this name.
     if client.owner.conversation_id(&name)? != id {
         let message = "this response belongs to another agent or another end user. Use the same agent key and \
          `external_client` as in the original request";
@@ -540,8 +543,9 @@ async fn conversation_name(
     Ok(Some(name))
 }
 
-/// Converts a task outside a conversation into the history for a new conversation. If the task is
-/// waiting for answers, it is cancelled, just as a turn would be.
+/// Converts a task that belongs to no conversation into a turn, so that a new conversation can use
+/// it as history. If the task is still waiting for answers, it is cancelled first. A new message
+/// cancels a waiting turn in the same way.
 async fn standalone_task_as_turn(client: &EndpointClient, mut task: Task) -> Result<Turn, Refusal> {
     if task.open_questions().next().is_some() {
         client.cancel_if_open(&task).await?;

@@ -106,16 +106,17 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
         })
     }
 
-    /// Signs a file's URL, unless the encoder must produce the same events on every read. A
-    /// signature would differ between reads.
+    /// Replaces a file reference in the part with a signed URL. This is skipped if the encoder must
+    /// produce identical events each time the stream is read, because the signature would differ
+    /// between reads.
     fn prepare_part(client: &EndpointClient, part: &mut StreamPart) {
         if !E::IS_REPEATABLE {
             client.sign_file_url(part);
         }
     }
 
-    /// Cancels the task if the response is dropped while the task is running, unless this node is
-    /// shutting down.
+    /// Makes this reader cancel its task if the reader is dropped while the task is running. The
+    /// task is not cancelled if the reader is dropped because this node is shutting down.
     #[must_use]
     pub fn cancel_on_drop(mut self: Box<Self>) -> Box<Self> {
         self.cancels_on_drop = true;

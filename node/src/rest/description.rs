@@ -69,9 +69,10 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
     value
 }
 
-/// Replaces an operation's error responses with references to `shared`, in which each response is
-/// named after its status, such as `NotFound`. The first operation with a status defines the shared
-/// response. A response that differs from the shared one stays in its operation.
+/// Moves an operation's error responses into `shared`, and leaves references to them in the
+/// operation. `shared` has one response for each status, with a name such as `NotFound`. The first
+/// operation that uses a status supplies that response. If a later operation has a different
+/// response for the status, it keeps its own.
 fn share_errors(path: &str, operation: &mut Map<String, Value>, shared: &mut Map<String, Value>) {
     let prefix = if path.starts_with("/v1/") {
         "Realtime"
@@ -251,7 +252,8 @@ fn accepts_any_value(schema: &Value) -> bool {
     }
 }
 
-/// Simplifies `oneOf: [any, null]`, which would reject `null` because it matches both.
+/// Simplifies each schema of the form `oneOf: [any, null]`. That form wrongly rejects `null`,
+/// because `oneOf` requires exactly one match and `null` matches both choices.
 fn simplify_nullable_schemas(value: &mut Value) {
     let null = json!({ "type": "null" });
     for_each_object_mut(value, &mut |fields| {

@@ -66,14 +66,16 @@ const EVENT_STREAM: RouteOptions = RouteOptions {
     error_format: ErrorFormat::EventStream,
     ..ALLOWS_END_USER
 };
-/// For creating a task. The response repeats the task's input, so it may be too large to store. In
-/// that case, a repeated request runs again and finds the existing task.
+/// The options for creating a task. A repeated request normally gets the stored response. That
+/// response includes the task's input, so it may be too large to store. In that case, the handler
+/// runs again and finds the existing task.
 const NEW_TASK: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredOrRunAgain(tasks::has_parent_task),
     ..API
 };
-/// For claiming tasks, which is how a worker takes tasks from a queue. The response is stored for
-/// repeated requests however large it is, since it contains at most ten tasks.
+/// The options for the routes with which a worker takes tasks from a queue. The response is always
+/// stored, so that a repeated request gets the same tasks. No size limit is needed, because a
+/// response contains at most ten tasks.
 const CLAIM: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredAtAnySize,
     ..API
@@ -107,7 +109,8 @@ const CALLBACK: RouteOptions = RouteOptions {
     body: BodyLimit::AsSent,
     ..CALLBACK_URL
 };
-// For requests that may wait for an agent. They hold no permit for database access meanwhile.
+// For requests that may wait for an agent. They take no permit for database access, so that the
+// wait does not block other requests.
 const WAITS_FOR_AGENT: RouteOptions = RouteOptions {
     duration: RequestDuration::ShortWithoutPermit,
     ..API

@@ -24,9 +24,9 @@ struct TokenQuery {
     token: String,
 }
 
-/// If the request carries an end user's token, this authenticates the user, stores the caller in
-/// the request's extensions, and counts the request against the user's limits. Returns the tenant
-/// (whose quotas the request uses) and the request's permit.
+/// Authenticates a request that carries an end user's token, and counts it against that user's
+/// limits. The caller is stored in the request's extensions. Returns the tenant (whose quotas the
+/// request uses) and the request's permit.
 pub async fn admit(
     app: &App,
     options: &RouteOptions,

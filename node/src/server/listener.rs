@@ -25,8 +25,9 @@ use crate::http::connection_info::{ConnectionInfo, OpenConnection};
 use crate::http::connection_slots::ConnectionSlots;
 use crate::http::incoming::SmallBodyBudget;
 
-/// How long a full node serves a connection that may be a health probe. The time is short, so that
-/// other clients cannot occupy the slots reserved for probes.
+/// A node that is at its connection limit still accepts a few connections, in case they are health
+/// probes. Such a connection is closed after this time, so that other clients cannot occupy the
+/// slots for probes.
 const PROBE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Accepts connections until `stop` is cancelled. Open connections then finish their requests.

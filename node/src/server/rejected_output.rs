@@ -49,9 +49,9 @@ impl OutputRequest {
     }
 
     pub async fn record_rejection(&self, app: &App, refusal: &Refusal) {
-        // If the task is unknown, the error has to be recorded on all of the worker's claimed
-        // tasks. Do that only for an oversized body, because no handler could read the task's id
-        // from it.
+        // Without a task id, the error would have to be recorded on every task that the worker has
+        // claimed. Do that only if the body was too large. Such a request never reaches a handler,
+        // so nothing else can find out which task it was for.
         let is_too_large = refusal.code == ErrorCode::PayloadTooLarge;
         if !refusal.is_caused_by_content() || (self.task_id.is_none() && !is_too_large) {
             return;

@@ -209,7 +209,8 @@ async fn dispatch(
     let method = method_label(request.method());
     let request_origin = request.headers().get(ORIGIN).cloned();
 
-    // Do not ask a load balancer to retry a streamed body of lines, because some lines may already
+    // A node that is shutting down can ask the load balancer to retry a request elsewhere. Never
+    // ask that for a body that is processed line by line, because some of its lines may already
     // have been accepted.
     let has_lines = options.body == BodyLimit::PerLine;
     let draining_status = if has_lines {
@@ -327,10 +328,10 @@ fn node_full_response(app: &App, request_id: &str) -> Response<Body> {
     )
 }
 
-/// Returns the status in the `x-draining-status` header. A load balancer sets this header to ask a
-/// node that is shutting down for a status other than 503, and then retries those requests on
-/// another node. A store outage still returns 503, because it affects all nodes and retries would
-/// only add load.
+/// Returns the status in the request's `x-draining-status` header. A load balancer sets this header
+/// to recognise a node that is shutting down. Such a node responds with this status instead of 503,
+/// and the load balancer retries on another node. A store outage still returns 503, because it
+/// affects all nodes and retries would only add load.
 fn draining_status(headers: &HeaderMap) -> Option<StatusCode> {
     let status = StatusCode::from_bytes(headers.get("x-draining-status")?.as_bytes()).ok()?;
     Some(status).filter(StatusCode::is_server_error)

@@ -4,8 +4,9 @@ use muster_protocol::base::json::Json;
 use muster_protocol::conversations::end_user::IdentityProvider;
 use serde_json::Value;
 
-/// The claims that can identify the app, in order of precedence. Only the first claim that is
-/// present counts, so a token that the app obtained for another `aud` is rejected.
+/// The JWT claims that can name the app for which a token was issued, in order of precedence. Only
+/// the first claim that is present is checked. For example, a token with the wrong `aud` is
+/// rejected even if its `azp` matches.
 const AUDIENCE_CLAIMS: [&str; 3] = ["aud", "azp", "client_id"];
 
 /// Checks the issuer and the audience. The error message names the claim that is wrong.

@@ -54,8 +54,8 @@ impl Agent for Board {
     }
 }
 
-/// Starts a host for the `Board` class. The host connects over a socket, as a separate process
-/// would.
+/// Starts a host, which runs the code of the `Board` class. The host runs inside the demo's
+/// process, but connects to the node over a socket like any other host.
 pub async fn start_host(url: &str, key: &str) -> Result<Running> {
     Host::new(url, key)?
         .class("Board", |_name| Board)

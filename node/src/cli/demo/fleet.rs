@@ -175,7 +175,8 @@ async fn show_presence(client: &HttpClient) -> Result<(), RunError> {
     Ok(())
 }
 
-/// The chunks of the Poet's answer, as pairs of the protocol to send with and the content.
+/// The chunks of the answer that the demo's Poet agent streams. Each pair is the protocol that
+/// sends the chunk, and the chunk's text.
 const ANSWER_CHUNKS: [(&str, &str); 12] = [
     ("channel", "Append "),
     ("REST", "only, "),

@@ -48,7 +48,8 @@ impl EnvFile {
         };
         let content = read_env_file().map_err(with_file_name)?;
 
-        // Only a file that can be encoded back to the same bytes is safe to edit.
+        // Check that encoding the text again reproduces the original bytes. If it does not, saving
+        // an edit would corrupt the file.
         if content.contains(&0) || encode_like(&stored, &content) != stored {
             return Err(with_file_name(io::Error::other(
                 "has an unknown encoding; save it as UTF-8",
@@ -134,8 +135,8 @@ fn open_for_writing() -> io::Result<File> {
     Ok(file)
 }
 
-/// Replaces the file's contents. Any additional bytes are appended first, so that a full disk
-/// causes an error before the old contents are touched.
+/// Replaces the file's contents. If the new contents are longer, the extra bytes are appended
+/// first. A full disk then causes an error before any of the old contents are overwritten.
 fn overwrite(file: &File, content: &[u8]) -> io::Result<()> {
     let old_length = file.metadata()?.len();
     let additional_bytes = usize::try_from(old_length)

@@ -35,7 +35,7 @@ const KEY_ROLES: [(&str, &str); 2] = [
     ("MUSTER_CLIENT_KEY", "callers"),
 ];
 
-/// Which valid keys in `./.env` are kept instead of replaced.
+/// Says which of the valid keys that are already in `./.env` are kept. All other keys are replaced.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyRetention {
     /// Only the keys that belong to the token's user.
@@ -47,8 +47,9 @@ pub(crate) enum KeyRetention {
 /// The account that the command's token belongs to.
 struct TokenAccount {
     is_operator: bool,
-    /// The id of the token's user, or of the user `dev` if the token is the operator's. `None` if
-    /// `dev` does not exist yet, or if the token's user owns no agents.
+    /// The id of the user for whom the project is set up. With a user token, this is the token's
+    /// user, or `None` if that user owns no agents. With the operator token, this is the user
+    /// `dev`, or `None` if `dev` does not exist yet.
     user_id: Option<String>,
 }
 
@@ -157,8 +158,9 @@ pub(crate) async fn set_up(client: &HttpClient, keep: KeyRetention) -> Result<St
     Ok(report.join("\n"))
 }
 
-/// Returns the reason not to write a new signing key, or `None` if one should be written. The
-/// libraries register the matching public key when they first need it.
+/// Returns the reason not to write a new signing key, or `None` if a key should be written. Only
+/// the private key is written. The client libraries register its public key when they first need
+/// it.
 fn reason_to_skip_signing_key(
     file: &EnvFile,
     workers_agent: &Value,

@@ -176,9 +176,9 @@ impl WorkerProcessGroup {
         Ok(Self { child, group })
     }
 
-    /// Sends SIGTERM and waits for the process group to exit. The worker gets the signal first, and
-    /// its subprocesses only after it has exited. If a subprocess ended first, the handler that
-    /// started it would report a failure.
+    /// Sends SIGTERM and waits for the process group to exit. The worker gets the signal first. Its
+    /// subprocesses get the signal only after the worker has exited. Otherwise a task handler could
+    /// see its subprocess die, and report the task as failed.
     async fn terminate(&mut self) {
         if self.child.id().is_some() {
             let _ = kill_process(self.group, Signal::TERM);

@@ -76,9 +76,9 @@ impl ParsedOption {
         self.legacy.is_some() && self.legacy.as_ref() != self.current.as_ref().ok()
     }
 
-    /// Writes the option's value into `request`. `stored` is the existing schedule or rule. If
-    /// `stored` matches the old interpretation of the option, the stored value is written instead,
-    /// and a warning is printed.
+    /// Writes the option's value into `request`. `stored` is the existing schedule or rule. An
+    /// earlier release may have parsed the same option differently, and saved that value in
+    /// `stored`. In that case, the saved value is kept and a warning is printed.
     pub(crate) fn write_to_request(
         self,
         request: &mut Value,

@@ -135,9 +135,9 @@ async fn hint_if_no_worker(client: &Client, target: &str) {
 struct TaskFollower {
     task: TaskHandle,
     printer: StreamPrinter,
-    /// The text printed so far, with its sequence numbers. When a new attempt restarts the stream,
-    /// all printed output is discarded, and the text before the restart point is printed again from
-    /// this list.
+    /// The pieces of text printed so far, with their sequence numbers. A new attempt of the task
+    /// can replace the end of the stream. The printed output is then discarded, and the pieces that
+    /// are still valid are printed again from this list.
     texts: Vec<(u64, String)>,
     /// The files that the task has produced, with their sequence numbers.
     files: Vec<(u64, File)>,

@@ -35,9 +35,9 @@ pub(crate) struct StreamPrinter {
     is_mid_line: bool,
     /// The stream's latest sequence number at the time of connecting.
     joined_seq: u64,
-    /// Output that has not been written yet. If the output is redirected, it is buffered until the
-    /// stream reaches `joined_seq`. The stored stream may contain a restart, and buffered text can
-    /// still be discarded then.
+    /// Output that has not been written yet. Redirected output is held here until the command has
+    /// caught up with `joined_seq`. The chunks up to that point may include a restart of the task,
+    /// which discards the earlier text. Text that has gone into a pipe could not be discarded.
     buffer: String,
     /// Standard output, if it is a regular file, and the file's length before this command started.
     file: Option<(File, u64)>,
@@ -118,7 +118,8 @@ async fn follow(
 
                     if event.name == STREAM_RESTART && event.data["restored"] == true {
                         *position = "0".to_owned();
-                        // This command cannot retract the output that an earlier command printed.
+                        // With `--after`, an earlier run of this command printed the start of the
+                        // output. That text may now be wrong, and this run cannot remove it.
                         if is_resumed {
                             return Err(
                                 "the store was restored from a backup, so the task's output may have \
@@ -128,9 +129,10 @@ async fn follow(
                         }
                     }
 
-                    // A restart replaces the output so far. The command fails if that output cannot
-                    // be taken back, because it has gone into a pipe or was printed by an earlier
-                    // command. Otherwise the two attempts would run together without any separator.
+                    // A restart means that a new attempt replaces the output so far. The old output
+                    // cannot be removed if it has gone into a pipe, or if an earlier run of this
+                    // command printed it. The command then fails, because the output of both
+                    // attempts would be joined without a separator.
                     let would_mix_attempts = is_resumed && !printer.shows_restarts();
                     if event.name == STREAM_RESTART
                         && (!printer.discard_output() || would_mix_attempts)

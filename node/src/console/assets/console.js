@@ -47,7 +47,8 @@ function patchChildren(existing, updated) {
 
   let next = existing.firstChild;
   for (const child of children) {
-    // Moving an element would make it lose focus. Remove the text nodes before it instead, and reinsert them later.
+    // Moving an element would make it lose focus. So leave the element in place, and remove the text nodes in front of
+    // it. They are inserted again later.
     while (child instanceof Element && next instanceof Text) {
       const text = next;
       next = text.nextSibling;
@@ -134,7 +135,8 @@ function followPage(stopped, onRendered) {
     if (stopped.aborted) return;
     if (reason === "NOT_FOUND") return showStatus("No longer available");
     showStatus("Reconnecting…");
-    // A failed handshake does not say why, so ask whether the session has ended.
+    // The browser does not reveal why a WebSocket handshake failed. Send an HTTP request to find out whether the
+    // session has ended.
     const response = await fetch("/console/try", { method: "HEAD" }).catch(() => null);
     if (response?.status === 401) location.reload();
     else setTimeout(followPage, RETRY_MS, stopped, onRendered);

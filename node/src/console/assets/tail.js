@@ -46,8 +46,9 @@ export class Tail {
     source.addEventListener("stream.chunk", ({ data }) => {
       const chunk = JSON.parse(data);
       const { type = "text", id = "" } = chunk.part ?? {};
-      // Reasoning and tool arguments also arrive token by token. Only the start of such a part triggers a
-      // rendering, and the periodic renderings show the rest.
+      // Reasoning and tool arguments also arrive token by token, but this class appends only plain text. Request a
+      // rendering from the server when such a part starts. The server's periodic renderings then show the rest of the
+      // part.
       if (type !== "text" && `${type} ${id}` !== lastPart) this.#render();
       lastPart = `${type} ${id}`;
       if (type !== "text") return;

@@ -61,7 +61,7 @@ function onSubmit(id, handle) {
 
 /** @param {string} path */
 function open(path) {
-  // As a subprotocol, the key stays out of URLs and proxy logs.
+  // The key is sent as a WebSocket subprotocol, so that it does not appear in URLs or proxy logs.
   const bearer = `base64url.bearer.phx.${btoa(key).replaceAll("=", "")}`;
   const socket = new WebSocket(socketUrl(`${path}/websocket?vsn=2.0.0`), ["phoenix", bearer]);
   const heartbeat = setInterval(

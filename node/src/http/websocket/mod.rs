@@ -54,7 +54,8 @@ pub struct WebSocketConnection<S: SocketHandler> {
     pending: Vec<u8>,
     /// Set while a large message is arriving.
     reservation: Option<Box<MemoryReservation>>,
-    /// Whether `pending` may hold complete messages, deferred until earlier ones are handled.
+    /// Whether `pending` may hold complete messages that have not been handled yet. This happens if
+    /// the handler was still busy with earlier messages.
     has_deferred_messages: bool,
     /// Whether reading is paused by backpressure: too many messages in flight, or too much queued
     /// output.
@@ -65,14 +66,15 @@ pub struct WebSocketConnection<S: SocketHandler> {
     /// Counts the connection against the node's connection limit.
     _slot: SharedConnectionSlot,
     open_guard: Arc<OpenConnection>,
-    /// The client's address, behind any trusted proxy.
+    /// The client's IP address. If the connection comes from a trusted proxy, this is the address
+    /// that the proxy reported.
     client_ip: IpAddr,
     /// The id of the handshake's request.
     request_id: RequestId,
 }
 
-/// What the kernel has available to read. The connection must remember this, because readiness
-/// events are edge-triggered.
+/// What the socket has available to read. The connection must remember this, because the kernel
+/// reports each change only once (its events are edge-triggered).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReadState {
     Nothing,
@@ -127,11 +129,12 @@ impl<S: SocketHandler> PolledConnection for WebSocketConnection<S> {
             }
         }
 
-        // While the sink is corked, it holds output back. The replies to this read, and any stream
-        // output that the read causes, are therefore sent in one write.
+        // Corking makes the sink (the output queue) collect frames without sending them. All output
+        // that the following read causes is then sent in a single write.
         self.socket.sink().cork();
-        // `inline::scope` runs the actors that receive these messages on this thread, right after
-        // the read. Their replies are then queued before the sink is uncorked.
+        // Inside `inline::scope`, the actors that receive the incoming messages run on this thread,
+        // right after the read. Their replies are therefore already queued when `uncork` releases
+        // the output.
         let is_finished = inline::scope(|| self.read(context)).is_ready();
         let has_output = self.socket.sink().uncork();
         let should_write = has_output && (is_finished || work != FlushNeed::Soon);
@@ -140,7 +143,8 @@ impl<S: SocketHandler> PolledConnection for WebSocketConnection<S> {
         }
 
         if self.is_read_paused && self.socket.may_read() {
-            // The replies that paused reading have been flushed, so resume.
+            // Reading was paused because too much output was queued. That output has now been sent,
+            // so resume reading.
             context.waker().wake_by_ref();
         }
         if self.linger.is_none() && self.socket.sink().is_closed() {
@@ -156,8 +160,8 @@ impl<S: SocketHandler> PolledConnection for WebSocketConnection<S> {
 }
 
 impl<S: SocketHandler> WebSocketConnection<S> {
-    /// `early_bytes` arrived right after the handshake. `slot` and `open_guard` are held until the
-    /// connection closes.
+    /// `early_bytes` are the bytes that the client sent right after the handshake. `slot` and
+    /// `open_guard` count the connection in the node's limit and metrics until it closes.
     #[must_use]
     pub fn new(
         socket: Arc<S>,
@@ -281,8 +285,8 @@ impl<S: SocketHandler> WebSocketConnection<S> {
 
     fn read_once(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let count = self.io().try_read(buffer)?;
-        // A short read has drained the socket, so another system call is unnecessary. This does not
-        // hold for TLS, which returns one record at a time.
+        // If a read did not fill the buffer, the socket has no more data, so the next read can be
+        // skipped. That is not true for TLS, where each read returns only one record.
         if count < buffer.len() && self.readiness == ReadState::Bytes && !self.io().is_encrypted() {
             self.readiness = ReadState::Nothing;
         }
@@ -323,7 +327,8 @@ impl<S: SocketHandler> WebSocketConnection<S> {
                 return bytes.len();
             }
 
-            // Checked per message, because a single read may exceed the backpressure limits.
+            // Check before every message whether the handler can take more. One read can contain
+            // more messages than the handler may have in progress.
             if !self.socket.may_read() {
                 self.has_deferred_messages = true;
                 return offset;

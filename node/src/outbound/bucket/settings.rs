@@ -128,9 +128,9 @@ fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &EnvVa
     }
 }
 
-/// Returns the part of the prefix before its last slash, as a URL path. This part goes in the
-/// bucket's URL instead of the object names. Existing installations may have a prefix such as
-/// `a//b` or `./a`, which the S3 client rejects in an object name.
+/// Returns the part of `prefix` before its last slash, as a URL path. This path is added to the
+/// bucket's URL, and not to each object's name. The reason is that existing installations may have
+/// a prefix such as `a//b` or `./a`, which the S3 client rejects in an object name.
 fn folder_path(prefix: &str) -> String {
     let Some((folder, _)) = prefix.trim_start_matches('/').rsplit_once('/') else {
         return String::new();

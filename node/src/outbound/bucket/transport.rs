@@ -44,8 +44,8 @@ impl RequestError {
     }
 }
 
-/// The client retries every error of the kind `Request`. That is safe because all our requests are
-/// idempotent.
+/// Builds an error of the kind `Request`, which makes the S3 client retry. Retrying is safe,
+/// because all of our requests are idempotent.
 fn transient_error(message: String) -> HttpError {
     HttpError::new(
         HttpErrorKind::Request,
@@ -107,7 +107,8 @@ impl S3Transport {
             .await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();
 
-        // The client requires this header, which a chunked response from a gateway lacks.
+        // The S3 client requires `Content-Length`. Set it here, because a gateway may send a
+        // chunked response without that header.
         head.headers
             .insert(CONTENT_LENGTH, HeaderValue::from(body.len()));
         Ok(Response::from_parts(head, body))

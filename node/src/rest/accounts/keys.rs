@@ -6,9 +6,13 @@
 //! row, so that the issuer cannot be revoked at the same moment.
 //!
 //! Sessions are short-lived, so anything that a session creates is attributed to the key that
-//! opened the session. When a key is rotated, the new key takes the old key's place: it has the
-//! same issuer, and counts as the issuer of everything that the old key issued. Revoking a user's
-//! token revokes the keys that it issued only if the request asks for that.
+//! opened the session.
+//!
+//! When a key is rotated, the new key gets the old key's issuer. The new key also becomes the
+//! issuer of everything that the old key issued.
+//!
+//! Revoking a user's token does not revoke the keys that the token issued, unless the request sets
+//! `derived`.
 //!
 //! When an owner has reached the limit on credentials, a new key or token is rejected, while a new
 //! session evicts the oldest session. Revoked and expired credentials are purged after 30 days.

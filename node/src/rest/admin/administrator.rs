@@ -83,9 +83,9 @@ impl Administrator {
         &self.0
     }
 
-    /// Returns a caller that can be passed to the ordinary endpoints' handlers. If the
-    /// administrator is the operator, the caller has the rights of `agent`. If the administrator is
-    /// a user, `agent` is ignored, and the caller has only that user's rights.
+    /// Returns a caller that can be passed to the ordinary REST handlers. For the server's
+    /// operator, the returned caller has the rights of `agent`. For a user, the returned caller has
+    /// that user's own rights, and `agent` is ignored.
     #[must_use]
     pub fn caller_on_behalf_of(&self, agent: AgentId) -> Caller {
         let mut caller = self.0.clone();

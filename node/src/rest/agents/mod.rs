@@ -2,8 +2,9 @@
 //! block lists and analytics.
 //!
 //! To replace its public key, an agent signs a statement with the old key. The statement names only
-//! the new key. If the old key became valid again, anyone could replay the statement, so only the
-//! operator can restore an old key.
+//! the new key, so it works whenever the old key is the current key. If the agent went back to the
+//! old key, anyone could send the statement again. Only the operator can therefore restore an old
+//! key.
 //!
 //! An agent is the account of a program, and may be owned by a user. Its *DID* (decentralized
 //! identifier) is its unique public name, and its *capabilities* are the kinds of work that it
@@ -349,12 +350,14 @@ pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> ApiResult
     let agent = find_visible_agent(&app, &caller, &name).await?;
     let is_own = is_or_owns(&caller, &agent);
 
-    // Stopped and unpublished agents are visible only to their owners.
+    // An agent that is hidden from discovery, such as a draft or a suspended agent, is visible only
+    // to itself and its owner.
     if !is_own && !agent.status.is_discoverable() {
         return Err(ErrorCode::NotFound.into());
     }
 
-    // The owner is shown to agents of the same owner.
+    // The response names the agent's owner only if the caller is the agent itself, its owner, or
+    // another agent of that owner.
     let shows_owner = is_own || agent.owner.is_some() && agent.owner == owner_of(&caller);
     ApiResponse::ok(&AgentView::new(
         &agent,
@@ -387,7 +390,8 @@ pub async fn require_own_agent(
 ) -> Result<Agent, ApiRejection> {
     match app.core.agents.get(id).await {
         Ok(agent) if is_or_owns(caller, &agent) => Ok(agent),
-        // Another owner's agent is indistinguishable from a missing one.
+        // Another owner's agent gets the same error as a missing agent, so that its existence is
+        // not revealed.
         Ok(_) | Err(StoreError::NotFound) => Err(ErrorCode::NotFound.into()),
         Err(error) => Err(error.into()),
     }
@@ -472,8 +476,8 @@ impl AgentChanges {
         Ok(capabilities)
     }
 
-    /// Parses the new values of `visible_to` and `takes_work_from`, in that order. An agent that
-    /// has an owner cannot change them itself.
+    /// Parses the new values of `visible_to` and `takes_work_from`, and returns them in that order.
+    /// If the agent has an owner, the agent may not change these fields with its own key.
     fn audiences(
         &self,
         caller: &Caller,
@@ -628,7 +632,8 @@ pub async fn set_public_key(
     }
 
     let key = PublicKey::parse(&new.public_key)?;
-    // Restoring an old key would let anyone replay the signed statement that replaced it.
+    // The agent once replaced this key by signing a statement with it. If the key became valid
+    // again, anyone could send that statement a second time and so change the agent's key.
     if !is_operator && app.core.agents.had_key(id, key).await? {
         let message = "the agent has used this key before. Generate a new key";
         return Err(Refusal::field(ErrorCode::InvalidPayload, "public_key", message).into());

@@ -124,8 +124,9 @@ fn authenticate<'a>(
     })
 }
 
-/// The caller of a frequent request, such as one that every task makes. The check of its credential
-/// may come from the cache; see [`crate::auth::Authenticator::authenticate_cached`].
+/// The caller of an endpoint that is used very often, for example once for every task. To save a
+/// store read, the caller's credential may be checked against the cache. See
+/// [`crate::auth::Authenticator::authenticate_cached`].
 pub struct FrequentCaller(pub Caller);
 
 impl FromRequestParts<Arc<App>> for FrequentCaller {
@@ -288,8 +289,8 @@ impl<T: DeserializeOwned> Body<T> {
     }
 }
 
-/// Improves the error for a body that is clearly not JSON, judging by both its content type and its
-/// first character. The new error tells the client to send JSON.
+/// Replaces a parse error with one that tells the client to send JSON. This happens only if neither
+/// the content type nor the body's first character suggests JSON.
 fn explain_wrong_media_type(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     let is_json = content_type.is_empty() || content_type.ends_with("json");
     // Some clients label JSON as a form or plain text.
@@ -383,7 +384,7 @@ impl FromRequestParts<Arc<App>> for AgentInPath {
     }
 }
 
-/// In a path, the agent that the caller acts as.
+/// A path can contain this word in place of an agent's id. It means the calling agent.
 pub const ME: &str = "me";
 
 /// Two ids in the path.

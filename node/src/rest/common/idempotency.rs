@@ -131,8 +131,8 @@ pub async fn run_once<F: Future<Output = Response<Body>>>(
         status: head.status.as_u16(),
         body: should_store_body.then(|| body.to_vec()),
     };
-    // Record which tasks and accounts the response mentions, so that erasing one of them also
-    // erases the stored body. `ERASED_BODY` then takes its place.
+    // Record which tasks and accounts the response mentions. If one of them is erased later, the
+    // stored response body is replaced with `ERASED_BODY`.
     let referenced_records = ReferencedRecords::from_exchange(
         owner.account,
         uri.path(),
@@ -170,7 +170,8 @@ fn replay(stored_response: StoredResponse) -> Result<Response<Body>, Refusal> {
     Ok(response)
 }
 
-/// The request's idempotency record and owner; `None` if it is not deduplicated here.
+/// Returns the record to store for the request's idempotency key, and the key's owner. Returns
+/// `None` if this module does not deduplicate the request.
 async fn keyed_request_of(
     app: &App,
     request: &Request<Bytes>,
@@ -227,7 +228,8 @@ async fn keyed_request_of(
     )))
 }
 
-/// Whether the endpoint deduplicates by itself, or not at all.
+/// Returns whether the route does without stored responses. Such a route either detects repeated
+/// requests in its own handler, or ignores idempotency keys.
 fn skips_stored_responses(request: &Request<Bytes>) -> bool {
     match RouteOptions::from_extensions(request.extensions()).idempotency {
         IdempotencyMode::None | IdempotencyMode::ByHandler => true,
@@ -303,8 +305,9 @@ async fn identify_key_owner(
 /// Builds the key's owner, or fails if the credential has reached its rate limit. The limit also
 /// applies to repeated requests.
 ///
-/// The request must fail here. If it were passed to the handler without recording its key, the rate
-/// limit might admit it a moment later, and a repeat would then run twice.
+/// A rate-limited request must fail here, and must not go on to the handler without its key being
+/// recorded. The handler checks the rate limit a moment later, and might then accept the request. A
+/// retry would find no key, and would run the request a second time.
 fn owner_within_rate_limit(
     app: &App,
     id: Hash,

@@ -156,7 +156,8 @@ fn parse_with(
                     (Some(true), _) if !is_sent("cursor") => {
                         return Err(page_numbers_unsupported(name, known_names));
                     }
-                    // The first page is the default anyway.
+                    // Ignore the page number. Either it asks for the first page, which is the
+                    // default, or the request also has a cursor.
                     (Some(_), _) => {}
                     (None, Some(meant)) => {
                         return Err(did_you_mean(&truncate_name(name), meant.name));
@@ -172,7 +173,8 @@ fn parse_with(
             && NO_CURSOR.contains(&value)
             && (is_ambiguous || value.is_empty())
         {
-            // No cursor: the first page is requested.
+            // This value means that the client has no cursor yet. Skip it, so that the first page
+            // is returned.
         } else if is_ambiguous
             && (ambiguous_count == AMBIGUOUS_ALIASES_MAX
                 || !is_valid_value(canonical_name, value, known_names, limits))

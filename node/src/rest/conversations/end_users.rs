@@ -22,7 +22,8 @@ pub(crate) async fn check_settings(
     // Require that all nodes have been upgraded, because an older node would drop these settings
     // when it saves the app.
     app.core.upgrades.require(Feature::Waits).await?;
-    // Some settings were added in a later release, which the feature `StepRecords` identifies.
+    // Some of the settings were added in the same release as the feature `StepRecords`. Using them
+    // requires that all nodes have that feature.
     if !settings.is_readable_by_older_nodes() {
         app.core.upgrades.require(Feature::StepRecords).await?;
     }
@@ -37,9 +38,9 @@ pub(crate) async fn check_settings(
         .map_err(|problem| Refusal::field(ErrorCode::InvalidPayload, "end_users.jwks.url", problem))
 }
 
-/// Sets or removes an app's settings for end users. The outer `None` leaves the settings unchanged,
-/// and the inner `None` removes them. In every case, the agent that the settings name must be one
-/// of the app's `agents`.
+/// Sets or removes an app's settings for end users. If `settings` is `None`, the settings stay
+/// unchanged. If it is `Some(None)`, they are removed. The agent that the resulting settings name
+/// must be one of the app's `agents`.
 pub(crate) fn apply_settings(
     app: &State,
     updated_app: &mut RealtimeApp,

@@ -443,7 +443,8 @@ pub async fn events(
         )
         .await?;
 
-    // Send an id at once, so that a reader that is cut off before its first event resumes here.
+    // Send an event id at once. If the connection is lost before the first event, the client can
+    // then resume from this version.
     let mut opening = format!("id: {version}\n").into_bytes();
     write_retry(&mut opening, events::RETRY_MS);
     opening.push(b'\n');

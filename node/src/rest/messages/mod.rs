@@ -62,8 +62,9 @@ pub async fn send(
 /// the request asks for `exactly_once`. Such messages are already deduplicated by their own key for
 /// seven days.
 ///
-/// A message that only has a `dedup_key` may turn out to be exactly-once too. That depends on the
-/// protocol version, which is not known yet, so its response is stored.
+/// A request with a `dedup_key` can also be exactly-once without asking for it. That depends on the
+/// protocol version, which the router does not know. The response to such a request is therefore
+/// stored.
 pub(super) const NEEDS: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredUnless(is_exactly_once),
     ..RouteOptions::API

@@ -290,7 +290,8 @@ async fn own_account(
         return Ok(LedgerAccount::User(user));
     }
 
-    // Another owner's agent is indistinguishable from a missing one.
+    // Another owner's agent gets the same error as a missing agent, so that its existence is not
+    // revealed.
     let not_found = || {
         ApiRejection(Refusal::field(
             ErrorCode::NotFound,

@@ -82,9 +82,9 @@ pub async fn accept(
 ) -> ApiResult {
     let agent = caller.acting_agent()?;
     if key.is_some() {
-        // If this agent has already accepted the channel, treat the request as a repeat and
-        // succeed. Accepting records the agent's public key in `key_b`, so no stored idempotency
-        // key is needed to detect the repeat.
+        // If this agent has already accepted the channel, the request is a retry and succeeds.
+        // `key_b` shows this, because it is set to the agent's public key when the agent accepts.
+        // The idempotency key therefore does not have to be stored.
         let channel = app.core.payments.get_for_agent(id, agent.id).await?;
         if channel.agent_b == agent.id && channel.key_b.is_some() {
             return ApiResponse::ok(&channel.view());

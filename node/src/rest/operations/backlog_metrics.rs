@@ -16,8 +16,9 @@ use crate::app::App;
 /// How long a scrape waits for the refresh. If the store is slower, the scrape gets the previous
 /// values.
 const WAIT_MAX: Duration = Duration::from_millis(250);
-/// After a refresh, the next one is delayed by this multiple of the time that the refresh took.
-/// Scrapes need no credential, so they must not be able to keep the store busy.
+/// After a refresh, the next refresh must wait this many times as long as the refresh took. Anyone
+/// can request the metrics without a credential, so those requests must not be able to keep the
+/// store busy.
 const PAUSE_FACTOR: u64 = 100;
 
 static FAILURES: FailureLog = FailureLog::new("metrics of the store");
@@ -77,9 +78,9 @@ async fn refresh_tasks(app: &App) -> StoreResult<()> {
     Ok(())
 }
 
-/// Refreshes the gauges of each capability. The gauges are not cleared first; stale capabilities
-/// are removed one by one. Otherwise a concurrent scrape could see empty metrics, and an autoscaler
-/// would conclude that there is no work.
+/// Refreshes the gauges of each capability (kind of work). Outdated capabilities are removed one by
+/// one, instead of clearing all gauges first. If the gauges were cleared, a concurrent scrape could
+/// see empty metrics, and an autoscaler would conclude that there is no work.
 async fn refresh_capabilities(app: &App) -> StoreResult<()> {
     let gauges = &app.metrics.backlog;
     let previous_capabilities = gauges.capabilities.lock().clone();

@@ -71,8 +71,9 @@ pub async fn claim_tasks(
 
     if client_disconnected.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
         queues.calls.release_undelivered(&jobs).await;
-        // Nobody will read this error. Its purpose is to keep a successful response from being
-        // stored, so that a retry with the same idempotency key runs again.
+        // The client has disconnected, so nobody will read this error. Returning an error prevents
+        // the response from being stored under the idempotency key. A retry with the same key can
+        // then claim tasks again.
         return Err(ErrorCode::ReaderStalled.into());
     }
     Ok(jobs)
@@ -94,7 +95,8 @@ pub async fn claim(
     let mut assignments = Vec::new();
     for job in &jobs {
         match app.core.tasks.assignments.assignment_for_claim(job).await {
-            // The task's stored data was damaged, so the task has been ended and is left out.
+            // This task's stored data was damaged, so the task has been ended. Leave it out of the
+            // response.
             Err(refusal) if refusal.code == ErrorCode::TaskNotActive => {}
             assignment => assignments.push(assignment?),
         }

@@ -112,9 +112,10 @@ impl AppBackend {
     }
 }
 
-/// A backend, or an agent of a bound app with its own credential.
+/// The caller of a realtime endpoint. It is either an app's backend, or one of the app's agents
+/// that uses its own credential.
 pub enum RealtimeCaller {
-    /// With a secret key of the app.
+    /// A backend that has one of the app's secret keys.
     App(AppBackend),
     Agent(Box<(Caller, BoundApp)>),
 }

@@ -52,7 +52,8 @@ use crate::http::handshake::rejection_response;
 use crate::http::upgrade::{check_upgrade_request, complete_upgrade, header};
 
 pub const PATH: &str = "/v1";
-/// One message for all invalid keys and tokens, so that keys cannot be enumerated.
+/// All invalid keys and tokens get this same message, so that a caller cannot find out which keys
+/// exist.
 const INVALID_CREDENTIAL_MESSAGE: &str = "the key or token is invalid, revoked or expired";
 
 /// Why a peer is rejected.
@@ -193,8 +194,9 @@ async fn admit(
     )
 }
 
-/// Returns the permissions of a peer that presents a token in a bound app. The peer can read
-/// whatever the app's owner can read, but only on the channels that the token lists.
+/// Returns the permissions of a realtime client that connects with a token, in an app that has
+/// agents bound to it. The client gets the read access of the app's owner, but only on the channels
+/// that the token lists.
 fn owner_read_principal(app_key: &KeyWithApp, grant: &Grant) -> Principal {
     Principal {
         kind: CredentialKind::UserToken,
@@ -206,7 +208,8 @@ fn owner_read_principal(app_key: &KeyWithApp, grant: &Grant) -> Principal {
     }
 }
 
-/// Admits an agent, by its own credential, as a peer of the app it is bound to.
+/// Authenticates an agent that connects with its own key or session. The agent becomes a peer
+/// (realtime client) of the app that lists it in `agents`.
 async fn admit_agent(
     app: &App,
     credential: &str,

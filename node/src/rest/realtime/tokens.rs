@@ -89,9 +89,9 @@ pub async fn create_token(
     match realtime_caller {
         RealtimeCaller::App(backend) => {
             let claims = build_claims(&app, request, lifetime_s)?;
-            // Run these checks only if the name is a valid peer id. An end user's name may be too
-            // long for that, but `build_claims` then allows no channels, so the token cannot be
-            // used for realtime.
+            // Run the realtime checks only if the token's subject is a valid peer id. An end user's
+            // name may be too long to be a peer id. Skipping the checks is safe in that case,
+            // because `build_claims` gives such a token no channels.
             if let Some(peer) = claims.sub.as_deref()
                 && check_peer(peer).is_ok()
             {
@@ -282,8 +282,9 @@ fn build_claims(
         sub: Some(peer),
         exp: Some(expires_at as f64),
         nbf: None,
-        // If an end user's token requests no channels, store an empty list. A missing list means
-        // all of the key's channels to older nodes, which do not know `targets`.
+        // If an end user's token requests no channels, store an empty list instead of omitting the
+        // field. An older node does not recognise end users' tokens, and would read a missing list
+        // as access to all of the key's channels.
         channels: request
             .channels
             .or(request.targets.as_ref().map(|_| Vec::new())),

@@ -117,7 +117,8 @@ pub async fn post_turn(
         .ok_or_else(no_conversation)?;
 
     let request = delegation.turn_request(request)?;
-    // A posted turn can itself post a turn. The turns in such a chain share one budget.
+    // The new turn's worker can add another turn, and so on. All turns in such a chain share the
+    // budget of the task that added the first turn.
     let chain = Box::pin(app.core.schedules.post_chain(id)).await?;
     let (turn, is_new) =
         Box::pin(

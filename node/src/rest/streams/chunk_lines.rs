@@ -55,7 +55,8 @@ use crate::rest::common::views::{Envelope, ErrorResponses};
 const IN_FLIGHT_MAX: usize = 256;
 /// The longest time that the rate limit may delay one chunk. A longer delay fails the request.
 const RATE_WAIT_MS_MAX: u64 = 5_000;
-/// Bytes that a chunk's number adds to the request's idempotency key.
+/// Each chunk's idempotency key is the request's key plus a suffix with the chunk's number. This
+/// many bytes are reserved for that suffix.
 const KEY_SUFFIX_BYTES: usize = 21;
 
 pub(crate) const NEEDS: RouteOptions = RouteOptions {
@@ -233,8 +234,8 @@ struct LargeLine {
 struct ChunkPosition {
     /// The number of chunks so far whose `content` was not empty.
     content_chunks: u64,
-    /// The number of chunks that have needed a key since `content_chunks` last changed. It exceeds
-    /// 1 when chunks that have only a `part` follow a chunk with content.
+    /// The number of idempotency keys generated for the latest chunk with content and for the
+    /// chunks after it. Those later chunks have only a `part`, such as a tool call.
     keys_since_content: u64,
 }
 
@@ -255,10 +256,10 @@ impl ChunkPosition {
         self.keys_since_content += u64::from(needs_key);
     }
 
-    /// Returns the chunk's idempotency key. A chunk with content gets `KEY:N`. The chunks after it
-    /// that have only a `part` get `KEY:N.2`, `KEY:N.3` and so on. This matches the keys of older
-    /// nodes, which count only chunks with content, so a request that is resent during an upgrade
-    /// creates no duplicates.
+    /// Returns the chunk's idempotency key. The Nth chunk with content gets `KEY:N`. Any following
+    /// chunks that have only a `part` get `KEY:N.2`, `KEY:N.3` and so on. Older nodes number only
+    /// the chunks with content, and this scheme gives those chunks the same keys. A request that is
+    /// resent during an upgrade therefore creates no duplicates.
     fn key(&self, request_key: &str) -> String {
         match self.keys_since_content {
             0 | 1 => format!("{request_key}:{}", self.content_chunks),
@@ -348,8 +349,8 @@ impl LineEmitter<'_> {
         Ok(())
     }
 
-    /// Applies the limits of a large request body while many bytes are buffered. The request then
-    /// needs permits, and the rest of the line has to arrive before a deadline.
+    /// Treats the request as a large request while its unfinished line exceeds `SMALL_BYTES`. The
+    /// request then needs memory permits, and the rest of the line must arrive before a deadline.
     async fn limit_large_line(&mut self, bytes: usize) -> Result<(), Refusal> {
         if bytes <= SMALL_BYTES {
             self.large_line = None;
@@ -402,7 +403,8 @@ impl LineEmitter<'_> {
                         break;
                     }
                     Ok(Ok(seq)) => {
-                        // Earlier lines are counted first, so that `seq` ends up as the last one.
+                        // This line was acknowledged at once. Record the earlier lines first, so
+                        // that the response's `seq` is that of the last line.
                         self.await_acks().await?;
                         self.record_accepted(seq);
                         break;

@@ -52,8 +52,8 @@ pub async fn open(
     reader: ReaderOptions,
 ) -> Result<Response<Body>, Refusal> {
     admit(app, caller.principal())?;
-    // The HTTP layer enforces an end user's limit on concurrent requests only if the request has
-    // their token. A request with a stream ticket has none, so the limit is checked here.
+    // Check the end user's limit on concurrent requests. The HTTP layer does this only for requests
+    // that carry the end user's token, and a request with a stream ticket carries no token.
     if let Some(limit) = caller.end_user().map(|user| user.settings.request_limit())
         && app
             .core
@@ -191,7 +191,8 @@ fn encode(
             StreamEvent::Chunk { seq, body } => {
                 write_chunk(&mut out, seq, STREAM_CHUNK, body.as_bytes())
             }
-            // The agent that runs the task has gone offline, or (`is_over`) is back.
+            // The agent that runs the task has gone offline. If `is_over` is true, the agent has
+            // come back.
             StreamEvent::Stall { since, is_over } => {
                 let (name, payload) = stall_event(since, is_over);
                 write_event(&mut out, None, name, payload.as_bytes());
@@ -223,9 +224,9 @@ fn encode(
 /// Returns whether the connection may serve further requests after the stream, which saves a client
 /// from opening a new connection for each task.
 ///
-/// Clients that ignore chunked framing notice the end of a stream only when the connection closes.
-/// Python's `sseclient` has this problem, although it asks for `keep-alive`. Like all `EventSource`
-/// polyfills, it sends `Cache-Control`, so the connection is closed whenever that header is
+/// Some clients, such as Python's `sseclient`, ask for `keep-alive` but notice the end of a stream
+/// only when the connection closes. They can be recognised by their `Cache-Control` header, which
+/// all `EventSource` polyfills send. The connection is therefore closed whenever that header is
 /// present.
 fn may_keep_connection(request: &HeaderMap) -> bool {
     let asks_for_keep_alive = request
@@ -244,9 +245,10 @@ pub fn is_resuming(uri: &Uri, headers: &HeaderMap) -> bool {
             .any(|name| query.contains(name))
 }
 
-/// Turns a transient error (a shutdown, overload, store outage or rate limit) into an event stream
-/// that ends at once with a retry delay. For a resuming reader, the limit on open streams is also
-/// transient, because the reader's old stream may still be counted.
+/// Turns a transient error (a shutdown, overload, store outage or rate limit) into an event stream.
+/// That stream tells the client when to retry, and then ends. If the client is resuming, reaching
+/// the limit on open streams also counts as transient, because the client's old stream may still be
+/// counted as open.
 pub fn refusal_as_event(app: &App, response: &mut Response<Body>, is_resuming: bool) {
     let Some(refusal) = response.extensions().get::<Refusal>() else {
         return;

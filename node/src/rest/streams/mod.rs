@@ -7,9 +7,9 @@
 //! then continues, its stream gets a new generation number. A resuming reader passes the generation
 //! that it knows, so that the server can tell whether the reader's chunks are still valid.
 //!
-//! When a reader resumes with the id of the final event, the store is asked whether the stream has
-//! ended. This node's copy of the stream may not show that yet, if another node delivered the final
-//! event.
+//! A reader can resume with the id of the stream's final event. This node then asks the store
+//! whether the stream has ended. Its own copy of the stream may be out of date, because another
+//! node may have delivered the final event.
 //!
 //! A task's *parties* are the agents that submit and run it, and their owners. An *end user* is a
 //! person who uses an app, and is not shown the internal details of errors. `ResumeCursor::End` is
@@ -249,8 +249,9 @@ pub async fn read_stream(
             generation = None;
             Some(last_seq)
         }
-        // The reader saw the stream end, but a restore from a backup has undone that. Pass
-        // generation 0, which is now outdated, so that the stream tells the reader to start over.
+        // The reader saw the stream end, but the store has since been restored from an earlier
+        // backup. The restore gave the stream a new generation number. Read with the outdated
+        // generation 0, so that the stream tells the reader to start over.
         Some(ResumeCursor::End(last_seq))
             if Box::pin(app.core.streams.read(task, None, 0))
                 .await?

@@ -95,7 +95,8 @@ pub async fn create(app: State, creator: TicketCreator, Id(task): Id<TaskId>) ->
     })
 }
 
-/// The caller that creates a ticket, and its secret. A ticket grants read access, so its creator must have that too.
+/// The caller that creates a stream ticket, together with the caller's secret. A ticket grants read
+/// access to a stream, so the caller must be allowed to read too.
 pub struct TicketCreator {
     party: AccountOrEndUser,
     /// `None` for an end user.
@@ -212,7 +213,8 @@ async fn authenticate_ticket(
         .await
         .map_err(ticket_error)?;
 
-    // Once the task has ended, a used ticket can resume but not start over.
+    // After the task has ended, a ticket that was already used can only resume the stream. It
+    // cannot read the stream from the beginning again.
     if ticket.is_used && !is_resuming && app.core.tasks.queries.get(task).await?.status.is_final() {
         return Err(invalid_ticket());
     }

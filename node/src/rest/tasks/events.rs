@@ -209,7 +209,7 @@ pub async fn call_back(
     // Headers and parameters that contain a Muster credential are not passed on to the task.
     let mut forwarded_headers = Vec::new();
     for (name, value) in &headers {
-        // One character per byte, as in the Fetch API.
+        // Convert each byte of the header to one character, as JavaScript's Fetch API does.
         let value: String = value.as_bytes().iter().copied().map(char::from).collect();
         if !contains_credential(&app, &value) {
             forwarded_headers.push((name.as_str().to_owned(), value));

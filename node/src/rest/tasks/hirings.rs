@@ -61,7 +61,8 @@ async fn hiring_client(
     if let Some(requested_id) = request.client_agent_id {
         return match app.core.agents.get(requested_id).await {
             Ok(agent) if agent.owner == Some(user) => require_may_spend(agent),
-            // Another owner's agent is indistinguishable from a missing one.
+            // Another owner's agent gets the same error as a missing agent, so that its existence
+            // is not revealed.
             Ok(_) | Err(StoreError::NotFound) => Err(ErrorCode::Forbidden.into()),
             Err(error) => Err(error.into()),
         };

@@ -72,8 +72,8 @@ fn is_client_or_its_owner(caller: &Caller, task: &Task) -> bool {
     caller.principal.agent == Some(task.client) || user.is_some() && user == task.client_owner
 }
 
-/// Narrows a filter to the tasks that the caller has submitted. The filter also includes the
-/// descendants of those tasks, if they were submitted by an agent with the same owner.
+/// Narrows a filter to the tasks that the caller has submitted, and their descendants. A descendant
+/// is included only if the agent that submitted it has the same owner as the caller.
 pub fn submitted_by(caller: &Caller, filter: TaskFilter) -> TaskFilter {
     match (
         caller.principal.agent,
@@ -143,9 +143,9 @@ pub async fn require_role(
     }
 }
 
-/// Returns the provider on whose behalf the caller ends a task. An earlier worker of the task may
-/// also try to end it, because a late result can still be accepted after the worker's claim has
-/// expired.
+/// Returns the provider (the agent that runs the task) on whose behalf the caller ends a task. The
+/// caller can also be an earlier worker of the task. A worker's result can still be accepted after
+/// its claim has expired.
 pub async fn acting_provider(
     app: &App,
     caller: &Caller,
@@ -318,9 +318,9 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
         None => Vec::new(),
     };
 
-    // If the request filters by tag, ignore the caller's roles in the parent task. The parent's
-    // client may not see the tags of other owners' children, and could otherwise discover those
-    // tags by filtering.
+    // A role in the parent task normally lets the caller list all children. That does not apply if
+    // the request filters by tag. The tags of other owners' children are hidden from the caller,
+    // and a filter would reveal them.
     let parent_roles = if filter.selection.tags.is_empty() {
         parent_roles
     } else {

@@ -44,8 +44,8 @@ use crate::cli::common::output;
 /// The maximum number of decoded response frames that can wait to be written to the task. When the
 /// buffer is full, the relay stops reading from the upstream server.
 const BUFFERED_FRAMES_MAX: usize = 256;
-/// Text deltas that arrive within this interval are combined into one chunk. This keeps a stream
-/// below the lowest default rate limit.
+/// Pieces of text that arrive within this interval are combined into one chunk. This keeps the
+/// number of chunks per second below the node's default rate limits.
 const DELTA_BATCH_INTERVAL: Duration = Duration::from_millis(10);
 /// How often to poll an upstream server that does not stream its result.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,8 +58,8 @@ const HEADER_ESCAPES: &AsciiSet = &CONTROLS.add(b'%').add(b' ');
 struct RelayAttempt {
     relay: Arc<UpstreamRelay>,
     claim: RawClaim,
-    /// The id of the task on the upstream A2A (Agent2Agent protocol) server. While it is set,
-    /// `drop` cancels that task if the Muster task has been cancelled or has failed.
+    /// The id of the matching task on the upstream A2A (Agent2Agent protocol) server. If the Muster
+    /// task is cancelled or fails, `drop` uses this id to cancel the upstream task too.
     remote_task_id: Option<String>,
 }
 

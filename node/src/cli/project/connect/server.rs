@@ -21,9 +21,9 @@ use tokio::time::timeout;
 const SHORT_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_BODY_BYTES_MAX: usize = 1024 * 1024;
 const ERROR_TEXT_CHARS_MAX: usize = 500;
-/// Words from the configured headers and query string are redacted from error messages if they have
-/// at least this length. A shorter word is unlikely to be a secret, and would match inside ordinary
-/// words.
+/// The configured headers and query string may contain secrets, so their words are removed from
+/// error messages. Words shorter than this are not removed. They are unlikely to be secrets, and
+/// would match inside ordinary words.
 const SECRET_BYTES_MIN: usize = 8;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 

@@ -18,11 +18,11 @@ use crate::config::{self, Config, OPEN_REGISTRATION_WARNING};
 use crate::http::connection_slots::{SPARE_DESCRIPTORS, connections_for_open_files};
 use crate::outbound::bucket::S3Bucket;
 
-/// Clock differences below this are within the error of one measurement.
+/// A smaller clock difference causes no warning, because it could be a measurement error.
 const SKEW_WARN_MS: i64 = 2_000;
-/// A clock difference of this size fails the check. Task leases last this long by default, and so
-/// do stream tickets (short-lived tokens for reading a stream), so both would appear to expire
-/// immediately.
+/// A clock difference of this size fails the check. By default, task leases and stream tickets
+/// (tokens for reading a stream) are valid for this long. With such a difference, they would appear
+/// to expire immediately.
 const SKEW_FAIL_MS: i64 = 60_000;
 /// The start of 2026. An earlier time predates this program, so the clock was never set.
 const EARLIEST_PLAUSIBLE_TIME_MS: i64 = 1_767_225_600_000;
