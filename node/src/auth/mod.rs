@@ -407,8 +407,8 @@ impl Authenticator {
         Err(unauthenticated(INVALID_CREDENTIAL_MESSAGE))
     }
 
-    /// Looks a secret up in the cache, and then in the store. A locked-out address must first wait
-    /// for a permit to read the store, unless its secret is already known.
+    /// Looks a secret up in the cache, and then in the store. An address with too many failed
+    /// attempts must first wait for a permit to read the store, unless its secret is in the cache.
     async fn look_up(
         &self,
         secret: &Secret,

@@ -55,7 +55,7 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
     // 50 times in that period, so that a stall is reported promptly.
     let stalls_ms = (app.config.limits.provider_absent_ms / 50).clamp(50, 15_000);
     let alerts_ms = app.core.alerts.every_ms();
-let webhooks_ms = app.config.webhooks.poll_ms.max(10);
+    let webhooks_ms = app.config.webhooks.poll_ms.max(10);
     let tasks_ms = (app.config.tasks.retention_ms / 2).clamp(1_000, 30_000);
     let has_connections = |app: &App| !app.core.connections.is_empty();
     let mut jobs = vec![

@@ -124,7 +124,7 @@ pub async fn upload_file(
     ApiResponse::created(&file.view())
 }
 
-/// As whose worker the caller reads.
+/// Names the task on whose behalf a worker reads a file.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ReaderParams {

@@ -343,7 +343,7 @@ fn a_typed_tool_never_requires_the_text_that_would_answer_a_question() {
 }
 
 #[test]
-fn an_input_that_is_no_object_or_has_the_doors_names_is_one_argument() {
+fn an_input_that_is_no_object_or_has_the_endpoints_names_is_one_argument() {
     let with =
         |name: &str| json!({ "type": "object", "properties": { name: { "type": "integer" } } });
     for schema in [

@@ -251,7 +251,7 @@ proptest! {
     }
 
     #[test]
-    fn the_relay_reads_back_the_text_and_files_that_the_door_wrote(outputs in any_outputs(false), bytes in 1..200_usize) {
+    fn the_relay_reads_back_the_text_and_files_that_the_endpoint_wrote(outputs in any_outputs(false), bytes in 1..200_usize) {
         let response = response_of(encoder(), &outputs);
         let exchange = build_request(&claimed_after(json!([])), &ServerInterface::WITHOUT_CARD, true);
         let decoded = DecodedResponse::from_byte_slices(exchange, response.chunks(bytes));

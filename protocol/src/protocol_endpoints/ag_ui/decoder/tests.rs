@@ -42,7 +42,7 @@ fn a_run_has_the_history_and_an_id_of_its_own_for_each_attempt() {
 }
 
 #[test]
-fn a_turn_from_another_door_has_the_state_that_earlier_patches_made() {
+fn a_turn_from_another_endpoint_has_the_state_that_earlier_patches_made() {
     let patch = |operation: &str, path: &str| {
         let event = json!({ "type": "STATE_DELTA", "delta": [{ "op": operation, "path": path, "value": 2 }] });
         json!({ "type": "raw", "protocol": "ag-ui", "event": event })
@@ -62,7 +62,7 @@ fn a_turn_from_another_door_has_the_state_that_earlier_patches_made() {
 }
 
 #[test]
-fn answers_from_any_door_are_sent_as_resume_until_a_step_follows_them() {
+fn answers_from_any_endpoint_are_sent_as_resume_until_a_step_follows_them() {
     let mut output = vec![
         wait(approval()),
         wait(input()),

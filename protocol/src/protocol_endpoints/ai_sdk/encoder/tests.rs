@@ -349,7 +349,7 @@ proptest! {
     }
 
     #[test]
-    fn the_relay_reads_back_what_the_door_wrote(outputs in any_outputs(false), bytes in 1..200_usize) {
+    fn the_relay_reads_back_what_the_endpoint_wrote(outputs in any_outputs(false), bytes in 1..200_usize) {
         let response = response_of(encoder(), &outputs);
         let decoded = DecodedResponse::from_byte_slices(build_request(&claimed_after(json!([]))), response.chunks(bytes));
         prop_assert_eq!(Transcript::from_outputs(&decoded.parts), Transcript::from_outputs(&outputs));

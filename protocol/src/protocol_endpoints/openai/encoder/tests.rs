@@ -210,7 +210,7 @@ proptest! {
     }
 
     #[test]
-    fn the_relay_reads_back_the_text_and_reasoning_that_the_door_wrote(outputs in any_outputs(false), bytes in 1..200_usize) {
+    fn the_relay_reads_back_the_text_and_reasoning_that_the_endpoint_wrote(outputs in any_outputs(false), bytes in 1..200_usize) {
         let response = response_of(encoder(), &outputs);
         let decoded = DecodedResponse::from_byte_slices(build_request(&claimed_after(json!([])), "code"), response.chunks(bytes));
         let Transcript { text, reasoning, .. } = Transcript::from_outputs(&outputs);

@@ -261,7 +261,7 @@ proptest! {
     #![proptest_config(seeded_config())]
 
     #[test]
-    fn the_doors_events_give_their_text_back_or_fail_the_attempt(outputs in any_outputs(true)) {
+    fn the_endpoints_events_give_their_text_back_or_fail_the_attempt(outputs in any_outputs(true)) {
         let encoder = ResponseEncoder::new(ResponseHead::for_task(&task_asking(json!([])), 0), None, true);
         let decoded = DecodedResponse::from_byte_slices(first(), response_of(encoder, &outputs).chunks(50));
         match decoded.outcome {
