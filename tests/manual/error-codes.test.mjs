@@ -20,12 +20,12 @@ const SEARCHES = [
   ["sdk/python/src", CONSTRUCTOR, "unreachable"],
   ["sdk/typescript/src", CONSTRUCTOR, "unreachable"],
   ["sdk/rust/src", /\b(?:coded|decode(?:::<T>)?)\(\s*"(\w+)",/g, "replay_diverged"],
-  ["protocol/src", /"type": "([a-z_]+)", "message":/g, "superseded"],
+  ["protocol/src", /"type": "([a-z_]+)",\s*"message":/g, "superseded"],
   ["protocol/src/tasks/lifecycle", /const \w+: &str = "([a-z]+_[a-z_]+)";/g, "tries_exhausted"],
-  ["protocol/src/protocol_endpoints", /\b(?:lasting|error_event)\(\s*"(\w+)"/g, "malformed_response"],
+  ["protocol/src/protocol_endpoints", /\b(?:permanent|error_event)\(\s*"(\w+)"/g, "malformed_response"],
   ["protocol/src/protocol_endpoints", /(-32_\d{3})/g, "-32009"],
   ["node/src/mcp", /(-32_\d{3})/g, "-32001"],
-  ["actors/src", /\bfailed\("(\w+)",/g, "interrupted"],
+  ["actors/src", /\bfailed_outcome\(\s*"(\w+)",/g, "interrupted"],
 ];
 
 function codesIn(folder, pattern) {
