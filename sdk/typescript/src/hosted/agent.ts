@@ -1,9 +1,8 @@
 // The `Agent` base class that applications extend. Each `Agent` object is one instance, with its own name, state and
 // clients.
 //
-// Instances are loaded into memory on demand. A host is the process that runs them. The clients' WebSockets connect to
-// the Muster server, which forwards their messages to the host. A capability is a named kind of task that workers
-// serve.
+// Instances are loaded into memory on demand, in a process called the host. Clients do not connect to the host. They
+// connect to the Muster server, which forwards their messages.
 
 import { AgentContext } from "./agent-context.js";
 import { callableMethods, type CallableOptions } from "./callable.js";

@@ -1,8 +1,7 @@
 // Runs a hosted agent's method for a client or for another agent.
 //
-// The server requests the call in a frame (a JSON message). `clone` holds the arguments as a serialized structured
-// clone, if JSON cannot represent them. `reply` sends the result back, and `scope` identifies the agent instance and
-// the client's connection.
+// The arguments arrive from the server as JSON. If JSON cannot represent them, they also arrive as a serialized
+// structured clone, in the `clone` field. The method's result goes back through a `Reply`.
 
 import { fromClone, wrapResult } from "./call-values.js";
 import { callableOptions, requireMethod } from "./callable.js";

@@ -1,10 +1,9 @@
 // Tracks the client connections of a hosted agent instance, and calls its hooks when clients connect, send and
 // disconnect.
 //
-// A host is a process that runs agent instances for the Muster server. The host and the server exchange JSON messages,
-// called frames, over one WebSocket. In a frame, `c` is the number of a connection, and `n` is the number of an event.
-// The host replies to each event with a `done` frame. Between `instance.enter()` and `instance.leave()`, the instance
-// counts as busy and stays in memory.
+// The sockets themselves belong to the Muster server, which reports each event to this process in a JSON message (a
+// frame). The field `c` identifies the connection, and `n` identifies the event. This process answers with a `done`
+// frame when it has handled the event.
 
 import { Connection } from "./connection.js";
 import { type EventContext, eventContexts } from "./context.js";

@@ -1,9 +1,7 @@
 // A client's connection to a hosted agent. The Muster server owns the socket, which stays open even if this process
 // ends.
 //
-// This process tells the server about the connection in JSON messages, called frames. In a frame, `c` is the
-// connection's number. `#readonly` forbids the client to change the agent's state. `#protocol` says whether the client
-// automatically receives the agent instance's name and state.
+// Sending, closing and changing the connection's state all work by sending a JSON message (a frame) to the server.
 
 import { checkSize, messageField, type WSMessage } from "./encoding.js";
 import type { Caller, ListedConnection } from "./frames.js";

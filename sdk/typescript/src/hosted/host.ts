@@ -1,8 +1,7 @@
 // A host is a process that runs agent instances. It connects to Muster, which tells it which instances to start.
 //
-// The host and the server exchange JSON messages, called frames, over one WebSocket (the `Link`). In a frame, `t` is
-// the type and `i` is the number of a running instance. A tunnel is a connection to a Durable Object that the server
-// routes between hosts. Only the frames of tunnels have the field `s`.
+// The host and the server exchange JSON messages, called frames, over one WebSocket (the `Link`). This module passes
+// each incoming frame to the instance that it is meant for. `frames.ts` describes the fields of a frame.
 
 import { createRequire } from "node:module";
 import { type AgentClass, announcementOf, hostedClasses } from "./classes.js";
@@ -207,8 +206,8 @@ export class Host<C extends Classes = Classes> {
     }
     const instance = hosted.start(this.#services, start);
     this.#instances.set(start.i, instance);
-    // Report that zero items have loaded. This starts the instance now if it has no stored connections or database
-    // pages to wait for.
+    // An instance starts once all its stored connections and database pages have arrived. If it has none, nothing will
+    // arrive to trigger the start. `loaded(0)` starts it in that case.
     instance.loaded(0);
   }
 

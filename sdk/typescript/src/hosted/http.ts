@@ -1,8 +1,7 @@
 // Converts HTTP requests to a hosted agent into Fetch `Request` objects, and streams its `Response` back to Muster.
 //
-// A host is the process that runs agent instances. Muster forwards each request to the host as a frame (a JSON
-// message). The host's `Reply` consists of any number of `part` frames and one `done` frame. `reply.pace` applies
-// backpressure.
+// Muster forwards each request to this process as a JSON message (a frame). The response goes back through a `Reply`,
+// as any number of `part` frames followed by one `done` frame.
 
 import type { EventContext } from "./context.js";
 import { checkSize, decodeBytes, json, toBuffer } from "./encoding.js";

@@ -1,9 +1,8 @@
 // A running instance of a class that extends this library's `Agent`. It dispatches Muster's events to the agent's
 // hooks.
 //
-// A host is a process that runs agent instances for the Muster server. The host and the server exchange JSON messages,
-// called frames, over one WebSocket. In a frame, `t` is the type, `c` is the number of a client's connection, and
-// `level` is the depth of nested calls between agents. `ask` sends a request to the server.
+// An event is a message from the Muster server, such as a client's method call, an HTTP request or a timer that is due.
+// `frames.ts` describes these messages.
 
 import type { Agent } from "./agent.js";
 import { AgentContext } from "./agent-context.js";

@@ -1,9 +1,9 @@
 // The host's WebSocket connection to Muster. Frames are counted and acknowledged, so a session can resume after a brief
 // disconnect without losing or repeating a frame. If it cannot resume, a new session starts.
 //
-// A host is a process that runs agent instances, and a frame is one JSON message. The host opens with a `hello` frame,
-// and the server responds with `welcome`. In a frame, `t` is the type, and `got` is the number of frames that the
-// sender has received. A tunnel is a connection between Durable Objects that the server routes.
+// A host is a process that runs agent instances, and a frame is one JSON message. The host begins by sending a `hello`
+// frame, and the server responds with `welcome`. Each side acknowledges frames by reporting how many it has received,
+// in the field `got`.
 
 import type { Socket } from "node:net";
 import WebSocket from "ws";
@@ -18,8 +18,9 @@ import { FrameBuffer } from "./frame-buffer.js";
 import { sizesOf } from "./size-limits.js";
 
 /**
- * The host gives up its session after either of these two timeouts. Muster's own timeouts are longer. The instances
- * have therefore stopped on this host before Muster starts them on another host.
+ * The host ends its session, and stops its instances, if it cannot reconnect within `RESUME_WITHIN_MS` or hears nothing
+ * for `SILENCE_MAX_MS`. Muster waits longer than that before it starts the instances on another host. An instance
+ * therefore never runs on two hosts at once.
  */
 const RESUME_WITHIN_MS = 1_500;
 const SILENCE_MAX_MS = 6_000;

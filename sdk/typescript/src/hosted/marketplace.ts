@@ -1,9 +1,8 @@
 // Delivers tasks and notifications to a hosted agent. Muster sends them to the agent account whose key the host process
 // uses, and one designated instance receives them in its `onTask` and `onNotice` hooks.
 //
-// A task arrives as an event, and the instance responds through a `Reply`. The task runs on the same engine as in a
-// worker: `supervise` runs the handler, and parks (releases) the task during a long wait. Step records hold the results
-// of finished steps. Older libraries saved those results in a single document, the checkpoint.
+// Tasks run on the same code as in a worker (`supervise`), so `onTask` can use steps, questions and sleeps just as a
+// worker's handler can.
 
 import { pathOf } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
@@ -49,7 +48,7 @@ export interface Task<Input = unknown> extends Omit<TaskRecord<Input>, "attempt"
    */
   send: {
     (content: string, options?: ChunkOptions): Promise<void>;
-    /** With an agent and a type, it sends a message, as a worker's task does. */
+    /** `send(agent, type, payload)` sends a message to another agent, like `task.send` in a worker. */
     (agent: AgentTarget, type: string, payload?: unknown): Promise<string>;
   };
 }
@@ -118,9 +117,10 @@ export async function handleTask(
     task: { ...record, ...(saved.charged && { charged: saved.charged }) },
     attempt: isDirect ? undefined : record.attempt,
     ...saved,
-    // `last_seq` serves only as a flag here: 1 means that an earlier attempt may have streamed output. A checkpoint or
-    // a step record shows that there was such an attempt. Records with `attempt` 0 are ignored, because a retry copies
-    // them from the original task.
+    // The attempt only checks whether `last_seq` is above 0, which means that an earlier attempt may have streamed
+    // output. The real number is not known here, so pass 1 if an earlier attempt has left a checkpoint or a step
+    // record. Records whose `attempt` is 0 do not count, because they were copied from another task, of which this task
+    // is a retry.
     last_seq: (saved.checkpoint ?? saved.records?.records.some(({ attempt }) => attempt)) ? 1 : 0,
   };
 

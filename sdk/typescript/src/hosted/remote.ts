@@ -1,8 +1,7 @@
 // Calls hosted agent instances by name through Muster, on whichever host they run.
 //
-// A hosted agent is a class whose named instances, such as one for each chat room, are loaded into memory on demand. A
-// host is a process that runs such instances. `ask` sends a request to the Muster server, and its `what` field names
-// the kind of request. `level` is the depth of nested calls between agents.
+// A hosted agent is a class with named instances, such as one for each chat room. The instances are spread over several
+// processes, called hosts. Each call is therefore sent to the Muster server, which forwards it to the right host.
 
 import { randomUUID } from "node:crypto";
 import { setImmediate as nextImmediate } from "node:timers/promises";

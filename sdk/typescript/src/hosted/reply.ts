@@ -1,8 +1,7 @@
-// The host's reply to one event from Muster. It consists of any number of `part` frames and one `done` frame.
+// Sends this process's reply to one event from the Muster server, such as a method call or an HTTP request.
 //
-// A host is a process that runs agent instances for the Muster server. The host and the server exchange JSON messages,
-// called frames, over one WebSocket. An event is a frame that needs a reply, such as a method call or an HTTP request.
-// The field `n` is the event's number.
+// A reply consists of JSON messages, called frames: any number of `part` frames, followed by one `done` frame. Each
+// frame names the event by its number, in the field `n`.
 
 import { Deferred } from "../deferred.js";
 import { errorText, opaqueJson } from "./encoding.js";

@@ -2,9 +2,8 @@
 // `stopped` frame. This base class serves both agents and Durable Objects. It holds back an instance's outgoing
 // messages until the earlier database writes have been sent, and detects when the instance is idle.
 //
-// A host is a process that runs instances, and a frame is a JSON message between the host and the Muster server. In a
-// frame, `t` is the type, `i` is the run's number, `n` is an event's number, and `c` is a client connection's number.
-// Each instance has a SQLite database, whose pages the server stores. To sleep is to be unloaded from memory.
+// Each instance has a SQLite database in memory, and the Muster server stores its pages. Messages are held back so that
+// a client never learns of a write that could still be lost in a crash.
 
 import type { Api } from "../client/http/api.js";
 import { errorText, json } from "./encoding.js";

@@ -1,8 +1,7 @@
-// Sends a host's requests (`ask` frames) to Muster, and matches the responses to them.
+// Sends requests from this process to the Muster server, and matches the responses to them. Agent instances use such
+// requests to set timers and to call other instances, for example.
 //
-// A host is a process that runs agent instances for the Muster server. The host and the server exchange JSON messages,
-// called frames, over one WebSocket. `q` is the request's number, `what` is its kind, and `i` (the run number)
-// identifies the running instance that sent it.
+// Each request is a JSON message of the type `ask`. Its field `q` is a number that the response repeats.
 
 import { Deferred } from "../deferred.js";
 import { json } from "./encoding.js";

@@ -1,7 +1,4 @@
-// The size limits that Muster sends to a host when it connects.
-//
-// A host is a process that runs agent instances for the Muster server. The host and the server exchange JSON messages,
-// called frames, over one WebSocket.
+// The size limits that the Muster server announces when a host (a process that runs agent instances) connects.
 
 import type { Frame } from "./frames.js";
 

@@ -1,8 +1,5 @@
 // Sends the requests of a task that a hosted agent is running. The task's output and result go over the host's
 // WebSocket connection. Its step records (the stored outcomes for replays) and its requests to wait go over REST.
-//
-// A host is the process that runs agent instances. The task reaches the instance as an event, and `Reply` sends the
-// response to that event. A slot is the capacity to run one task.
 
 import { randomUUID } from "node:crypto";
 import { TASK_SLOTS } from "./classes.js";
@@ -134,8 +131,9 @@ export class TaskTransport implements Transport {
     // assume that its step was stored, and would start the next one.
     if (!this.#reply.isOpen) return this.#interrupting;
 
-    // Use a random idempotency key. The usual keys are numbered from 1 within an attempt. A task that was sent directly
-    // to the agent can run several times within one attempt, so its later runs would repeat those keys.
+    // The server drops a chunk whose idempotency key it has already seen. Keys are normally numbered from 1 within an
+    // attempt. But a task that was sent directly to the agent can run several times within one attempt, and each run
+    // would reuse the same keys. So use a random key.
     await sendByRest(this.api, action, {
       ...payload,
       idempotency_key: action === "stream_chunk" ? randomUUID() : undefined,

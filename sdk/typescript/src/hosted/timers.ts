@@ -1,9 +1,5 @@
 // The timers behind a hosted agent's schedules and queue. Muster stores and fires them, and this local copy lets the
 // agent's code read them synchronously.
-//
-// `instance.ask` sends a request to the Muster server. In a timer, `call` is the name of the agent's method, and `at`
-// is the due time. In a timer's event, `last` means that no retry will follow, and `next_at` is the next due time of a
-// repeating timer.
 
 import { requireMethod } from "./callable.js";
 import { stringify } from "./encoding.js";

@@ -1,8 +1,8 @@
 // A tunnel is a connection from this host to a Durable Object instance on any host. Its messages travel over the host's
 // connection to Muster.
 //
-// A host is a process that runs instances. Each message is a JSON frame, in which `t` is the type and `s` is the
-// tunnel's number.
+// A host is a process that runs instances. All of a host's tunnels share that one connection, so each message carries
+// the number of its tunnel, in the field `s`.
 
 import { Deferred } from "../deferred.js";
 import { decodeBytes, json, messageField } from "./encoding.js";

@@ -1,9 +1,5 @@
 // Defines the `task` object that a handler receives, and connects each of its methods to the operation that implements
 // it.
-//
-// To park a task is to release it from the worker during a long wait. A turn is the task that answers one message of a
-// conversation. A part is an item in the task's output stream. `awaitedLater` keeps Node from reporting an unhandled
-// rejection if the handler awaits a promise late.
 
 import { pathOf } from "../client/http/api.js";
 import { Attachments, type HistoryFiles } from "../client/history/attachments.js";
@@ -170,7 +166,9 @@ export interface WorkerTask<Input = Json> {
   /** Appends a structured part to the task's output stream, such as `{"type": "reasoning", "text": "..."}`. */
   part: {
     (part: WorkerPart): Promise<void>;
-    /** A part whose `type` the compiler does not know. */
+    /**
+     * This overload accepts a part whose `type` is not a known literal at compile time, such as a `string` variable.
+     */
     <const Unknown extends { type: string }>(
       part: Unknown & (Part["type"] extends Unknown["type"] ? unknown : never),
     ): Promise<void>;

@@ -1,9 +1,8 @@
 // The `Worker` class, which registers handlers, connects to the server, and shuts down gracefully on a signal.
 //
-// A capability is a named kind of task that a handler serves, and a slot is the capacity to run one task. Each
-// `Consumer` is one connection that receives the tasks of one capability. The watchdog is a background thread that
-// renews claims and answers health probes. `unwinding` tracks the handlers that were interrupted but have not returned
-// yet. The signer holds the key for signing price offers.
+// The worker receives tasks through `Consumer` objects. Each consumer is one connection, and serves one capability (a
+// named kind of task). A background thread, the `Watchdog`, keeps the worker's tasks claimed and answers health probes
+// while a handler blocks the event loop.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { Api } from "../client/http/api.js";

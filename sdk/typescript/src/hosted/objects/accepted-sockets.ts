@@ -1,9 +1,8 @@
 // Manages the sockets that a Durable Object has passed to `ctx.acceptWebSocket`. Their events go to methods of the
 // object, so the object can be unloaded between events.
 //
-// A `Port` is one end of an in-memory socket pair, and `port.peer` is the other end. `port.saved` is the data that
-// Muster stores for the socket while the object is unloaded. The actor is the Durable Object in memory, and
-// `actor.deliver` runs an event in it.
+// Each socket is backed by a `Port`, which is one end of an in-memory socket pair. While the object is unloaded, Muster
+// stores the socket's tags and attachment (`port.saved`), so that the socket can be recreated later.
 
 import { TAG_LENGTH_MAX, TAGS_MAX } from "../connection.js";
 import { type Message, RESTART, RESTART_REASON } from "../tunnels.js";

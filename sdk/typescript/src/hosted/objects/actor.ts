@@ -1,9 +1,9 @@
 // An actor is one Durable Object or facet (a child object) in memory, from its construction until it is aborted or its
 // instance stops. Its input gate delivers events to the object one at a time.
 //
-// `run` is the running instance that contains the actor. Between `run.enter()` and `run.leave()`, the instance counts
-// as busy and stays in memory. A critical section is a call of `blockConcurrencyWhile` or a transaction. While a
-// section is open, the gate admits only the events that belong to that section.
+// The object can keep other events out by calling `blockConcurrencyWhile` or by opening a transaction. Such a period is
+// called a critical section. Until the section ends, the gate admits only the events that the section's own code has
+// caused.
 
 import { setMaxListeners } from "node:events";
 import type { Database } from "../sql/database.js";
@@ -33,7 +33,8 @@ export interface ActorOptions {
   path: string;
   onAbort?: () => void;
   /**
-   * The instance owns the alarm and the sockets, so they survive if the actor is aborted. Both are unset for a facet.
+   * The alarm and the sockets belong to the running instance, not to the actor. They therefore survive if the actor is
+   * aborted and recreated. A facet (a child object) has neither.
    */
   alarm?: Alarm;
   sockets?: AcceptedSockets;

@@ -4,10 +4,6 @@
 // The timer and the database cannot change atomically, so the order of the changes matters. If the alarm moves earlier,
 // the timer is updated before the commit. If the alarm moves later, the timer is updated after the commit. A crash in
 // between can then only make the timer fire too early. That is harmless, because the host then corrects the timer.
-//
-// `run` is the running instance, and `run.ask` sends a request to the server. `run.actor.deliver` runs an event in the
-// Durable Object. In a timer's event, `last` means that no retry will follow, and `again` means that the event is being
-// redelivered.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Frame, TimerEntry } from "../frames.js";

@@ -1,10 +1,8 @@
 // Handles the connections that Muster routes to one Durable Object. A connection is either a client's WebSocket or a
 // tunnel. Other objects open a tunnel through Muster to make RPC calls to this object, or to open a WebSocket to it.
 //
-// `run` is the object's running instance, which exchanges JSON messages (frames) with the server. In a frame, `c` is
-// the connection's number. A `Sink` is anything with `send` and `close` methods. A `Port` is one end of an in-memory
-// socket pair, and `port.peer` is the other end. A socket hibernates if the object passed it to `ctx.acceptWebSocket`.
-// Such a socket stays open while the object is unloaded.
+// Most connections are closed when the object is unloaded from memory. The exception is a WebSocket that the object has
+// passed to `ctx.acceptWebSocket`. Muster keeps such a socket open, which is called hibernation.
 
 import { Deferred } from "../../deferred.js";
 import { decodeBytes, messageField, opaqueJson } from "../encoding.js";

@@ -1,8 +1,5 @@
 // An endpoint receives the calls that code makes on a stub (a proxy for another object). The receiver is a Durable
 // Object, a facet (a child of a Durable Object) or a Worker entry point. It may be in this process or on another host.
-//
-// `throughInputGate` delays a result until the calling Durable Object may receive its next event. A `path` names the
-// method or property that a call addresses.
 
 import type { Sink } from "../tunnels.js";
 import type { Handlers } from "./actor.js";

@@ -1,8 +1,5 @@
 // Opens a WebSocket through a tunnel (a connection to another object by way of Muster). The first message in each
 // direction is the HTTP request or response, and all later messages belong to the socket.
-//
-// A `Sink` is anything with `send` and `close` methods. A `Port` is one end of an in-memory socket pair, and
-// `port.peer` is the other end.
 
 import { deserialize, serialize } from "../clone.js";
 import type { HeaderList } from "../frames.js";

@@ -1,8 +1,7 @@
 // Extends Node's `Request`, `Response` and `fetch` to behave as they do in Cloudflare Workers.
 //
-// In a Durable Object, I/O passes through two gates. The input gate (`throughInputGate`) delays a result until the
-// object may receive its next event. The output gate (`run.sync()`) delays a request until the object's earlier storage
-// writes are durable. `actor` is the Durable Object whose code is running, if any.
+// In a Durable Object, `fetch` also waits at both ends. It sends the request only after the object's earlier storage
+// writes are durable. It returns the response only when the object is free to handle another event.
 
 import type { IncomingMessage } from "node:http";
 import { Readable } from "node:stream";

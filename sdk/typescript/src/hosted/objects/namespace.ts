@@ -1,9 +1,8 @@
 // The `env` binding for a class of Durable Objects. Its stubs reach other instances through tunnels, which are
 // connections that Muster routes between hosts.
 //
-// A host is a process that runs instances, and a stub is a proxy for calling an instance. `run` is the running instance
-// that makes the call, if any. A `Sink` is anything with `send` and `close` methods. `throughOutputGate` delays
-// messages until the caller's earlier storage writes are durable.
+// A stub is a proxy object for calling one instance. A call is held back until the caller's earlier storage writes are
+// durable, so that the callee never learns of a write that could still be lost.
 
 import { checkSize } from "../encoding.js";
 import type { Sink, Tunnels } from "../tunnels.js";

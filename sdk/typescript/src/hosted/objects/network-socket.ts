@@ -1,8 +1,5 @@
 // Connects one end of a `WebSocketPair` to a real network WebSocket. The network socket comes from a client that has
 // connected to the host's own port, or from the program calling `new WebSocket(url)`.
-//
-// A `Port` is one end of the pair. A `Sink` is anything with `send` and `close` methods. `throughOutputGate` delays
-// messages until the current Durable Object's earlier storage writes are durable.
 
 import NetworkSocket from "ws";
 import { isCloseCode, REASON_BYTES_MAX } from "../connection.js";

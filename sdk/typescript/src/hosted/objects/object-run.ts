@@ -1,9 +1,8 @@
 // A running instance of a Cloudflare project's class. Requests from clients go to the project's default export. The
 // Durable Object itself is constructed only when a call through a stub or an alarm reaches it.
 //
-// This process (the host) and the Muster server exchange JSON messages, called frames. The `t` field of a frame is its
-// type. An event is a frame that needs a reply. The `Actor` is the Durable Object in memory, and is recreated if the
-// object is reset. To sleep is to be unloaded from memory.
+// The constructed object is held in an `Actor`. If the object is reset, the instance keeps running and creates a new
+// `Actor` when it next needs one.
 
 import { setMaxListeners } from "node:events";
 import type { Frame, InstanceEvent, ListedConnection } from "../frames.js";
@@ -43,7 +42,8 @@ export class ObjectRun extends InstanceRun {
   #actor: Actor | undefined;
   #backgroundCount = 0;
   /**
-   * The number of the last event that `checkIdle` has exempted from Muster's limit on an instance's concurrent events.
+   * Muster limits how many events an instance may have open at once, and `checkIdle` exempts long-running events from
+   * that limit. This is the number of the last event that was exempted.
    */
   #lastReleasedEvent = 0;
 

@@ -1,7 +1,4 @@
 // The parts of `ctx.storage` that only a Durable Object has: the alarm and asynchronous transactions.
-//
-// The `Actor` is the Durable Object in memory, and `actor.block` runs a function while no other event may run. A facet
-// is a child object with its own database.
 
 import { promiseTry, Storage } from "../storage.js";
 import type { Actor } from "./actor.js";
@@ -52,7 +49,7 @@ export class ObjectStorage extends Storage {
     });
   }
 
-  /** Also deletes the facets. */
+  /** Deletes the object's data, and also the data of its facets (child objects). */
   override deleteAll(): Promise<void> {
     return promiseTry(() => {
       const { alarm } = this.#actor.options;

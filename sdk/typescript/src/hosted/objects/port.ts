@@ -1,7 +1,5 @@
 // A `Port` is one end of a `WebSocketPair`, and passes messages to the other end. Each `WebSocket` object that a
 // program sees wraps a `Port`.
-//
-// A `Sink` is anything with `send` and `close` methods.
 
 import type { Message, Sink } from "../tunnels.js";
 

@@ -1,10 +1,6 @@
 // Tracks the Durable Object for which the current async code runs, and passes its input and output through that
 // object's gates. The input gate admits events one at a time. The output gate holds messages back until earlier storage
 // writes are durable.
-//
-// An `Actor` is a Durable Object in memory, and `run` is the running instance that contains the actor. A `section` is
-// an open call of `blockConcurrencyWhile`. A `Sink` is anything with `send` and `close` methods. `run.sync()` resolves
-// once the storage writes are durable, and `run.delaySleep()` keeps the instance in memory.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { RESTART, RESTART_REASON, type Sink } from "../tunnels.js";

@@ -1,8 +1,7 @@
 // Implements `WebSocket` and `WebSocketPair` as they behave in Cloudflare Workers.
 //
-// Each socket wraps a `Port`, which is one end of an in-memory pair. `port.peer` is the other end, and `port.saved` is
-// the data that Muster stores while the Durable Object is unloaded. A `scope` identifies the Durable Object (`actor`)
-// and the running instance (`run`) that use the socket. `deliver` runs an event in that object.
+// Each socket wraps a `Port`, which is one end of an in-memory pair. A message that is sent on one end arrives at the
+// other end, `port.peer`.
 
 import { deserializeData, serializeData } from "../clone.js";
 import { REASON_BYTES_MAX } from "../connection.js";

@@ -1,7 +1,4 @@
 // Implements `this.ctx` of a Durable Object.
-//
-// The `Actor` is the Durable Object in memory, and `actor.run` is its running instance. Facets are child objects with
-// their own databases.
 
 import type { Actor } from "./actor.js";
 import { Facets } from "./facets.js";

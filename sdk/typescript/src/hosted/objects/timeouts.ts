@@ -1,11 +1,9 @@
-// Implements `setTimeout` and `setInterval` for a Cloudflare project's code. A Durable Object's timers pass through its
-// input gate, keep it in memory, and are cleared when it is aborted.
+// Implements `setTimeout` and `setInterval` for a Cloudflare project's code. In a Durable Object, a timer's callback
+// waits its turn like any other event. A pending timer keeps the object in memory, and is cleared if the object is
+// aborted.
 //
 // These functions are injected into the project's bundle instead of replacing the globals, because Node's own modules
 // set timers that must outlive any object.
-//
-// The input gate admits an object's events one at a time. `actor` is the Durable Object whose code is running, and
-// `section` is its open call of `blockConcurrencyWhile`, if any.
 
 import { AsyncResource } from "node:async_hooks";
 import * as timers from "node:timers";

@@ -9,8 +9,8 @@ export function ownBindings({ name, durable_objects: objects }: Config): { name:
 }
 
 /**
- * Maps each exported class name to its stored name. A class that a migration has renamed keeps its first stored name,
- * and therefore its data.
+ * Maps each exported class name to the name under which Muster stores the class's data. If a Wrangler migration renames
+ * a class, the stored name stays the same, so the class keeps its data.
  */
 export function storedClasses(config: Config): Map<string, string> {
   const classes = new Map<string, string>();

@@ -1,7 +1,7 @@
 // Builds `ctx.exports`, which has a stub for each of a Cloudflare project's entry points and a handle for each Durable
 // Object class.
 //
-// A stub is a proxy that forwards calls. `run` is the running Durable Object instance that makes a call, if any.
+// A stub is a proxy object that forwards method calls.
 
 import type { Handlers, ObjectClass } from "../objects/actor.js";
 import { fetcherOf, localEndpoint } from "../objects/endpoint.js";

@@ -1,8 +1,5 @@
-// The HTTP server on the host process's own port. It gives a Cloudflare project an origin of its own, separate from the
-// Muster server, for the project's routes, WebSockets and static files.
-//
-// The host is the process that runs the project's Durable Objects. A socket's `port` is its end of an in-memory
-// `WebSocketPair`, not a TCP port.
+// The HTTP server of the process that runs a Cloudflare project. It serves the project's routes, WebSockets and static
+// files on a separate port, so that the project does not share an origin with the Muster server.
 
 import { once } from "node:events";
 import { createServer, type IncomingMessage, ServerResponse } from "node:http";

@@ -18,7 +18,10 @@ export class KeyValues {
   readonly #database: () => Database;
   readonly #table: string;
 
-  /** @hidden Programs that list their tables know to skip those that begin with `_cf_`. */
+  /**
+   * @hidden The table's name begins with `_cf_`, because programs written for Cloudflare skip such tables when they
+   * list their own.
+   */
   constructor(database: () => Database, table = "_cf_KV") {
     this.#database = database;
     this.#table = table;

@@ -1,15 +1,13 @@
 // An attempt is one run of a task's handler, from the claim until the task ends or is released. This class holds the
 // state that the handler's operations (steps, calls, sleeps and so on) share, and sends their output to the server.
 //
-// Each operation has a scope, which is its node in the tree of running operations, and a record, which stores its
-// outcome for a replay. A commit sends changed records to the server, and usually makes the output written so far
-// final. A claim is the worker's exclusive right to run the task. To park a task is to release it while it waits, so
-// that it occupies no worker.
+// The server stores the outcome of each operation in a record. If the task is interrupted, a new attempt runs the
+// handler from the start and reuses the recorded outcomes. This is called a replay. While an operation runs, its state
+// in memory is called its scope.
 //
-// Final output stays in the task's stream for good, whereas a new attempt retracts all other output. A commit makes
-// output final by writing a marker to the stream, the `step` part. `replay.root` is the handler's own scope, and
-// `replay.outbox` is the queue of unsent requests. The supervisor (`supervisor.ts`) runs the handler and decides when
-// to park the task. A budget is a limit on usage, such as tokens. A slot is a worker's capacity to run one task.
+// A new attempt removes unfinished output from the task's stream. To keep its output, an operation commits: it sends
+// its changed records together with a marker (the `step` part). All output before the marker is then final, and is
+// never removed.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -34,9 +32,10 @@ import { type Action, type Claim, withStepName, type Transport, type UsageRespon
 /** A handler that writes without pausing yields to the event loop at this interval. */
 const YIELD_AFTER_MS = 10;
 /**
- * A step whose arguments match no stored record waits this long for other steps of the same name to start. If one does
- * start, the order of the steps evidently varies, so they are matched to records by their arguments. After
- * `SAME_NAME_WAITS_MAX` such waits have timed out, the attempt skips the wait.
+ * A replay matches steps to their records by name and start order. If a step's arguments do not fit its record, the
+ * steps may have started in a different order this time. The step waits this long for other steps of the same name. If
+ * another one starts, the steps are matched by their arguments instead. The attempt stops waiting like this after
+ * `SAME_NAME_WAITS_MAX` waits have timed out.
  */
 const SAME_NAME_WAIT_MS = 1_000;
 const SAME_NAME_WAITS_MAX = 2;
@@ -48,14 +47,20 @@ const LONG_STEP_MS = 2_000;
  */
 const CLAIM_BUDGET_CHECK_MS = 20;
 
-/** Tells which attempt and scope the calling code runs in. `generation` identifies the try, if the scope is a step. */
+/**
+ * Tells which attempt and scope the calling code runs in. A step can be tried several times, and `generation` tells
+ * which of those tries the code belongs to.
+ */
 interface HandlerContext {
   attempt: Attempt;
   scope: Scope;
   generation: number;
 }
 
-/** @internal The type is omitted from the declaration files, because projects without Node's types load those too. */
+/**
+ * @internal This export is omitted from the declaration files. Its type comes from Node, and those files must also
+ * compile in projects that do not have Node's types.
+ */
 export const currentContext = new AsyncLocalStorage<HandlerContext>();
 
 /** Adds a line to the log of the task whose handler is running. Outside a handler, it does nothing. */
@@ -120,8 +125,9 @@ export class Attempt {
   /** True if the response to the last usage report said that a budget is spent. */
   isBudgetSpent = false;
   /**
-   * A retry is a new task that inherits the records of the original task. Each record has an `order`, which numbers the
-   * operations as they end. This field is the highest `order` among the inherited records.
+   * Retrying a task creates a new task, which gets a copy of the original task's records. A record's `order` is 1 for
+   * the first operation that ended, 2 for the second, and so on. This field is the highest `order` among the copied
+   * records.
    */
   lastInheritedOrder = 0;
   /** How long the task is to sleep, if `parkFor` has interrupted the handler. */
@@ -220,7 +226,10 @@ export class Attempt {
     this.runIn(this.replay.root, () => this.#controller.abort(new Interrupted()));
   }
 
-  /** Interrupts the handler and parks the task for a fixed time. Its open operations cannot wake the task earlier. */
+  /**
+   * Interrupts the handler and parks the task, which means that the worker releases the task while it sleeps. The task
+   * wakes after `ms`, and not earlier, even if one of its operations could continue.
+   */
   parkFor(ms: number): void {
     this.sleepMs = ms;
     this.interrupt("parked");
@@ -346,9 +355,9 @@ export class Attempt {
     // `participant` is set if the operation is in `task.race`, where concurrent branches compete to finish first.
     const { participant } = scope;
 
-    // A call creates a child task. In a replay, an earlier attempt may have created that child, and the child may have
-    // ended since. So until the server responds to the creation request, the race must assume that the call may have
-    // ended.
+    // A call asks the server to create a child task. In a replay, that child may exist from an earlier attempt, and may
+    // even have ended. Only the server's response reveals this. Until the response arrives, the race must therefore
+    // treat the call as possibly ended.
     const isCall = this.#isReplay && participant?.kind === "call";
     if (participant) participant.mayHaveEnded = () => condition() || (isCall && this.children.isSending);
     this.changed.notify();
@@ -391,9 +400,9 @@ export class Attempt {
   async commit(scope: Scope, write: () => string[]): Promise<void> {
     if (!this.replay.mayCommit(scope)) {
       this.#blockedFromCommit.add(scope);
-      // Another branch has unfinished output, so this scope must wait for that branch to commit. Operations end in a
-      // fixed order, so that branch may in turn be waiting for this scope to end. To avoid a deadlock, remove this
-      // scope from that order.
+      // This scope must wait until another branch has committed its unfinished output. But a replay makes operations
+      // end in their recorded order, so the other branch may itself be waiting for this scope. Clearing this scope's
+      // position in the order prevents that deadlock.
       this.replay.setOrder(scope, undefined);
       this.#afterLeaving();
       await this.until(scope, () => {
@@ -445,7 +454,10 @@ export class Attempt {
     return this.#untilStored(scope, this.replay.save(charged));
   }
 
-  /** Flags the records in this scope that the replay has not reached, and logs a warning about them. */
+  /**
+   * Warns about operations in this scope that an earlier attempt recorded but this attempt never ran, such as a renamed
+   * step. Their records are flagged too.
+   */
   reportUnreachedRecords(scope: Scope): void {
     const names = this.replay.flagUnreached(scope).map(({ name, key }) => `'${name || key}'`);
     if (names.length === 0) return;
@@ -578,9 +590,9 @@ export class Attempt {
   }
 
   /**
-   * Sets `#isStartDeterministic` until the microtask queue is empty. Suppose that an operation starts while the flag is
-   * set. The handler has then waited for no I/O or timer since its previous operation, so a replay will start the
-   * operation at the same point.
+   * Sets `#isStartDeterministic`, and clears it again once the microtask queue is empty. While the flag is set, the
+   * handler cannot have waited for I/O or a timer. An operation that starts during that time does not depend on timing,
+   * so it starts at the same point in every replay.
    */
   #markStartDeterministic(): void {
     if (this.#isStartDeterministic) return;

@@ -1,12 +1,9 @@
 // Creates the child tasks of an attempt (one run of a handler), in batches. A child stays queued here while the task is
 // at the server's limit on open children, or while a budget cannot cover the child's price.
 //
-// The class also detects children that cannot start because their parent occupies the worker's slot. The parent is then
-// parked (released while it waits) to free the slot.
-//
-// A slot is a worker's capacity to run one task. A budget is a spending limit. A `refusal` is the server's error for
-// one child of a batch. A DID (decentralized identifier) is an agent's public address, which must be resolved to the
-// agent's id. The supervisor is the loop that watches the handler and parks the task.
+// A worker has a fixed number of slots, and each running task occupies one. A parent that waits for its child may
+// occupy the very slot that the child needs. The class detects this case, so that the parent can be parked (released
+// while it waits).
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { pathOf } from "../../client/http/api.js";
@@ -34,15 +31,16 @@ const ABANDONED_REASON = "its call was abandoned";
  */
 const WATCH_MS = 2_500;
 /**
- * A replay checks sooner whether its children can start. Otherwise, parent tasks that poll with short sleeps could take
- * turns in the worker's slot, and their children would never get to run.
+ * A task that has been resumed makes its first check after this shorter delay. Parents that poll with short sleeps may
+ * leave the worker before `WATCH_MS` has passed. Without an early check, such parents could keep the worker busy in
+ * turns, and their children would never run.
  */
 const FIRST_WATCH_MS = 100;
 /** How often a task that cannot be parked retries a child whose price did not fit the budget. */
 const BUDGET_POLL_MS = 5_000;
 
-// A request to create one child task. If the new child is to continue the work of an earlier child, `request.record` is
-// the number of the record of that earlier call.
+// A request to create one child task. A new child can continue the work of an earlier child, such as one that was
+// cancelled. In that case, `request.record` is the number of the record that describes the earlier child.
 export interface ChildCreation {
   request: { task: Fields; record: number | undefined };
   /** Whether the child is still needed. */
@@ -59,9 +57,12 @@ export const refusalError = (refusal: CreationResult["refusal"] = { reason: "int
   new MusterError(refusal.message ?? refusal.reason, refusal.reason, refusal);
 
 /**
- * Returns how long to wait if a budget cannot cover a child's price, and 0 otherwise. A budget can also be configured
- * to fail instead of waiting, and this function then fails the task. The handler must not catch that error. After a
- * refund, the same call could succeed in a replay, and the replay would take a different path.
+ * Returns how long to wait before asking again for a child whose price exceeds the remaining budget. Returns 0 if the
+ * server did not ask for a wait.
+ *
+ * A budget can be configured to fail instead of waiting. This function then fails the task in a way that the handler
+ * cannot catch. If the handler could catch the error, a later refund might let the same call succeed in a replay, and
+ * the replay would take a different path.
  */
 export function budgetWaitMs(attempt: Attempt, refusal: CreationResult["refusal"]): number {
   if (refusal?.reason === "budget_spent" && refusal.wait_ms === undefined) attempt.failWith(refusalError(refusal));
@@ -184,8 +185,9 @@ export class Children {
   async #refreshBlocked(): Promise<void> {
     const { api, task, transport, changed } = this.#attempt;
     const path = `${pathOf("tasks", task.id)}/children/queued`;
-    // `for_rule` lists the children that one of the server's limit rules holds back. `for_worker` lists the children
-    // that wait for a free worker. Parking helps the second group only if this worker has no free slot.
+    // `for_rule` lists the children that cannot start because of a limit that is configured on the server. `for_worker`
+    // lists the children that wait for a free worker. Releasing this task helps the `for_worker` children only if this
+    // worker is full.
     const queued = await api.request<{ for_rule: string[]; for_worker: string[] }>("GET", path);
     this.#blockedChildIds = new Set([...queued.for_rule, ...(transport.needsSlot ? queued.for_worker : [])]);
     if (this.areBlocked) changed.notify();

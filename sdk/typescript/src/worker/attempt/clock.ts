@@ -6,8 +6,8 @@ export const clockOffset = { ms: 0 };
 export const now = (): number => Date.now() + clockOffset.ms;
 
 /**
- * If the local clock is behind the server's by less than this, it is not corrected. The server's time is read from the
- * task's `updated_at`, which may itself be a few milliseconds too high.
+ * The local clock is corrected only if it is at least this far behind the server's clock. A smaller difference may not
+ * be real: the server's time is taken from the task's `updated_at`, which can be a few milliseconds too high.
  */
 const SKEW_MS_MIN = 20;
 

@@ -1,7 +1,6 @@
 // The reasons for interrupting a handler, and how they are derived from the server's messages.
 //
-// A task is parked when its worker releases it during a long wait. A revocation is the server's message that it has
-// taken the claim away from the worker.
+// A revocation is a message in which the server tells a worker that the worker may no longer run a task.
 
 /**
  * The reason why a handler is being stopped. After "parked" or "shutdown", the task continues later in a new attempt.

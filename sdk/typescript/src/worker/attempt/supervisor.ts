@@ -1,12 +1,9 @@
 // Runs a handler and reports the outcome to the server. The task is completed, failed, released for another worker, or
-// parked. To park a task is to release it while it waits, and to tell the server when to wake it. A slot is the
-// capacity of a worker to run one task. In a handover, a worker that is shutting down releases the task between steps.
+// parked.
 //
-// An operation is a step, call, sleep or other wait of the handler. Each running operation has a scope (its state in
-// memory) and a record (its stored outcome). `replay.root` is the handler's own scope. `replay.working` holds the
-// operations that are running code, and `replay.waits` describes what the other operations wait for. A race
-// (`task.race`) runs several branches concurrently. Steering messages are messages that a user sends to a running task,
-// and `replay.listening` holds the loops that wait for them. A budget is a limit on usage or spending.
+// A running task occupies one of the worker's slots. When all of the handler's operations (steps, calls, sleeps and so
+// on) are waiting, the supervisor parks the task: it frees the slot and tells the server when to wake the task. The
+// handler later runs again from the start, and reuses its recorded results. This is called a replay.
 
 import { inSpan } from "../../client/tasks/tracing.js";
 import { type Attempt, warn } from "./attempt.js";
@@ -28,8 +25,8 @@ const HOLD_MS = 2_000;
 const RECORDS_PER_HOLD = 200;
 const HOLDS_MAX = 30;
 /**
- * A waiting task keeps its slot for this short time first, so that all of the handler's parallel branches can start
- * their operations.
+ * A waiting task is never parked before this short time has passed. The delay lets all of the handler's parallel
+ * branches start their operations.
  */
 const SHORT_HOLD_MS = 20;
 /**
@@ -169,8 +166,9 @@ async function runHandler(
 }
 
 /**
- * Whether all operations that count as working are in fact only held back in a race. Each of them waits for a step in
- * another branch, and that step is waiting for its retry delay to pass.
+ * Whether the handler is only waiting for a step's retry delay. This happens in `task.race`: an operation in one branch
+ * may be held back until a step in another branch has been retried. Such an operation still counts as working, although
+ * it runs no code.
  */
 function awaitsBackoff({ replay: { working } }: Attempt): boolean {
   for (const { participant } of working) {
@@ -180,9 +178,9 @@ function awaitsBackoff({ replay: { working } }: Attempt): boolean {
 }
 
 /**
- * Whether the task may be released although it is listening for steering messages. That is allowed if a child needs the
- * slot or the worker is shutting down. A listener inside a step prevents the release, because the step's function may
- * be doing other work, which a replay would repeat.
+ * Whether the task may be released while its handler listens for messages from the user. The release is allowed if a
+ * child task needs this task's slot, or if the worker is shutting down. It is never allowed while a step is running,
+ * even a step that is listening. The step may also be doing other work, which a replay would repeat.
  */
 function mayInterruptListeners(attempt: Attempt): boolean {
   const { working, listening } = attempt.replay;
@@ -226,9 +224,10 @@ async function holdSlotUntilChange({ replay, changed, transport, outcomes, child
   if (await hasChanged(SHORT_HOLD_MS)) return true;
 
   const { waits } = replay;
-  // `areBlocked` means that a child cannot start, and may need this slot. A call sets `keepsSlot` while it copies a
-  // running child's output. A step sets `needsNewAttempt` if its failed try wrote output, which only a new attempt can
-  // retract.
+  // Three things decide here whether the task stays on the worker. If a child cannot start (`areBlocked`), the task is
+  // parked, because the child may need this slot. Otherwise, a call that is copying a child's live output (`keepsSlot`)
+  // keeps the task here. A failed step that has written output (`needsNewAttempt`) parks the task, because only a new
+  // attempt can remove that output.
   if (!children.areBlocked && waits.some(({ keepsSlot }) => keepsSlot?.())) return hasChanged();
   if (children.areBlocked || waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
   if (wakesSoon()) return hasChanged();
@@ -238,8 +237,8 @@ async function holdSlotUntilChange({ replay, changed, transport, outcomes, child
 
   const holds = Math.min(HOLDS_MAX, Math.ceil((replay.records.size + 1) / RECORDS_PER_HOLD));
   for (let hold = 0; hold < holds && !transport.needsSlot; hold += 1) {
-    // The server announces a child's end only to the agent that created the child. That may be a different agent, so
-    // fetch the outcomes too.
+    // The server sends the event about a child's end only to the agent that created the child. An earlier attempt may
+    // have run on a different agent, in which case this worker gets no event. So also poll for the outcomes.
     if (hold > 0) outcomes.refreshSoon();
     if (await hasChanged(HOLD_MS)) return true;
   }
@@ -290,8 +289,9 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
 }
 
 /**
- * Warns if a step ran after a failure, because that step may have undone earlier work, as a refund does. The task is
- * still retried, because the step may just as well have been a harmless notification.
+ * Warns if a step ran after a failure. Such a step may have undone earlier work, for example by refunding a payment,
+ * and a retry would not redo that work. The task is retried anyway, because the step could also be harmless, such as a
+ * notification.
  */
 function warnOfRollback(attempt: Attempt): void {
   // A record has the `cleanup` flag if its step completed after another operation had failed.

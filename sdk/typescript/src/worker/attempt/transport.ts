@@ -1,8 +1,5 @@
 // The interface between an attempt (one run of a handler) and the server. The attempt receives a claim, which gives it
 // the exclusive right to run a task, and sends actions, such as writing output or completing the task.
-//
-// A slot is a worker's capacity to run one task. A hosted agent is an agent whose code Muster runs in its own host
-// process. A budget is a limit on usage, such as tokens. A turn is the task that answers one message of a conversation.
 
 import { type Api, pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
@@ -49,7 +46,7 @@ export interface Claim {
   check_budget?: boolean | undefined;
   /** True if the server checked the task's budgets when it granted the claim, and found none of them spent. */
   has_room?: boolean | undefined;
-  /** True if a different worker ran the previous attempt or the previous turn. */
+  /** True if a different worker ran the task's previous attempt, or the previous task of the same conversation. */
   moved?: boolean | undefined;
 }
 

@@ -44,9 +44,9 @@ export function sellerMove(state: NegotiationState, price: bigint, floor: bigint
   const { bid, ask, asks, isBidSigned } = state;
   if (isBidSigned && currentPrice(state) >= (ask === undefined ? price : floor)) return { kind: "accept" };
 
-  // The agreed price is the mean of the bid and the ask. Even with a bid of 0, the buyer can lower it only to half of
-  // the ask. So cap the seller's first ask at twice the larger of `bid` and `floor`, which keeps that larger amount
-  // within the buyer's reach.
+  // The agreed price is the mean of the bid and the ask, so the buyer can never get a price below half of the ask. A
+  // very high first ask would therefore rule out a deal. Limit the first ask to twice `bid` or twice `floor`, whichever
+  // is larger. For example, with a floor of 10 and a bid of 4, the seller asks for at most 20.
   const openingAsk = ask === undefined ? min(price, 2n * max(bid, floor)) : 0n;
   const amount = max(2n * floor - bid, openingAsk);
   if (asks < SELLER_OFFERS_MAX && mayOffer(state, amount)) return { kind: "counter", amount };

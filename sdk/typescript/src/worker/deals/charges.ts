@@ -58,7 +58,8 @@ export async function charge(attempt: Attempt, rawAmount: Amount): Promise<void>
 
   await attempt.operation(operation, async (scope, record) => {
     if (isFinished(record)) return replayOutcome(attempt, scope, record);
-    // Inside `task.race`, wait until no other branch of the race can have finished before this charge.
+    // In `task.race`, only the first branch to finish wins. Before charging, wait until it is certain that no other
+    // branch has already won.
     if (scope.participant) await orderStep(attempt, scope, scope.participant);
     attempt.throwIfEnded(scope);
 

@@ -42,7 +42,7 @@ export async function readNegotiation(api: Api, id: string): Promise<Negotiation
   }
 }
 
-/** Returns the negotiation only if it is open and has no offer after this round. */
+/** Returns the negotiation if it is still open and still at `round`, which means that nobody has made a newer offer. */
 export async function readIfAtRound(api: Api, id: string, round: number): Promise<Negotiation | undefined> {
   const negotiation = await readNegotiation(api, id);
   return negotiation?.status === "open" && negotiation.round === round ? negotiation : undefined;

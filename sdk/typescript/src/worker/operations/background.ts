@@ -2,9 +2,7 @@
 // instruction is a message that starts a turn of a conversation but is hidden from the end user. The step that sets a
 // conversation's title is also here.
 //
-// A turn is the task that answers one message of a conversation. `runOnce`, `libraryStep` and `deliveryStep` each run a
-// function as a step, so that a replay does not repeat the function. A `deliveryStep` also runs if the task has used up
-// a budget (a limit on usage).
+// Each request runs as a step, so that it is not sent again when the handler is replayed.
 
 import { pathOf } from "../../client/http/api.js";
 import { declare } from "../../client/tasks/declarations.js";

@@ -2,15 +2,10 @@
 // server stores a record for each child. When the handler runs again from the start (a replay), the record leads it to
 // the existing child.
 //
-// Each call runs in a scope, which is its state in memory. A commit stores records on the server, and makes the output
-// that has been streamed so far final, so that a later attempt cannot retract it. `scope.final` holds final output, and
-// `scope.buffered` holds output that is still unsent. A digest is a hash of a call's target and input. A record's
-// `order` is the position of its call among the operations that have ended. A record's `attempt` is 0 if this task is a
-// retry and the record was copied from the original task.
+// With the `stream` option, a call also copies the child's live output to the parent's stream.
 //
-// In `task.race`, several branches run concurrently and the first to finish wins. A call in a race has a `participant`,
-// which tracks the time that the call's branch has reached. `orderOutcome` delays such a call until no other branch can
-// have finished earlier.
+// Inside `task.race`, the branch that finishes first wins. A call in a race therefore does not return as soon as its
+// child ends. `orderOutcome` first waits until it is certain that no other branch finished earlier.
 
 import { pathOf } from "../../client/http/api.js";
 import type { TaskFailed } from "../../client/errors.js";
@@ -85,8 +80,9 @@ const hasCallEnded = (
   record?.status === "completed" || record?.status === "caught" || record?.status === "failed";
 
 /**
- * Returns a hash of a call's capability and agreement, if the call's target is an agent id. The record key of such a
- * call contains neither value, so a replay needs the hash to tell calls to the same agent apart.
+ * Returns a hash of a call's capability and agreement, if the call's target is an agent id. Two calls to the same agent
+ * can differ only in these two values, and the key of a call's record contains neither. A replay uses the hash to tell
+ * such calls apart.
  * @internal
  */
 export function variantOf(recordedAs: string, { capability, agreement_id }: TaskOptions): string | undefined {
@@ -189,9 +185,9 @@ async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: Ste
   }
 
   const text = record?.state?.text;
-  // Older libraries saved a checkpoint instead of records. A call that was imported from a checkpoint has no digest,
-  // and the server does not send its child's outcome with the claim, so fetch the child. If the checkpoint has the
-  // child's text, the call had already ended, and its `order` is set.
+  // Older libraries saved a task's progress in one checkpoint instead of in records. A record that was converted from a
+  // checkpoint has no `digest`. The server does not report the child's outcome for such a record, so fetch the child
+  // here. If the checkpoint contains the child's text, the call had already ended, and the record has an `order`.
   if (record?.status === "waiting" && !record.digest) {
     const child = await attempt.api.request<TaskView>("GET", pathOf("tasks", id));
     if (hasEnded(child)) outcomes.childEnded(child);
@@ -359,8 +355,8 @@ class MapRun {
     const orderOf = (index: number): number => this.record(index).order ?? 0;
     const indexes = (this.#recordedPulls.get(pullNumber) ?? []).sort((a, b) => orderOf(a) - orderOf(b));
     const records = indexes.map((index) => this.record(index));
-    // A record has `marks` once its output is final in the stream. The output of the other records must be written
-    // again.
+    // `marks` is set on a record once the record's output is permanently in the task's stream. Records without `marks`
+    // must write their output again.
     const unwritten = records.filter(({ marks }) => !marks);
     this.#attempt.replay.setOrder(scope, records.at(-1)?.order);
 

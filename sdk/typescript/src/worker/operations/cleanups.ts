@@ -1,8 +1,7 @@
 // Implements `task.defer`, which registers a cleanup task that the server submits when this task ends.
 //
 // For example, a handler that reserves a seat can defer a task that releases the seat. Registering and withdrawing a
-// cleanup both run as steps (`runOnce`), so that a replay does not repeat them. A scope is the state of a running step,
-// and its `key` identifies the step's stored record. A budget is a limit on usage, such as tokens.
+// cleanup both run as steps, so that a replay does not repeat them.
 
 import { pathOf } from "../../client/http/api.js";
 import { warnOfUnknown } from "../../client/tasks/options.js";
@@ -69,9 +68,9 @@ async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ 
 }
 
 /**
- * Warns about this case: a step defers a cleanup, withdraws it, and later runs again and defers the same cleanup. The
- * step may have acquired its resource again, but the cleanup stays withdrawn. Running it could undo work that was meant
- * to stay.
+ * Warns if a step defers a cleanup that the same step withdrew in an earlier try. The cleanup stays withdrawn, because
+ * running it could undo work that was meant to stay. But the step may have acquired its resource a second time, and
+ * nothing would then release that resource.
  */
 function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void {
   const { key, parent } = attempt.scope();

@@ -1,10 +1,9 @@
 // Implements `task.receive`, which waits for an external event, and `task.url`, which creates a callback URL for such
 // events.
 //
-// Each `task.receive` has a scope (its state in memory) and a record (its stored outcome, which a replay reuses). An
-// inbox holds the fetched events of one name, and the scopes that wait for them. `inbox.isCurrent` is true if the
-// server is known to have no further events. A task is parked when its worker releases it during a long wait. In a race
-// (`task.race`), several branches run concurrently and the first to finish wins.
+// Events are fetched from the server into inboxes, one for each event name. An inbox also queues the `task.receive`
+// calls that wait for that name. The event that a call receives is recorded, so that the call returns the same event
+// when the handler is replayed.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { pathOf } from "../../client/http/api.js";
@@ -55,9 +54,11 @@ function parseJsonOrNull(text: string): unknown {
 }
 
 /**
- * Converts a stored event to the object that the handler gets. If an older library recorded the event, the object has
- * the shape that the older library gave it. The handler may have passed the event to a step, and the hash of the step's
- * arguments must not change.
+ * Converts a stored event to the object that the handler gets.
+ *
+ * An event that an older library recorded keeps the shape that it had in that library. The handler may have passed the
+ * event to a step, and a replay recognizes the step by a hash of its arguments. A different shape would change that
+ * hash.
  */
 function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isFromOlderLibrary: boolean): TaskEvent {
   const raw = new Uint8Array(text === undefined ? Buffer.from(base64, "base64") : Buffer.from(text));
@@ -148,8 +149,8 @@ async function runReceive(
   }
 
   await awaitEvent(attempt, scope, inbox, until);
-  // An event is timely if it arrived before the timeout. In a race, `orderOutcome` and `orderTimer` wait until no other
-  // branch can have finished before this event or timeout.
+  // `first` is the event for this receiver, if one arrived before the timeout. Inside `task.race`, the receiver then
+  // waits until it is certain that no other branch finished before the event (or before the timeout).
   const first = inbox.timelyEventFor(scope);
   if (first) await orderOutcome(attempt, scope, Date.parse(first.at), first.number);
   else await orderTimer(attempt, scope, until ?? 0);
@@ -167,7 +168,8 @@ async function runReceive(
     // Mark the failure as `exhausted`, so that the task is not retried. Another try would only repeat the same wait.
     const error = timedOut(scope.label);
     attempt.replay.recordFailure(scope, error, { error: errorToJson(error), state: { exhausted: true } });
-    // The timeout is stored before the handler acts on it. Otherwise a replay could receive the event instead.
+    // Store the timeout before the handler sees it. If the worker died first, a replay could receive a late event
+    // instead, although the handler had already acted on the timeout.
     await attempt.save(scope);
     throw error;
   }

@@ -1,10 +1,6 @@
 // Implements the handover of a task from a worker that is shutting down (draining) to another worker. The draining
 // worker does not start new steps, because it might have to interrupt them. Once the running steps have ended, the
 // supervisor releases the task.
-//
-// A scope is the state of a running operation, such as a step. Scopes form a tree: `open` holds a scope's children,
-// `path` leads from the handler down to the scope, and `replay.root` is the handler's scope. In a race (`task.race`),
-// several branches run concurrently and the first to finish wins. A scope has a `participant` if it belongs to a race.
 
 import type { Attempt } from "../attempt/attempt.js";
 import type { Scope } from "../replay/scope.js";
@@ -18,12 +14,10 @@ const isStep = ({ operation }: Scope): boolean => operation.kind === "step";
 export const hasRunningStep = ({ open }: Scope): boolean =>
   [...open].some((inner) => (isStep(inner) ? inner.isExecuting : hasRunningStep(inner)));
 
-/**
- * Whether this worker must not start the scope's operation. The worker is shutting down in that case, and the next
- * worker runs the operation.
- */
+/** Whether the scope's operation must be left to the next worker, because this worker is shutting down. */
 export function mustHandOver({ isDraining, replay }: Attempt, { parent }: Scope): boolean {
-  // Work inside a running step continues, because a handover would repeat that step.
+  // An operation that is nested in a running step may still start here. Handing over now would make the next worker
+  // repeat the whole enclosing step.
   if (!isDraining || parent?.path.some(isStep)) return false;
   if (!parent?.participant) return true;
   // Inside a race, hand over only if no other branch is working. Otherwise this branch could lose the race merely

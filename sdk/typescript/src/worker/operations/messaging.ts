@@ -1,8 +1,6 @@
 // The steps with which a handler finds other agents, sends them messages and publishes to channels.
 //
-// `requestStep` runs a server request as a step, so that a replay does not repeat the request. A replay uses `about` to
-// tell steps of the same name apart. `isEffect` marks a step that must never run twice, so a replay fails if it cannot
-// safely match the step to its stored record.
+// Each request runs as a step (`requestStep`), so that it is not sent again when the handler is replayed.
 
 import { discover as find, type DiscoveredAgent, type DiscoverOptions } from "../../client/agents/discovery.js";
 import { MusterError, Unauthorized } from "../../client/errors.js";

@@ -1,9 +1,8 @@
 // Implements `task.ask` and `task.approve`, which send a question to the task's client. A replay gets the recorded
 // answer.
 //
-// Each question has a scope (its state in memory) and a record (its stored outcome). A part is an item in the task's
-// output stream. To park a task is to release it from the worker while it waits. In a race (`task.race`), several
-// branches run concurrently. `orderTimer` and `orderOutcome` then wait until no other branch can have finished earlier.
+// The question's id is recorded before the question is sent. If the task leaves the worker while it waits, the next
+// attempt waits for the same question instead of asking a new one.
 
 import { MusterError } from "../../client/errors.js";
 import { asText, type Fields, type Part } from "../../client/values.js";

@@ -3,9 +3,9 @@
 // competitor) could still turn out to have ended earlier. `replay/race-order.ts` has the rules, and this file does the
 // waiting.
 //
-// A scope is the state of a running operation. `scope.participant` is unset outside races, and `scope.isRestored` is
-// true if an earlier attempt stored a record of the operation. Each branch has a virtual clock, which shows the time
-// that the branch would have reached if the task had resumed promptly. A position is a time on such a clock.
+// A worker may resume a task long after its waits have ended. Real time would then pick the wrong winner. Each branch
+// therefore has a virtual clock, which shows the time that the branch would have reached without that delay. A position
+// is a time on such a clock.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Attempt, warn } from "../attempt/attempt.js";
@@ -34,8 +34,8 @@ export async function orderOutcome(attempt: Attempt, scope: Scope, storedAt?: nu
     const end = participant.positionOf(storedAt ?? attempt.replay.now(), eventNumber);
     await holdForCompetitors(attempt, scope, participant, end);
   } else if (scope.isRestored) {
-    // This wait is outside any race, but a branch of a race may be awaiting its promise. Keep the end time, so that the
-    // virtual clock of that branch can be set to it.
+    // This wait was started outside any race, but a branch of a race may be awaiting its promise. Remember when the
+    // wait ended, so that the race can treat the branch as having continued at that time.
     scope.storedEnd = storedAt;
   }
 }
@@ -95,7 +95,8 @@ export async function holdForCompetitors(
 
     // Do not query the server before a step. That would be expensive, and starting a step does not decide the race.
     const competitors = reason === "step" ? [] : [...participant.competitors()];
-    // Find the waiting competitors whose state was last fetched from the server before `knownUntil`.
+    // A waiting competitor may have ended without this worker knowing. Find the competitors that have not been checked
+    // with the server since `knownUntil`.
     const stale = competitors.filter(({ mayHaveEnded, checkedAt }) => mayHaveEnded && checkedAt < knownUntil);
     if (stale.length === 0) break;
     await refreshWaits(attempt, stale);
@@ -108,8 +109,8 @@ function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldRea
   const { replay } = attempt;
   for (const competitor of participant.competitors()) {
     const scope = replay.raceScopes.get(competitor);
-    // While a step outside the race is writing output, the competitor cannot commit its result. That may last a long
-    // time, so start this step without waiting for the competitor.
+    // A competitor cannot store its result while a step outside the race is writing output. That outside step may run
+    // for a long time. So do not make the step that is about to start wait for such a competitor.
     if (reason === "step" && scope && !competitor.end && !replay.mayCommit(scope)) continue;
     const ms = competitor.delayMs(participant, replay.now(), isReplaying(attempt, competitor));
     // Wake the competitor, so that it checks the time. If the machine was suspended, its timer may be due without

@@ -1,9 +1,6 @@
 // Implements `task.race`, which runs several functions (branches) concurrently and returns the first result. Each
 // branch runs as a step, so the server stores a record of the winner. A replay finds that record, and runs no other
 // branch.
-//
-// A scope is the state of a running operation, such as the race or one of its branches. `scope.open` holds the
-// operations that are running inside the scope.
 
 import { asText } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
@@ -54,8 +51,9 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
     );
   }
 
-  // The digest is normally a hash of an operation's arguments. `PARTIAL` says that there are none to compare. Without
-  // an id, the race is matched to its record by the same rules as a step.
+  // A replay normally recognizes an operation by `digest`, the hash of its arguments. A race has no arguments to hash,
+  // which the value `PARTIAL` indicates. If the race has no id either, it is matched to its record like a step without
+  // arguments.
   const operation = { kind: "race", name: `race:${id ?? label}`, label, digest: PARTIAL } as const;
   return attempt.operation(id ? operation : { ...operation, recognition: "step" }, async (scope, record) => {
     const isNew = !isFinished(record);

@@ -4,9 +4,8 @@
 // the child writes a `step` part, the parent writes one too, and stores the position in the child's stream as `relayed`
 // in the call's record. A replay reads the child's stream again, and copies only what follows that position.
 //
-// The scope is the call's state in memory. `scope.final` holds the call's final output, and `scope.unfinished` holds
-// the output that was sent but is not final yet. A commit stores the call's record and writes a `step` part. To park a
-// task is to release it from its worker, which frees a slot (the capacity to run one task) and leads to a new attempt.
+// If the child retracts output that has already been copied, the parent must retract it too. Only a new attempt can do
+// that, so the parent task is then released from its worker (parked) and replayed.
 
 import { pathOf } from "../../client/http/api.js";
 import { Unavailable } from "../../client/errors.js";
@@ -115,8 +114,9 @@ export class Relay {
   }
 
   /**
-   * Retracts copied output by parking the task, because only a new attempt can retract output. The task is parked at
-   * once, because a commit in another branch would make the copied output final.
+   * Removes copied output from the parent's stream. Only a new attempt can remove output, so this method parks the task
+   * (releases it from the worker). It must do so at once. If another branch committed first, the copied output would
+   * become permanent.
    */
   #retract(restartSeq: number): void {
     const attempt = this.#attempt;
@@ -175,9 +175,9 @@ export class Relay {
     if (this.#lastChunkAt > now || this.#closing.signal.aborted) return;
     this.#setChildRunning((status !== "pending" && waiting_for.length === 0) || !this.#stream.isCurrent);
 
-    // Detect a deadlock, and break it by parking the task. The child needs this task's slot in order to run. The task
-    // keeps the slot because another branch is waiting to commit. That branch waits for this call to commit first, and
-    // this call waits for the child.
+    // Break a deadlock by parking the task, which frees its slot on the worker. The deadlock arises like this. This
+    // call waits for the child, and the child waits for the slot. Normally the task would be parked, but another branch
+    // still counts as working, because it waits for this call to commit its output.
     const isStuck = attempt.children.areBlocked && this.#scope.unfinished.length > 0 && !attempt.replay.isWaiting;
     if (isStuck && !attempt.hasEnded) attempt.parkFor(SILENCE_MS);
   }

@@ -66,16 +66,16 @@ export async function ensureChild(attempt: Attempt, request: ChildRequest): Prom
   const key = callKey(request);
   const child = await createChild(attempt, request, replay.records.get(key)?.number);
   const name = `started ${request.capability ?? request.provider_agent_id}`;
-  // A retry with the `from` option drops the records that began after a given step. `began: 0` dates this record before
-  // all steps, so that it is always kept.
+  // `began` says how many operations had ended when the record's operation began. A task can be retried `from` a given
+  // step, which drops all records that began later. With `began: 0`, this record is never dropped.
   replay.put(replay.root, key, { kind: "call", name, status: "waiting", child, tries: 1, began: 0 });
   return child;
 }
 
 /**
- * A retry skips finished steps, but must still continue the background children that those steps started. Returns the
- * requests for this step's children that the task has not continued yet. For the winning branch of a race, the result
- * also covers the children of the losing branches.
+ * Returns the requests for the background children that this step started and that this task has not continued yet. A
+ * retry of a task skips finished steps, so it needs this list to continue their children. If the step is the winning
+ * branch of a race, the children of the losing branches are included.
  */
 export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest[] {
   const { records } = attempt.replay;

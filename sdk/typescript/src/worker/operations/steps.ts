@@ -2,12 +2,8 @@
 // function is a try, and the step's options may allow several tries. When the handler runs again from the start (a
 // replay), the step returns the recorded result or throws the recorded error, without running the function.
 //
-// A scope is the state of a running step. A budget is a limit on usage, such as tokens. A digest is a hash of the
-// step's arguments, which helps a replay to find the step's record.
-//
-// Each branch of a race (`task.race`) also runs through this code. The first branch to finish wins. A scope in a race
-// has a `participant`, which holds the virtual clock of its branch. `orderStep`, `orderBranch` and `orderTimer` wait
-// until no other branch can have finished earlier.
+// Each branch of `task.race` also runs as a step. Inside a race, a step calls `orderStep`, `orderBranch` or
+// `orderTimer` before it continues. These functions wait until it is certain that no other branch finished earlier.
 
 import { validateSchema, type Schema } from "../../client/typed/schema.js";
 import { randomUUID } from "node:crypto";
@@ -121,7 +117,8 @@ export async function step(
 }
 
 /**
- * Runs one of the library's own steps. Middleware does not see it, and a worker that is shutting down still runs it.
+ * Runs a step on behalf of the library rather than the application. Unlike an application's step, it bypasses the
+ * worker's middleware, and it starts even if the worker is shutting down.
  */
 export async function libraryStep(
   attempt: Attempt,
@@ -145,8 +142,8 @@ interface RequestStep extends Pick<StepOptions, "name" | "id">, Pick<Operation, 
 
 export function requestOperation(step: RequestStep): Operation {
   const about = digest(checkedJson(`the arguments of '${step.name}'`, step.about));
-  // `isInterchangeable` lets a replay give a request the record of any other request with equal arguments. `isEffect`
-  // marks a request that pays or sends something.
+  // With `isInterchangeable`, two requests that have equal arguments may swap records in a replay, because their
+  // results are equivalent. `isEffect` is true for a request that pays or sends something, and so must never run twice.
   return { ...operationOf(step, [about]), isInterchangeable: true, isEffect: step.isEffect };
 }
 

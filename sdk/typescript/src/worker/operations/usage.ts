@@ -2,10 +2,9 @@
 // a budget has no capacity. A long wait parks the task (releases it from the worker) unless a replay would repeat paid
 // work.
 //
-// A scope is the state of the handler or of one of its operations, such as a step. Only the handler's scope has no
-// `parent`. Operations are numbered in the order in which they end. `scope.lastOrder` is the number of the last
-// operation that ended inside the scope, or 0 if none has. It therefore identifies a point in the scope's code across
-// replays. `scope.generation` changes with each try of a step. A meter is a kind of usage, such as `tokens`.
+// A replay runs the handler's code again, and must not report the same usage twice. A report is therefore identified by
+// its place in the code. That place is given by `scope.lastOrder`, the number of the last operation that ended before
+// the report (0 if none has).
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -68,9 +67,9 @@ function reportsOf(scope: Scope): UsageReports {
 }
 
 /**
- * Whether parking the task now would make a replay repeat work whose usage has already been reported. Inside a step,
- * any report has that effect, because the whole step would run again. Outside steps, only a report since the handler's
- * last operation does.
+ * Whether parking the task now would make a replay repeat paid work, which is work whose usage has been reported. A
+ * step is repeated from its start, so inside a step the result is true after any report. Outside steps, the result is
+ * true only if usage was reported after the handler's last operation ended.
  */
 function wouldRepeatUsage(scope: Scope): boolean {
   const { lastOrder } = reportsOf(scope);
@@ -84,8 +83,9 @@ const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wo
  * of the original task count too.
  */
 function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope): boolean {
-  // Numbers up to `lastInheritedOrder` belong to operations that a retry copied from the original task. `isReplaying`
-  // is true while the scope repeats code whose output an earlier attempt has already streamed.
+  // An earlier attempt got this far in either of two cases. The last operation may have been copied from the original
+  // task into this retry, so that its number is at most `lastInheritedOrder`. Or the handler may be repeating code
+  // whose output is already in the stream (`isReplaying`).
   if (scope.lastOrder > 0) return scope.lastOrder <= lastInheritedOrder || (scope.isReplaying && !scope.parent);
   return replay.records.inside(scope.key).some(({ attempt }) => attempt !== replay.attempt);
 }
@@ -105,9 +105,9 @@ function buildReport(
   const reports = reportsOf(scope);
   reports.hasAcquired ||= isAcquiring;
 
-  // Decide whether the usage is certainly new. A handler may report the usage of an operation that has just ended, but
-  // a replay only reads that operation's record and uses nothing. Usage is therefore certainly new in only two cases,
-  // both inside a step: the step has called `acquire`, or no operation has ended in the step yet.
+  // A handler often reports usage right after an operation has ended. In a replay, that operation only returned its
+  // recorded result, so the report may be a duplicate. A report is certainly new only inside a step, and only if the
+  // step has called `acquire` or no operation has ended in the step yet.
   const isNewUsage = parent !== undefined && (reports.hasAcquired || lastOrder === 0);
   if (!isNewUsage && isPassedThrough(attempt, scope)) return undefined;
   if (reports.lastOrder !== lastOrder) Object.assign(reports, { lastOrder, counts: new Map() });

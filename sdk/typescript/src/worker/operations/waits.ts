@@ -1,9 +1,7 @@
 // Implements `task.sleep`, and `task.messages`, which yields the steering messages that users send to a running task.
 //
-// A scope is the state of a running operation, and a record is the operation's stored outcome, which a replay reuses.
-// To park a task is to release it from the worker while it waits. In a race (`task.race`), several branches run
-// concurrently and the first to finish wins. An operation in a race has a `participant`. `orderTimer` and
-// `holdForCompetitors` delay such an operation until no other branch can have finished earlier.
+// The end time of a sleep and each received message are recorded. When the handler is replayed, it therefore wakes at
+// the same time and gets the same messages.
 
 import { pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
@@ -41,7 +39,10 @@ export async function extendDeadline(attempt: Attempt, ms: number): Promise<bool
   }
 }
 
-/** Extends the deadline for a wait that a retry has inherited. The retry is a new task with its own deadline. */
+/**
+ * Extends the task's deadline if the task is a retry that continues a wait of the original task. The original task's
+ * deadline was extended for that wait, but a retry is a new task with a new deadline.
+ */
 export async function extendDeadlineForRetry(attempt: Attempt, record: StepRecord): Promise<void> {
   const remainingMs = (record.state?.until ?? 0) - attempt.replay.now();
   // `attempt` is 0 in a record that was copied from the original task.

@@ -2,10 +2,7 @@
 // checkpoint. This library stores one record for each operation, but must still resume the tasks that older libraries
 // began.
 //
-// A record's key is the operation's path from the handler (`ROOT`), such as `/step:a#1/call:b#2`. `order` is the
-// operation's position among the operations that have ended, and `began` is how many had ended when it began. `digest`
-// is a hash of a question. `marks` says how much output is already in the task's stream. The status `caught` means that
-// the operation failed and the handler caught the error.
+// `StepRecord` in `records.ts` describes the fields that the conversion fills in.
 
 import { asText, type Fields, type Part } from "../../client/values.js";
 import { encodeResult } from "./encoding.js";

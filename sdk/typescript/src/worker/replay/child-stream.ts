@@ -1,6 +1,8 @@
-// Buffers the parts that a call with `stream: true` has read from its child's stream, until they are copied to the
-// parent's stream. A seq is the sequence number of a chunk in the child's stream. Output is final once a `step` part
-// follows it. Until then, a restart of the child's stream can retract it. This module does no I/O.
+// A call with `stream: true` copies its child task's output to the parent's stream. This module buffers the parts that
+// have been read from the child but not copied yet. It does no I/O.
+//
+// If the child restarts, it retracts everything that it wrote after its last `step` part. Output before that part is
+// called final. A `seq` is the sequence number of a chunk in the child's stream.
 
 import type { StreamEvent } from "../../client/tasks/task-handle.js";
 import { isFields, type Part, textOf, type Turn } from "../../client/values.js";
@@ -43,9 +45,9 @@ export class ChildStream {
   #storedSeq: number;
 
   /**
-   * `storedSeq` is a sequence number that the child's stream is known to have reached. `isCurrent` stays false until
-   * the buffer has read that far. Until then, the buffer could still read a restart event that retracts the buffered
-   * parts.
+   * `storedSeq` is a sequence number that the child's stream is known to have reached. The events up to that number may
+   * include a restart, which would retract the parts that are buffered so far. `isCurrent` therefore stays false until
+   * the buffer has read up to `storedSeq`.
    */
   constructor(child: string, storedSeq: number) {
     this.#childId = child;
@@ -127,7 +129,8 @@ export class ChildStream {
       const isFinal = seq > 0 && seq <= relayed;
       if (isFinal) final.push(part);
 
-      // Send a `task` part again even if it is final. Its status may have changed, and readers use the latest copy.
+      // A `task` part reports a child task's status. Send it again even if the parent's stream already has a copy,
+      // because the status may have changed. Readers use the latest copy.
       if (!isFinal || part.type === "task") rest.push(part);
     }
 

@@ -43,9 +43,9 @@ export class TextDigest {
   /** Returns the length of the text, and what `digest` returns for it. */
   current(): [number, string] {
     const text = this.#unhashed;
-    // Keep the end of the text out of the running hash, because more text could turn it into a surrogate pair or a
-    // signed URL, which are hashed differently. A URL starts with "h" and contains no space, so only the last word can
-    // be one.
+    // The end of the text may be the first half of a surrogate pair, or the beginning of a signed URL. Both are hashed
+    // differently once they are complete, so do not hash that end yet. A URL contains no space and starts with "h", so
+    // an incomplete URL can start only at an "h" in the last word.
     const lastWordStart = text.lastIndexOf(" ") + 1;
     const end = lastWordStart + text.slice(lastWordStart).search(/h|[\ud800-\udbff]?$/);
     this.#hash.update(quoted(text.slice(0, end)).slice(1, -1));

@@ -4,9 +4,7 @@
 // event. If the event was stored after that receiver's timeout, it goes to the next receiver instead. An event is
 // consumed once it is written to a receiver's record, which is what a replay reads.
 //
-// A scope is the state of a running operation, and `scope.label` is the name of the event that it waits for. To park a
-// task is to release it from the worker while it waits. In a race (`task.race`), several branches run concurrently, and
-// all but the first to finish lose.
+// Each receiver is represented by its `Scope`, whose `label` is the name of the event.
 
 import { isOpen, type Records } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -120,9 +118,11 @@ export class Inboxes {
   }
 
   /**
-   * Requeues the events that the losing branches of a race have consumed. An event stays consumed if its branch went on
-   * to start another operation. The method reads the records instead of the scopes, because a replay may not run the
-   * losing branches at all. Returns the operations to wake.
+   * Puts back the events that the losing branches of a race received, so that other receivers can get them. An event is
+   * not put back if its branch started another operation afterwards, because the branch has then acted on the event.
+   * Returns the operations to wake.
+   *
+   * The losing branches are found through their stored records, because a replay may not run those branches at all.
    */
   withdrawInside(key: string, records: Records): Scope[] {
     const losers = records.inside(key).filter(isOpen);

@@ -1,11 +1,11 @@
 // Tracks the operations that have failed, and decides which of them the next try runs again. It does no I/O.
 //
-// A scope is the handler or one of its operations, and a record is the stored outcome of an operation. A scope's mark
-// names the operation up to which the scope's output is already in the stream. A replay drops the scope's output until
-// it reaches the mark. After a failure, marks are moved back, so that the next try can write different output.
+// A new try runs the handler or step from its start, and must not stream the same output twice. Each scope (the handler
+// or a step) therefore has a mark, which names the last operation whose output is already in the stream. The new try
+// discards its output until it reaches that operation.
 //
-// `ROOT` is the key of the handler's scope, which is the only scope without a `parent`. `scope.path` lists the scopes
-// from the handler down to the scope. `scope.isReplaying` is true until the replay has reached the scope's mark.
+// After a failure, the next try may write different output from the failed operation onward. This module moves the
+// marks back, so that the new output is not discarded.
 
 import { type Records, ROOT, keyPrefixOf, type StepRecord } from "./records.js";
 import type { Scope } from "./scope.js";
@@ -51,9 +51,9 @@ export class Failures {
   }
 
   /**
-   * Prepares the next try of `outer`, which has failed with `cause`. The failed operations that `outer` did not handle
-   * get the status `failed`, so that the next try runs them again. Returns their records, starting with the operations
-   * that threw `cause`.
+   * Prepares the next try of `outer`, which is the handler or step that has thrown `cause`. Some operations inside
+   * `outer` may have failed without their errors being handled. Those operations get the status `failed`, so that the
+   * next try runs them again. Returns their records, starting with the operations that threw `cause`.
    */
   prepareRetry(cause: unknown, outer: Scope): StepRecord[] {
     const causes = [
@@ -69,8 +69,9 @@ export class Failures {
 
     const movedScopes = new Set([outer.key]);
     const failed = [...unhandled].map(({ scope }) => {
-      // Move the mark back to the failed operation, so that the next try can write different output from there. A
-      // failed call needs no such change, because the next try finds the same failed child and writes the same output.
+      // The next try discards its output until it reaches the operation that the mark names. Move the mark back to the
+      // failed operation, because the output from there on may be different next time. This is unnecessary for a failed
+      // call, which finds the same failed child again and writes the same output.
       if (scope.parent && scope.operation.kind !== "call") {
         this.#moveMarkBack(scope.parent.key, this.#indexByKey.get(scope.key));
         movedScopes.add(scope.parent.key);
@@ -81,9 +82,9 @@ export class Failures {
     if (!outer.parent) this.#flagCleanup([...unhandled]);
     for (const { scope } of inside) this.#failures.delete(scope);
 
-    // The next try drops its output until it reaches the mark, so the mark must be an operation that it will reach.
-    // Operations after the last write may be in a `catch` or `finally` block that will not run again. So move the mark
-    // back to the last write.
+    // The next try discards its output until it reaches the operation that the mark names. If that operation is in a
+    // `catch` or `finally` block, the next try may never reach it, and would lose all its output. To prevent that, move
+    // the mark back to the point at which the scope last wrote output.
     const lastWrite = this.#lastWrites.get(outer.key);
     if (lastWrite !== undefined) this.#moveMarkBack(outer.key, lastWrite);
     else if (!outer.isReplaying) this.#records.marks.delete(outer.key);
@@ -127,8 +128,9 @@ export class Failures {
   }
 
   /**
-   * Stores the moved marks in the handler's own record. A mark is normally stored in the record of the operation that
-   * set it. These marks were moved because of a failure, so they have no such record.
+   * Stores the marks that a failure has moved back. A mark says up to which operation a scope's output is already in
+   * the stream. Normally an operation sets a mark when it commits, and stores the mark in its own record. No operation
+   * set these marks, so they are stored in the handler's record.
    */
   #recordMarks(movedScopes: Set<string>): void {
     if (this.#records.size === 0) return;

@@ -1,6 +1,4 @@
 // Buffers the lines of a handler's log until they are sent. It does no I/O.
-//
-// A scope is the state of the handler or of the step that logs the line. Only a step's scope has a `parent`.
 
 import { digest } from "./digests.js";
 import type { LogLine } from "./records.js";

@@ -1,9 +1,9 @@
 // Queues the stream chunks and commits (batches of step records and log lines) that an attempt has yet to send. Only
 // one request is in flight at a time, so that resending it cannot change their order.
 //
-// A part is an item in the task's output stream, such as text or a tool call. A `step` part is a marker that makes all
-// earlier output final, so that a later attempt cannot retract that output. A commit without a `step` part is sent with
-// the request that renews the claim (`renew`).
+// A commit is sent in one of two ways. If it is to make the earlier output final, it is sent with a `step` part, which
+// is a marker in the task's stream. A later attempt cannot retract output that precedes this marker. Any other commit
+// is sent in a `renew` request.
 
 import { isDeepStrictEqual } from "node:util";
 import { asText, type Fields, type Part } from "../../client/values.js";

@@ -12,8 +12,8 @@
 // the clock of its branch to second 3. That clock runs while "ship" runs, and the sleep ends only if the clock reaches
 // second 15. docs/replay-contract.md has the rules.
 //
-// A record is an operation's stored outcome from an earlier attempt. A wait is an operation that runs no code of the
-// handler, such as a sleep, a question or a call of a child task. A timer is a sleep or a timeout.
+// In this file, a wait is an operation that runs none of the handler's code, such as a sleep, a question or a call of a
+// child task.
 
 import { isFinished, type RecordKind, type Records, type StepRecord } from "./records.js";
 
@@ -23,8 +23,9 @@ import { isFinished, type RecordKind, type Records, type StepRecord } from "./re
  */
 const PAUSE_MS = 100;
 /**
- * A longer pause for the clock of a branch that won a tie, used instead of `PAUSE_MS`. A tie occurs if two branches
- * begin to wait at the same time, and both outcomes are already stored.
+ * Two branches tie if they begin to wait at the same time, and the outcomes of both waits are already stored. The clock
+ * of the branch that wins the tie stands still for this long instead of `PAUSE_MS`, which gives that branch time to
+ * finish.
  */
 const HEAD_START_MS = 2_000;
 /**
@@ -51,8 +52,8 @@ interface BranchClock {
   /** The real time at which the clock starts to run. */
   runsFrom: number;
   /**
-   * Whether the clock jumps to the real time at `runsFrom`. It does so if no record shows what the branch did in
-   * earlier attempts.
+   * True if no record shows how far the branch got in earlier attempts. The branch's virtual time is then unknown, so
+   * the clock is set to the real time once `runsFrom` is reached.
    */
   jumps?: boolean;
   hasWaited?: boolean;
@@ -65,8 +66,9 @@ interface BranchClock {
   /** If the branch's last wait was a timer, the real time at which the timer was set. Otherwise 0. */
   timerSetAt: number;
   /**
-   * A branch may await the promise of a wait that began outside the race. This is the time at which such a wait ended.
-   * It is used only if `jumps` is set.
+   * The end time of a wait that was started outside the race and that the branch probably awaited. For example, a
+   * handler can start a sleep before the race, and await its promise in a branch. This field is used only if `jumps` is
+   * set.
    */
   outsideEnd?: number;
 }
@@ -194,9 +196,11 @@ export class RaceParticipant {
   }
 
   /**
-   * Returns how long `held`, an operation in another branch, must wait for this operation. The result `Infinity` means
-   * that `held` must wait until this operation's state changes. `isReplaying` is true if this operation still has
-   * recorded operations to replay, which may have ended long ago.
+   * Returns how many milliseconds `held` must wait for this operation. `held` is an operation in another branch that is
+   * ready to continue, but this operation might have ended before it. `Infinity` means that `held` must wait until this
+   * operation's state changes.
+   *
+   * `isReplaying` is true if this operation contains recorded operations that have not been replayed yet.
    */
   delayMs(held: RaceParticipant, now: number, isReplaying: boolean): number {
     const { end } = held;
@@ -207,8 +211,9 @@ export class RaceParticipant {
     const backoffMs = this.#backoffHoldsUntil(held) - now;
     if (backoffMs > 0) return backoffMs;
 
-    // If this operation is a wait that has certainly not ended, `held` can continue. If the wait may have ended, it
-    // could have ended first, so `held` must wait. The exception is a wait that began after the end of `held`.
+    // Handle the case in which this operation is a wait. If the wait has certainly not ended, `held` can continue.
+    // Otherwise the wait might have ended first, so `held` must wait. But a wait that began after `held` ended cannot
+    // have ended first.
     if (this.mayHaveEnded && !this.isBeingChecked && !this.mayHaveEnded()) return 0;
     if (this.#isWait || this.mayHaveEnded) return this.began <= end.time ? Infinity : 0;
 
@@ -293,14 +298,16 @@ export class RaceParticipant {
     this.end = { time: state?.at ?? ended_ms ?? this.began, storedAt: 0, eventNumber: 0 };
     this.clock = startClock(this.end, 0);
     this.#isRestored = true;
-    // `attempt` is 0 if this task is a retry and the record was copied from the original task. Do not treat such an
-    // operation as a wait. Otherwise a timer that follows it would count from the old end time instead of from now.
+    // `attempt` is 0 if this task is a retry and the record was copied from the original task. A timer that follows a
+    // wait normally counts from the end of that wait. For a copied wait, that end may be long past. Clearing `#isWait`
+    // makes the timer count from now.
     this.#isWait &&= Boolean(attempt);
   }
 
   /**
-   * Whether the competitor `held` must wait while this branch's virtual clock catches up with the real time. `since` is
-   * the real time since which this branch's code has been running.
+   * Whether `held`, an operation in another branch, must wait for this branch to catch up. A branch is behind if the
+   * worker resumed the task late, so that the branch's virtual clock shows an earlier time than the real clock. `since`
+   * is the real time at which this branch's code began to run.
    */
   #lagCounts(held: RaceParticipant, since: number): boolean {
     // Suppose that this branch is late in handling an event from second 3, and that the competitor starts a sleep at
@@ -339,8 +346,8 @@ function firstStart(records: Records, key: string, now: number): number {
 }
 
 /**
- * Returns the participant for an operation that starts, or `undefined` outside races. A wait for `task.map` results
- * counts as a call.
+ * Registers a starting operation with the race that encloses it, and returns the operation's `RaceParticipant`. Returns
+ * `undefined` if the operation is not in a race. Waiting for the results of `task.map` is treated like a call.
  */
 export function joinRace(
   parent: RaceParticipant | undefined,

@@ -2,12 +2,9 @@
 // operations that have the same name and the same enclosing scope (the handler or a step). It does no I/O.
 //
 // As long as the operations start in a fixed order, the nth operation gets the nth record, whatever its arguments are.
-// Once the order is known to vary, an operation gets the record with the same digest (the hash of its arguments), or a
-// new record. An effect is a step that pays or sends something, and so must never be repeated.
-//
-// A record's key has the form `keyPrefix#position`. `order` numbers the operations as they end, and `began` is how many
-// operations had ended when an operation began. A capability is a kind of task that an agent serves, and an agreement
-// is a negotiated price.
+// But parallel operations may start in a different order in each attempt. Once the matcher has seen that happen, it
+// gives each operation the record with the same digest (the hash of its arguments). If there is no such record, the
+// operation gets a new one.
 
 import { ReplayDiverged } from "../errors.js";
 import type { RecordState, StepRecord } from "./records.js";
@@ -20,8 +17,8 @@ export const PARTIAL = "?";
 
 export class RecordMatcher {
   /**
-   * Whether an operation started at a nondeterministic time while another operation was open. The operations may then
-   * start in a different order in a replay.
+   * Whether the operations may start in a different order in a replay. This is set when an operation starts after a
+   * delay of unknown length, such as I/O, while another operation of the same name is still running.
    */
   #isUnordered: boolean;
   /** Whether an operation has found its arguments in a record at a different position. */
@@ -44,8 +41,9 @@ export class RecordMatcher {
   readonly #byDigest = new Map<string, StepRecord[]>();
   readonly #takenKeys = new Set<string>();
   /**
-   * The digests of records that were matched although their arguments or their position differed. If a later operation
-   * has one of these digests, the earlier match was wrong.
+   * The digests (argument hashes) of records that were matched by a guess, because either the arguments or the position
+   * differed. If a later operation has one of these digests, the record may really belong to that later operation, so
+   * the guess cannot be trusted.
    */
   readonly #suspectDigests = new Set<string>();
   readonly #countByDigest = new Map<string, number>();
@@ -115,8 +113,8 @@ export class RecordMatcher {
   }
 
   /**
-   * Matches a call by its variant (the hash of its capability and agreement). Records of an older library have no
-   * variant, and match by position.
+   * Returns the record key for a call. `variant` is a hash of the call's capability and agreement, and the call gets a
+   * record with the same hash. Older libraries did not store this hash, so their records are matched by position.
    */
   keyByVariant(position: number, variant: string): string {
     const recordAtPosition = this.#recordAt(position);
@@ -130,7 +128,9 @@ export class RecordMatcher {
   }
 
   /**
-   * Matches a sleep. Durations are often computed from the clock, so they are compared only if sleeps have overlapped.
+   * Returns the record key for a sleep, whose `digest` is its duration. A duration is often computed from the current
+   * time, and then differs in each attempt. Sleeps are therefore matched by position. Durations are compared only if
+   * the recorded sleeps ran in parallel.
    */
   keyByDigestOrPosition(position: number, digest: string): string {
     if (this.#hasOverlapped && this.#recordAt(position)?.digest !== digest) {
@@ -141,10 +141,12 @@ export class RecordMatcher {
   }
 
   /**
-   * Returns the record key for a step. It prefers the record at the step's position if the digests are equal, and then
-   * any other record with the step's digest. If there is neither, the step's arguments may have changed or the order
-   * may vary. The method then returns `undefined`, and the caller waits for more steps of this name to start and calls
-   * again with `hasWaited`.
+   * Returns the record key for a step. `digest` is the hash of the step's arguments. The first choice is the record at
+   * the step's position, if it has the same digest. The second choice is any other record with that digest.
+   *
+   * If no record has the digest, either the step's arguments have changed or the steps start in a varying order. The
+   * method then returns `undefined`. The caller waits to see whether more steps of this name start, and calls again
+   * with `hasWaited` set.
    */
   keyOfStep(
     position: number,
@@ -190,9 +192,9 @@ export class RecordMatcher {
       return this.#take(match.key);
     }
 
-    // The record at this position is already taken. The operations run one after another, so their order cannot have
-    // changed. An earlier operation must have taken the record because its arguments happened to match. That operation
-    // left its own record unmatched, so use that one.
+    // An earlier operation has taken the record at this position. These operations run one after another, so they
+    // cannot have swapped places. The earlier operation's arguments must have changed, and matched this record by
+    // coincidence. The earlier operation's own record is then still unmatched, so use that record here.
     if (this.#isSequential && this.#takenKeys.has(`${this.keyPrefix}#${position}`)) {
       [recordAtPosition] = this.#unmatchedRecords();
     }

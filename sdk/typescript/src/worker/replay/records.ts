@@ -3,13 +3,9 @@
 // A record stores the outcome of one operation, such as a step or a call. Its key is the operation's path from the
 // handler, such as `/step:a#1/call:b#2`. A scope is the handler or an operation that contains other operations.
 //
-// A `step` part in the task's stream makes all earlier output final, so that a new attempt cannot retract it. A scope's
-// mark names the operation up to which the scope's output is final. A replay drops the scope's output until it reaches
-// the mark.
-//
-// A commit is a request that sends the changed records to the server. In a race (`task.race`), several branches run
-// concurrently, and each branch has its own virtual clock. A steering message is a message that a user sends to a
-// running task. A checkpoint is the single document in which older libraries saved a task's progress.
+// The records also keep a replay from streaming the same output twice. For each scope, they store a mark: the key of
+// the last operation whose output is permanently in the task's stream. A replay discards what the scope writes until it
+// reaches that operation.
 
 import type { Fields } from "../../client/values.js";
 import type { Output } from "./outbox.js";
@@ -26,9 +22,9 @@ export const LANGUAGE = "TypeScript";
 
 export type RecordKind =
   "step" | "question" | "approval" | "call" | "sleep" | "message" | "event" | "race" | "branch" | "handler";
-// `pending`: a retry of the task has yet to run the operation. `caught`: the operation failed, and a replay throws the
-// same error. `failed`: a replay runs the failed operation again. `withdrawn`: the operation was cancelled, for example
-// because it lost a race.
+// Four statuses need an explanation. A `pending` operation was copied into a retry of the task, and has not run there
+// yet. A `caught` operation failed, and a replay throws the same error. A `failed` operation also failed, but a replay
+// runs it again. A `withdrawn` operation was cancelled, for example because it lost a race.
 export type RecordStatus = "pending" | "running" | "waiting" | "completed" | "caught" | "failed" | "withdrawn";
 
 /** The part of a record that only the library reads. The server stores it without interpreting it. */
@@ -104,7 +100,8 @@ export interface StepRecord {
   started_ms?: number;
   ended_ms?: number | undefined;
   /**
-   * How many operations had ended when this operation began. `order` is its own position among the ended operations.
+   * `began` is the number of operations that had ended when this operation began. `order` is 1 for the first operation
+   * that ended, 2 for the second, and so on.
    */
   began?: number;
   order?: number | undefined;
@@ -117,9 +114,10 @@ export interface StepRecord {
   cleanup?: boolean;
   error?: unknown;
   /**
-   * The marks that this record has set, by scope key. A mark says where a scope's final output ends. The field is
-   * absent until the record's own output is final in the stream. If several records have a mark for the same scope, the
-   * record with the highest `at` wins.
+   * Says how much output was permanently in the task's stream when this record was committed. `scopes` maps the key of
+   * a scope (the handler or a step) to the key of its last operation whose output is in the stream. If several records
+   * name the same scope, the record with the highest `at` applies. The field is absent until this record's own output
+   * is permanently in the stream.
    */
   marks?: { at: number; scopes: Record<string, string | null> } | undefined;
   state?: RecordState;
@@ -145,7 +143,10 @@ function addTo(index: Map<string, string[]>, name: string, key: string): void {
 }
 
 export class Records {
-  /** The mark of each scope, by the scope's key. */
+  /**
+   * Maps the key of each scope to its mark. The mark is the key of the scope's last operation whose output is
+   * permanently in the task's stream.
+   */
   readonly marks: Map<string, string>;
   lastOrder = 0;
   readonly #byKey = new Map<string, StepRecord>();

@@ -16,12 +16,7 @@
 // until it has reached that operation. Parallel steps hold back their output until they end, and their records store an
 // `order`, so that they end in the same order in every attempt.
 //
-// To commit is to send the changed records together with a `step` part. A scope keeps its output in three lists:
-// `final`, `unfinished` (sent, but not final yet) and `buffered` (not sent yet). `scope.isReplaying` is true until the
-// scope has reached its mark. A digest is a hash of an operation's arguments, and an effect is a step that pays or
-// sends something. In a race (`task.race`), several branches run concurrently, and a `participant` tracks each
-// operation's virtual time. A steering message is a message that a user sends to a running task. A checkpoint is the
-// single document in which older libraries saved a task's progress.
+// An operation commits by sending its changed records together with a `step` part.
 
 import { type Checkpoint, importEntries } from "./checkpoint.js";
 import { type RaceParticipant, joinRace } from "./race-order.js";
@@ -156,7 +151,10 @@ export class Replay {
     return this.#reachedKeys.has(key);
   }
 
-  /** Returns the innermost scope that is still open, because work that a step has started may outlive the step. */
+  /**
+   * Returns `scope` if it is still open, and otherwise the nearest enclosing scope that is. A scope can be closed while
+   * its code still runs, for example if a step has started a timer and then returned.
+   */
   nearestOpen(scope: Scope | undefined): Scope {
     return scope?.path.findLast((outer) => outer.parent?.open.has(outer)) ?? this.root;
   }
@@ -289,8 +287,9 @@ export class Replay {
    * to be committed.
    */
   restoreOutput(scope: Scope, { output = [], marks, status, attempt, state, key }: StepRecord): boolean {
-    // Count the parts that are already in the stream. A record with `marks` has been committed, so all its parts are. A
-    // record whose `attempt` is 0 was copied from the original task into this retry, which has a new stream.
+    // Count how many of the record's parts are already in this task's stream. If the record has `marks`, it was
+    // committed with its output, so all parts are there. If `attempt` is 0, the record was copied from the original
+    // task into this retry. A retry has a new stream, so no parts are there.
     let finalCount = state?.final ?? 0;
     if (marks) finalCount = output.length;
     else if (attempt === 0) finalCount = 0;
@@ -409,8 +408,8 @@ export class Replay {
       const parts = output && [...scope.final, ...unfinished];
       const { state, marks: earlier } = this.records.get(scope.key) ?? {};
 
-      // A `task.receive` commits when it begins to wait, which makes the earlier output final. The marks in its record
-      // are the only evidence of that commit for a replay, so keep them.
+      // When a `task.receive` begins to wait, it makes the earlier output permanent, and notes that in its record's
+      // `marks`. Keep those marks when the wait fails. Without them, a replay would stream the earlier output again.
       const eventMarks = scope.operation.kind === "event" ? earlier : undefined;
       const marks = eventMarks ?? (unfinished.length > 0 ? undefined : this.records.marksOf([]));
       this.records.put(scope.key, { output: parts, marks, state: { ...state, final: finalCount } });
@@ -495,8 +494,9 @@ export class Replay {
   }
 
   /**
-   * Throws if a scope ends without having reached its mark. The replay has then taken a different path, and the output
-   * that it dropped may be missing from the stream.
+   * Throws if a scope ends while it is still discarding its output. A replay discards output until it reaches the
+   * scope's mark, which is the last operation whose output is already in the stream. If the scope never reached that
+   * operation, the replay took a different path, and some of the discarded output may have been new.
    */
   checkOutput(scope: Scope): void {
     this.#checkEffects(scope);
@@ -504,8 +504,9 @@ export class Replay {
   }
 
   /**
-   * Throws if the handler has started a new wait without having reached its mark. The replay has then taken a different
-   * path. Parking would not help, because every later replay would stop at the same point.
+   * Throws if the handler starts a new wait while it is still catching up with an earlier attempt. The earlier attempt
+   * never waited at this point, so the replay has taken a different path. Parking the task would not help, because
+   * every later replay would stop at the same point.
    */
   checkWaits(): void {
     for (const outer of new Set([...this.#waiting].flatMap(({ path }) => path))) this.#checkEffects(outer);

@@ -1,10 +1,6 @@
 // A scope is the in-memory state of the handler, or of one of its operations (a step, call, sleep and so on), while it
 // runs. Scopes form a tree. An operation's record stores its outcome on the server, so that a later attempt can replay
 // it. See `replay.ts` for an example.
-//
-// To park a task is to release it from the worker while it waits. A `step` part is a marker in the task's output stream
-// that makes all earlier output final, so that a new attempt cannot retract that output. In a race (`task.race`),
-// several branches run concurrently and the first to finish wins. A digest is a hash of an operation's arguments.
 
 import type { RaceParticipant } from "./race-order.js";
 import type { RecordMatcher } from "./record-matching.js";
@@ -46,8 +42,8 @@ export interface Operation {
   /** True for a step that pays or sends something. */
   isEffect?: boolean | undefined;
   /**
-   * A hash of the capability and the agreement of a call whose target is an agent id. The key of such a call contains
-   * neither, so a replay needs the hash to tell the calls apart.
+   * Set for a call whose target is an agent id. It is a hash of the call's capability and agreement. Two calls to the
+   * same agent can differ only in these two values, so a replay needs the hash to tell the calls apart.
    */
   variant?: string | undefined;
 }
@@ -57,8 +53,8 @@ export interface UsageReports {
   generation: number;
   hasAcquired: boolean;
   /**
-   * The scope's `lastOrder` when it last reported usage. `counts` holds the number of identical reports since
-   * `lastOrder` changed.
+   * `lastOrder` identifies the place in the scope's code at which usage was last reported. It is a copy of
+   * `Scope.lastOrder` from that moment. `counts` says how often each distinct report has been made at that place.
    */
   lastOrder?: number;
   counts: Map<string, number>;
@@ -80,11 +76,12 @@ export class Scope {
   isReplaying = false;
   hasDropped = false;
   /**
-   * True if the scope failed with buffered output that was never sent. Its mark (the point up to which a replay drops
-   * its output) then stays fixed, even if an inner operation commits later.
+   * True if the scope failed while it had buffered output, which was then never sent. From then on, later commits must
+   * not count that output as streamed. They therefore leave the scope's mark unchanged. The mark is the point up to
+   * which a replay discards the scope's output.
    */
   hasDiscarded = false;
-  /** The output that a `step` part has made final. */
+  /** The output that is permanently in the task's stream. A new attempt cannot retract it. */
   final: Output[] = [];
   /** The output that has been sent since the last `step` part. A new attempt retracts it. */
   unfinished: Output[] = [];

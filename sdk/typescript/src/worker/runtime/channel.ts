@@ -1,7 +1,5 @@
 // The worker's WebSocket connection to the server, which speaks the Phoenix channel protocol. It reconnects
 // automatically, and resends requests that got no reply.
-//
-// The worker pings the server every second. A node is one server of the cluster.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import WebSocket from "ws";
@@ -19,8 +17,8 @@ const PING_MS = 1_000;
 /** The server closes a socket that is silent for this long, so that a blocked worker gets no more tasks. */
 export const SILENCE_MS = 5_000;
 /**
- * The worker reconnects after this many unanswered pings. If its node dies, the worker has 20 seconds to reach another
- * node before the cluster gives the worker's tasks to other workers.
+ * The worker pings the server every second, and reconnects after this many unanswered pings. If one server of a cluster
+ * dies, its workers have 20 seconds to reach another server. After that, their tasks are given to other workers.
  */
 const UNANSWERED_PINGS_MAX = 14;
 

@@ -2,10 +2,8 @@
 // server gives the worker a claim on each task, which the worker must keep renewing. Each running task occupies one of
 // the connection's slots.
 //
-// A capability is a named kind of task that a handler serves. The `work.ready` message tells the server how many slots
-// the connection has, and which claims the worker still holds (`holding`). The watchdog is a background thread that
-// renews claims while the event loop is blocked. `unwinding` tracks the handlers that were interrupted but have not
-// returned yet. To park a task is to release it from the worker while it waits.
+// A capability is a named kind of task, such as "translate". The consumer asks for tasks with a `work.ready` message,
+// which says how many slots the connection has and which claims the worker still holds.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Api } from "../../client/http/api.js";

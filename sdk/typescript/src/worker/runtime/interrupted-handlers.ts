@@ -1,7 +1,6 @@
 // Tracks the handlers that a worker has interrupted but that have not returned yet, typically because their `finally`
-// blocks are still running. Such a handler still occupies one of the worker's slots.
-//
-// A slot is a worker's capacity to run one task.
+// blocks are still running. Such a handler still counts against the number of tasks that the worker may run at once
+// (its slots).
 
 import { type Attempt, warn } from "../attempt/attempt.js";
 import { Notifier } from "../notifier.js";
@@ -27,9 +26,9 @@ export class InterruptedHandlers {
   }
 
   /**
-   * Whether an interrupted handler could still undo this attempt's work. That is possible if the handler belongs to the
-   * same task or conversation. It is also possible if this task is a cleanup task that the handler registered with
-   * `task.defer`. `outcome.task_id` then names the handler's task.
+   * Whether the given attempt must wait for an interrupted handler, whose cleanup code could undo the attempt's work.
+   * This is the case if both belong to the same task or the same conversation. It is also the case if the interrupted
+   * handler registered the attempt's task with `task.defer`.
    */
   conflictsWith({ task: { id, conversation_id, outcome } }: Attempt): boolean {
     return [...this.#attempts].some(

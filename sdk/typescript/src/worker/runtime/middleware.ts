@@ -1,6 +1,4 @@
 // Runs a worker's middleware around a handler, or around one try of a step.
-//
-// To park a task is to release it from the worker while it waits, which interrupts the handler.
 
 import type { Attempt } from "../attempt/attempt.js";
 import { awaitedLater, Fatal, Interrupted, RetryLater } from "../errors.js";
@@ -31,7 +29,8 @@ async function runChain(
   if (!first) return work();
   let inner: Promise<unknown> | undefined;
   const result = await first(call, () => {
-    // A second run would write its output again, and would match different step records than a replay does.
+    // Reject a second call of `next`. The wrapped code would write its output twice, and its steps would no longer line
+    // up with their records in a replay.
     if (inner) {
       throw new Fatal(
         "a middleware may call next() only once. To repeat a failed step, set the step's `retries` option",

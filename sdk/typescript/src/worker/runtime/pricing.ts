@@ -1,9 +1,7 @@
 // Adds pricing to a capability's registration, and declares a worker's handlers to the server.
 //
-// A capability is a named kind of task, and a registration is a handler with its options. A trigger is a `worker.on`
-// handler for messages, votes or price offers. A trigger's name starts with `on:`, as in `on:offer:translate` for
-// offers about the capability `translate`. Amounts are computed in millionths ("micros"). Slots are the number of tasks
-// that a handler may run at once.
+// A registration is a handler together with its options. Handlers from `worker.on` are called triggers, and their names
+// start with `on:`. For example, `on:offer:translate` handles price offers for the capability `translate`.
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import type { Api } from "../../client/http/api.js";

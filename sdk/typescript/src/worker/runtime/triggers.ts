@@ -2,9 +2,7 @@
 // A `worker.on` handler is called a trigger, because the server creates a task for it when a message, vote or offer
 // arrives. Each offer runs as its own task, which responds at most once.
 //
-// A move is the seller's response to an offer: accept, reject or counter. A capability is a named kind of task that the
-// agent sells. `requestStep` runs a server request as a step, so that a replay does not repeat the request. Amounts are
-// computed in millionths ("micros").
+// The seller's response to an offer is called a move. A move accepts the offer, rejects it, or makes a counter-offer.
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
 import type { Fields } from "../../client/values.js";

@@ -41,8 +41,8 @@ function onUnhandledRejection(reason: unknown): void {
 }
 
 /**
- * Ignores unhandled `Interrupted` rejections. A branch that nobody awaits is interrupted too, and that must not end the
- * process.
+ * Keeps unhandled `Interrupted` rejections from ending the process. When a handler is interrupted, all its pending
+ * operations reject with that error, including operations that the handler never awaits.
  */
 export function tolerateInterruptions(): void {
   process.off("unhandledRejection", onUnhandledRejection).on("unhandledRejection", onUnhandledRejection);
@@ -64,8 +64,9 @@ export function containUncaught(): void {
   const exit = process.exit.bind(process);
   process.exit = (...args): never => {
     const attempt = currentContext.getStore()?.attempt;
-    // After an uncaught exception, the caller is probably the application's `uncaughtException` listener, so let it
-    // exit. Throwing there would end the process anyway, with a different exit code.
+    // If the handler has already thrown an uncaught exception, this call probably comes from the application's
+    // `uncaughtException` listener. Let that call exit. An exception thrown inside that listener would end the process
+    // anyway, but with the wrong exit code.
     const hasCrashed = attempt?.failure && attempt.stopReason === "lost";
     if (attempt?.transport.containsUncaught && attempt.isRunningCode && !hasCrashed) {
       throw new Error(`the handler called process.exit(${args[0] ?? ""}); to end the worker, call worker.stop()`);

@@ -17,9 +17,11 @@ const CHECK_MS = 1_500;
 const SILENT_CHECKS_MAX = 5;
 
 /**
- * The thread's program is a string, because a bundler would not include a separate file. In a bundle, the thread cannot
- * import the proxy support and uses Node's own `fetch`. Any message from the main thread shows that its event loop is
- * running.
+ * The source code of the watchdog thread. It is a string, because a bundler would not include a separate file. If the
+ * library has been bundled, the thread cannot import the module that supports proxies, and falls back to Node's own
+ * `fetch`.
+ *
+ * The thread treats every message from the main thread as proof that the main event loop is still running.
  */
 const PROGRAM = `import("node:worker_threads").then(async ({ parentPort, workerData }) => {
   let { url, headers, file, probe, readiness } = workerData;

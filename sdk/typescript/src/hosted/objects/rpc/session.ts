@@ -3,9 +3,9 @@
 //
 // A packet is a line of JSON, `[kind, id, …]`, and then a value. Each side numbers its own calls and references.
 //
-// A stub is a proxy for a reference that the other side has exported. A `release` packet drops such a reference, and a
-// `taken` packet reports how many bytes of a stream were read. A `scope` identifies the Durable Object (`actor`) that
-// owns a reference, and `deliver` runs an event in that object.
+// When one side passes a function or an `RpcTarget`, the other side gets a stub, which is a proxy that calls back
+// through the session. The receiver sends a `release` packet when it no longer needs the stub. The reader of a stream
+// sends `taken` packets, which report how many bytes it has read.
 
 import { setImmediate as nextImmediate } from "node:timers/promises";
 import { deserialize, isPlain, serialize } from "../../clone.js";
@@ -46,12 +46,12 @@ export function writeError(thrown: unknown): string {
 }
 
 /**
- * Delivers each chunk of a stream argument in its own tick. The chunks bypass the input gate, which admits an object's
- * events one at a time.
+ * Delivers each chunk of a stream argument in its own tick of the event loop. Unlike other input, the chunks do not
+ * wait at the Durable Object's input gate, which admits events one at a time.
  *
- * The reason is that Node starts reading a request's body as soon as the request is copied. During
- * `blockConcurrencyWhile`, the gate would hold back that early read. Code inside the callback could then never get the
- * body.
+ * Waiting there could deadlock. Node starts to read a request's body as soon as the request is copied. If the object
+ * then calls `blockConcurrencyWhile`, the gate holds back that read until the callback ends. A callback that reads the
+ * body would therefore wait for ever.
  */
 const inOwnTick: Gate = (arrival) => arrival.then(nextImmediate);
 
