@@ -108,8 +108,9 @@ pub fn create_certificates(
             Err(error) => return Err(format!("{}: {error}", ca_key.display()).into()),
         };
 
-    // The issuer is rebuilt from the same parameters on each run, instead of being parsed from
-    // `ca.pem`. This works because certificates identify their issuer only by name and key.
+    // Rebuild the CA's issuer data from its fixed parameters and its key, instead of parsing
+    // `ca.pem`. A certificate identifies its issuer only by name and key. Both are the same on
+    // every run, so new certificates still verify against the existing `ca.pem`.
     let issuer = Issuer::new(parameters, key);
     for node_files in &files {
         let key = KeyPair::generate()?;

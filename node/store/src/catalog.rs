@@ -35,8 +35,9 @@ pub enum ErasureRule {
     Never,
 }
 
-/// What happens to a task's rows when its conversation is erased. The task loses its content, but
-/// the task itself stays, because the ledger refers to it.
+/// What happens to a task's rows in one table when the task's conversation is erased. The task's
+/// content is removed. The task itself is not deleted, because entries in the payment ledger refer
+/// to it.
 pub enum OnConversationErasure {
     Delete,
     /// Sets this column to NULL, and keeps the rows.
@@ -193,9 +194,9 @@ pub const TABLES: &[CatalogTable] = &[
         WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1)) AND status = 'closed'))")], ByOwnQuery),
     table("negotiations", &[WithAccount("id", OF_PARTY)], ByOwnQuery),
     table("agreements", &[WithAccount("id", OF_PARTY)], ByOwnQuery),
-    // Each row marks an agreement as used. Erasure must not delete the row before the agreement, or
-    // the agreement could briefly be used again. The database deletes both together, through a
-    // cascade.
+    // A row in this table records that an agreement has been used. If erasure deleted the row
+    // first, the agreement would briefly look unused, and could be used again. Erasure therefore
+    // leaves the row alone. The database deletes the row with its agreement, through a cascade.
     table("used_agreements", &[Never], NotCounted),
 
     table("webhooks", &[WithAccount("id", "agent = ANY(?1) OR user_id = ANY(?1)")], NotCounted),

@@ -287,9 +287,10 @@ impl Store for SqlStore {
             .await
     }
 
-    /// Returns whether the feature must stay off because an older release may still use the store.
-    /// An older release may do so until the upgrade is finalized, or while an older node is running
-    /// in the cluster. In this function, a "format" is a version of the PostgreSQL schema.
+    /// Returns whether the feature must stay off, because an older release would not understand the
+    /// data that the feature writes. An older release has to be considered in two cases: the
+    /// upgrade is not finalized and can still be rolled back, or an older node is still running in
+    /// the cluster. In this function, a "format" is a version of the PostgreSQL schema.
     async fn is_feature_blocked(
         &self,
         feature: Feature,

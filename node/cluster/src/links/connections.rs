@@ -376,9 +376,9 @@ impl Dialler {
         self.report_unanswered();
     }
 
-    /// Counts the addresses from the configuration or DNS that have never responded, and reports
-    /// the count to the cluster membership. The membership uses it to decide whether this node is
-    /// isolated.
+    /// Counts the addresses from the configuration or DNS that have never responded, and passes the
+    /// count to `ClusterMembership`. The count helps to decide whether this node is cut off from
+    /// the other nodes, or is simply the only node.
     fn report_unanswered(&self) {
         let is_unanswered = |target: &&DialTarget| {
             !target.has_answered && !target.is_own_address && target.source != AddressSource::Gossip

@@ -219,9 +219,9 @@ impl LinkActor {
             direct.last_received_ms = now_ms;
         }
 
-        // In `receiving_connection`, the peer reports the direct connection on which it has
-        // recently received frames from this node. If that is the current connection, the
-        // connection works in the outgoing direction too.
+        // Each frame's header names the direct connection on which the peer has recently received
+        // frames from this node (`receiving_connection`). If it names the current connection, this
+        // node's outgoing frames are getting through, so record the time.
         if let Some(direct) = direct.as_mut()
             && direct.connection.id == header.receiving_connection
         {
@@ -285,10 +285,10 @@ impl LinkActor {
             .is_some_and(|open| open.key == *key)
     }
 
-    /// Replies to a broadcast announcement from a process that has no session with this node yet.
-    /// The sender is not marked as up yet, because the announcement could be an old message from a
-    /// dead process. If the sender is alive, it answers this reply with a frame that is addressed
-    /// to this process. That frame marks the sender as up.
+    /// Replies to a broadcast from a process with which this node has no session yet. The broadcast
+    /// does not prove that the sender is alive, because it could be a delayed message from a
+    /// process that has died. The sender is therefore marked as up only later, when it answers this
+    /// reply.
     fn reply_to_announcement(&self, key: &NodeKey) {
         let state = self.peer.state.lock();
         if let Some(fallback) = self.fallback() {
@@ -598,8 +598,9 @@ impl LinkActor {
                 .is_some_and(|fallback| fallback.send(to, frame));
         }
 
-        // If the node has restarted, the connection may lead to a process other than `to`. That
-        // process must not receive this frame.
+        // Send the frame only if the connection leads to the process `to`. If the other node has
+        // restarted, the connection leads to its new process, which must not receive frames meant
+        // for the old process.
         let direct = state.direct.as_ref().map(|direct| &direct.connection);
         direct.is_some_and(|connection| {
             connection.id == carrier.id && connection.peer == *to && connection.send(&frame)

@@ -448,9 +448,10 @@ impl RedisTransportState {
     }
 
     /// Reports each recipient in `batch` whose Redis channel had no subscriber. Such a node has
-    /// exited or has lost its connection to Redis. Nothing is reported shortly after this node has
-    /// connected. Redis may have just restarted, and the other nodes may not have subscribed again
-    /// yet.
+    /// exited, or has lost its connection to Redis.
+    ///
+    /// Nothing is reported for a short time after this node has connected to Redis. Redis may have
+    /// just restarted, in which case healthy nodes may not have subscribed again yet.
     fn report_absent_nodes(
         &self,
         batch: &[QueuedFrame],

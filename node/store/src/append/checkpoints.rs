@@ -30,9 +30,9 @@ pub async fn save(
 /// Returns the tasks whose appends come from a worker that no longer holds the task. Only appends
 /// that carry a checkpoint or step records are checked.
 ///
-/// The caller must reject these appends. The task's next worker may already have loaded the saved
-/// progress. That worker would not see the late records, and would repeat a step whose output is
-/// already in the stream.
+/// The caller must reject these appends, because a new worker may already have taken over the task
+/// and loaded its saved progress. The new worker would not see step records that arrive after that.
+/// It would run those steps again, although their output is already in the stream.
 pub async fn tasks_with_ended_claims(
     sql: &Sql<'_>,
     appends: &[StreamAppend],

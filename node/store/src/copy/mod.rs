@@ -206,8 +206,9 @@ async fn adapt_to_dialect(target: &Sql<'_>) -> Result<(), SqlFailure> {
         .execute_batch("UPDATE streams SET newest_journal = NULL WHERE newest_journal IS NOT NULL")
         .await?;
     crate::migrations::filter_indexes::create(target).await?;
-    // A stream's epoch increases whenever a node takes ownership of the stream. The target must
-    // issue higher epochs than all copied streams have.
+    // Each stream has an epoch, a number that increases whenever a node takes ownership of the
+    // stream. Advance the target's epoch counter past the highest copied epoch, so that epochs keep
+    // increasing after the copy.
     let epoch = target
         .count("SELECT coalesce(max(epoch), 0) + 1 FROM streams", &[])
         .await?;

@@ -23,9 +23,9 @@ use super::segments::PackedChunks;
 use crate::damage::Damage;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 
-/// Fencing a stream forbids further writes for it in a journal. Once this many streams are fenced,
-/// the whole journal is closed, because its node has evidently stopped or is handing its streams
-/// over.
+/// The maximum number of streams that can be fenced (blocked from further writes) in one journal.
+/// At this limit, the whole journal is closed instead. So many fenced streams mean that the
+/// journal's node has stopped, or is handing its streams over to other nodes.
 const FENCED_STREAMS_MAX: usize = 100;
 /// The maximum number of streams that one transaction compacts.
 pub const COMPACTION_BATCH_MAX: usize = 256;
@@ -139,9 +139,9 @@ fn has_checksum(plain: &[u8], first_seq: u64) -> bool {
         .is_some_and(|(chunks, sum)| *sum == checksum(first_seq, chunks))
 }
 
-/// Returns whether a record's chunks have already been moved to permanent storage. Such a record
-/// starts at or before `compacted_seq`. A newer record may also seem to start there if its sequence
-/// number is damaged, so the checksum is used to rule that out.
+/// Returns whether a record's chunks have already been moved to permanent storage. This is the case
+/// if the record's first sequence number is at most `compacted_seq`. Damage to that number could
+/// make a newer record look old, so the record's checksum is also consulted.
 fn is_compacted(record: &[u8], compacted_seq: u64) -> bool {
     let mut rest = record;
     codec::read_varint(&mut rest).is_ok_and(|first_seq| first_seq <= compacted_seq)

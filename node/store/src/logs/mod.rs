@@ -35,6 +35,6 @@ pub mod reading;
 pub mod rows;
 pub mod segments;
 
-/// The PostgreSQL store format that introduced segments and journals, and that lets a stream move
-/// to the node of its producer.
+/// The version of the PostgreSQL schema that introduced segments and journals. From this version
+/// on, a stream can also move to the node that its producer is connected to.
 pub const SEGMENTS_FORMAT: usize = 38;

@@ -89,9 +89,10 @@ impl StreamSnapshot {
         let tails = Box::pin(journals::read_tails_unlocked(sql, &attached)).await;
         let layout = StreamLayout::read(sql, task).await?;
 
-        // The chunks that were read from the journal are used only if no compaction has happened in
-        // the meantime. After a compaction, they are not needed: permanent storage then has every
-        // chunk that was acknowledged before this read began.
+        // A compaction may have moved the journal's chunks to permanent storage while they were
+        // being read. In that case, discard the chunks that were read from the journal. Nothing is
+        // lost, because permanent storage now has every chunk that was acknowledged before this
+        // read began.
         let is_same_tail =
             (layout.journal, layout.compacted_seq) == (before.journal, before.compacted_seq);
         let tail = if is_same_tail {

@@ -24,9 +24,12 @@ pub(super) fn test_migration() -> Option<&'static Migration> {
     IS_ON.load(Ordering::Relaxed).then_some(&TEST_MIGRATION)
 }
 
-/// If the test migration is enabled, marks the store as used for a rehearsal. Fails if the store
-/// has such a mark from an earlier release. That release's test migration has used up a version
-/// number, so the real migration with the same number would be skipped.
+/// Prevents a store that was used to rehearse an upgrade from being upgraded for real. A rehearsal
+/// applies a test migration, which takes the next migration number. A later release would assume
+/// that its real migration with that number had already run, and would skip it.
+///
+/// This function therefore marks the store when the test migration is enabled, and fails if an
+/// earlier release has marked the store.
 pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     let schema = format!("{:04}", STORE_MIGRATIONS.len()).into_bytes();
     if test_migration().is_some() {

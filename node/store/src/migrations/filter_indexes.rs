@@ -56,9 +56,9 @@ pub async fn create_if_quick(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
 /// Creates the indexes without blocking writes. This needs a PostgreSQL session without timeouts,
 /// and does nothing while another session is building the indexes.
 pub async fn create_concurrently(sql: &Sql<'_>) -> Result<(), SqlFailure> {
-    // Try to take an advisory lock, whose key is the word `index` in ASCII. Do not wait for the
-    // lock: the session that holds it cannot finish building an index while this statement is
-    // waiting.
+    // Take an advisory lock (its key is `index` in ASCII), and give up if another session holds it.
+    // Waiting would cause a deadlock, because the other session's concurrent index build waits for
+    // running statements, including this one.
     if !sql
         .exists("SELECT 1 WHERE pg_try_advisory_lock(452823836024)", &[])
         .await?

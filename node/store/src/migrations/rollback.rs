@@ -17,8 +17,8 @@ pub(super) const READ_RECORD: &str = "SELECT value FROM meta WHERE key = 'oldest
 const INSERT_RECORD: &str =
     "INSERT INTO meta (key, value) VALUES ('oldest_release', ?1) ON CONFLICT (key)";
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// The schema number of the first release that recorded itself as the store's oldest allowed
-/// release. No valid record has a lower number.
+/// Each store records the oldest release that may run on it. This is the schema number of the
+/// release that introduced that record, so a record with a lower number is invalid.
 const FIRST_RECORDED: usize = 58;
 
 fn own_schema() -> usize {
@@ -29,8 +29,9 @@ fn own_record() -> Vec<u8> {
     format!("{:04} {RELEASE}", own_schema()).into_bytes()
 }
 
-/// Converts a PostgreSQL store format to the number of a migration file. The two numbers differ,
-/// because a format counts only the migrations that apply to PostgreSQL.
+/// Converts a PostgreSQL schema version (`format`) to the number of the migration file that creates
+/// that version. The numbers differ, because some migration files apply only to SQLite, and the
+/// PostgreSQL version does not count them.
 fn schema_number_of_format(format: usize) -> usize {
     let mut numbered = (1_usize..)
         .zip(STORE_MIGRATIONS)

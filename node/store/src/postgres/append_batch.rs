@@ -145,8 +145,9 @@ impl AppendBatch {
             .filter_map(|task| Some((*task, cache.committed_tail(*task)?)))
             .collect();
 
-        // Detaching a stream from the journal costs a commit, so attach only the streams that are
-        // likely to receive more small chunks.
+        // Choose the streams whose future chunks will be written to the journal. Taking a stream
+        // out of the journal later costs an extra commit, so choose only streams that are likely to
+        // receive more small chunks.
         let mut to_attach: StreamSet = tails
             .iter()
             .filter(|(_, (_, chunks))| !chunks.is_empty())

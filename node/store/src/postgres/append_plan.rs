@@ -62,8 +62,8 @@ impl AppendPlan {
             .get(&append.task)
             .copied()
             .unwrap_or(head.last_seq);
-        // A node stores its new epoch when it takes ownership, before it writes any chunk. Any
-        // other epoch is therefore invalid.
+        // The epoch identifies the stream's current owner. A new owner stores its epoch before it
+        // writes any chunk, so a valid append always has exactly the stored epoch.
         if append.epoch != head.epoch || !(StoredStreamHead { last_seq, ..*head }).admits(append) {
             return Err(StoreError::Fenced);
         }

@@ -33,8 +33,8 @@ pub(super) type AppendResults = Vec<Option<StoreResult<()>>>;
 pub(super) struct AppendRequest<'a> {
     pub streams: &'a StreamSet,
     pub appends: &'a [StreamAppend],
-    /// The tails that this node has cached. A cached tail is valid only if its `AttachedStream`
-    /// still matches the stream's row in the database.
+    /// Each stream's chunks in the journal, as cached by this node. An entry is valid only if its
+    /// `AttachedStream` still matches the stream's row in the database.
     pub tails: HashMap<TaskId, (AttachedStream, Vec<Chunk>)>,
     /// This node's current journal. It is `None` while a node of an older release is running.
     pub journal: Option<i64>,
@@ -76,10 +76,10 @@ pub(super) async fn append_all(
     request: &AppendRequest<'_>,
 ) -> Result<AppendOutcome, SqlFailure> {
     let appends = request.appends;
-    // These three queries are sent together. The idempotency keys may be read before the streams
-    // are locked, because a stream's previous owner cannot have added keys since this node took
-    // over. The third query finds workers that have lost their tasks, and must run after the
-    // streams are locked.
+    // Send three queries together: lock the streams, read their idempotency keys, and find workers
+    // that have lost their tasks. The third query must run after the streams are locked. The keys
+    // can be read without the lock, because only a stream's owner can add keys, and this node is
+    // the owner.
     sql.prepare(lock_query(request.locked)).await?;
     let (mut streams, mut used_keys, with_ended_claims) = try_join3(
         lock_streams(sql, request),
@@ -97,8 +97,9 @@ pub(super) async fn append_all(
     }
     read_tails(sql, request, &mut streams).await?;
 
-    // An append fails immediately if its stream's keys are in a segment that is not visible yet.
-    // Waiting for the segment would occupy connections that all other streams need.
+    // On Citus, a committed segment (a compressed range of chunks) may not be visible yet, so its
+    // idempotency keys cannot be checked. Appends to such a stream fail immediately. Waiting for
+    // the segment would occupy connections that all other streams need.
     let pending = Box::pin(with_pending_keys(sql, request, &streams)).await?;
     streams.retain(|task, _| !pending.contains(task));
 
@@ -144,9 +145,12 @@ pub(super) async fn append_all(
     })
 }
 
-/// Returns the query that locks the streams. All nodes lock in the same order to avoid deadlocks.
-/// An append that starts its task also changes the task's row. With `LockPolicy::Skip`, the stream
-/// is therefore also skipped if the task's row is locked.
+/// Returns the query that locks the streams' rows. All nodes lock the rows in the same order, to
+/// avoid deadlocks.
+///
+/// With `LockPolicy::Skip`, the query skips a stream whose row is already locked. If an append
+/// starts its task, the query also skips the stream when the task's row is locked, because the
+/// append has to update that row too.
 const fn lock_query(locked: LockPolicy) -> &'static str {
     match locked {
         LockPolicy::Wait => {
@@ -464,8 +468,9 @@ async fn write_streams(
     let mut packed = PackedChunks::default();
     let mut packed_bytes = Vec::new();
     for (task, stream) in streams {
-        // Write segments only if a journal exists, which proves that all nodes are new enough to
-        // read segments.
+        // Nodes of older releases cannot read segments (compressed runs of chunks). A journal is
+        // opened only when no such node is running. So write segments if there is a journal, and
+        // individual rows otherwise.
         if request.journal.or(stream.journal).is_some() {
             packed_bytes.push(saturating_i64(packed.add(*task, &stream.chunks)));
         } else {

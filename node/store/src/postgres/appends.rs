@@ -218,9 +218,10 @@ impl AppendDispatcher {
         self.busy.values().any(|(running, _)| *running == commit)
     }
 
-    /// Chooses how to retry streams that were skipped because they are locked. The retry waits for
-    /// the locks only if few commits are already waiting. At most half of the connections may wait,
-    /// so that other streams can still be written.
+    /// Chooses how to retry the streams that a commit skipped because their rows were locked. The
+    /// retry can either wait for the locks, or pause and try again. Waiting occupies a connection,
+    /// so at most half of the connections may wait. The other half stays free for writing other
+    /// streams.
     fn commit_for_locked(&self) -> CommitKind {
         let waiting = self
             .busy
@@ -234,9 +235,10 @@ impl AppendDispatcher {
         }
     }
 
-    /// Takes the queued entries that can be written now. An entry stays queued if a running commit
-    /// includes its stream. An entry for the journal also stays queued while another journal write
-    /// is running, because it would only wait for that write's lock.
+    /// Takes the queued entries that can be written now. Two kinds of entries stay queued. The
+    /// first kind belongs to a stream that a running commit is already writing. The second kind is
+    /// meant for the journal while another journal write is running, and would only block on that
+    /// write's lock.
     async fn next_entries(&mut self) -> Vec<AppendQueueEntry> {
         let is_journal_busy = self.is_running(CommitKind::Journal);
         let may_join = |entry: &AppendQueueEntry| {
@@ -246,8 +248,9 @@ impl AppendDispatcher {
         self.batches.next(may_join).await
     }
 
-    /// Deletes the old journals that are empty. Returns the next streams to compact out of the old
-    /// journals that still contain chunks.
+    /// Continues the replacement of old journals (temporary storage for new chunks). Deletes the
+    /// old journals that are already empty, and returns the next streams whose chunks should be
+    /// moved out of the others.
     fn advance_rotation(&self) -> Vec<TaskId> {
         let mut tails = self.writer.tails.lock();
         if !tails.is_rotating() || self.is_running(CommitKind::Rotation) {

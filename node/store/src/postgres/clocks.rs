@@ -30,9 +30,10 @@ fn any_clock_before(format: usize) -> String {
     format!("EXISTS (SELECT FROM clocks WHERE format < {format} AND {IS_ACTIVE})")
 }
 
-/// Like [`any_node_before`], for formats from 38 on. This also finds nodes that do not record their
-/// clock. Every node adds a row to the table `writes` at least twice a minute, and the row's
-/// `writer` id encodes the node's format.
+/// Like [`any_node_before`], but also detects older nodes that do not add a row to the table
+/// `clocks`. It looks for them in the table `writes`, where every node adds a row at least twice a
+/// minute. The row's `writer` id encodes the node's format (schema version). This works only if
+/// `format` is at least 38.
 pub fn any_writer_before(format: usize) -> String {
     or_can_roll_back_before(any_active_writer_before(format), format)
 }

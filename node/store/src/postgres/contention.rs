@@ -58,8 +58,9 @@ impl LockContention {
     pub fn begin_skipping(&self, now: Timestamp) {
         let until_ms = now.unix_ms() + self.skip_for_ms;
         match self.lock_mode(now) {
-            // `now` is the time at which the caller began, which may be long ago. Take the maximum,
-            // so that a slow caller cannot shorten the period in which locked rows are skipped.
+            // Locked rows are already being skipped, so only extend that period and never shorten
+            // it. A slow caller's `now` may be old, and its `until_ms` may then be earlier than the
+            // stored value.
             LockPolicy::Skip => _ = self.skip_until_ms.fetch_max(until_ms, Ordering::Relaxed),
             LockPolicy::Wait => self.skip_until_ms.store(until_ms, Ordering::Relaxed),
         }
@@ -67,8 +68,8 @@ impl LockContention {
 
     fn lock_mode(&self, now: Timestamp) -> LockPolicy {
         let left_ms = self.skip_until_ms.load(Ordering::Relaxed) - now.unix_ms();
-        // Skip locked rows only if the skipping period ends soon. An end far in the future means
-        // that the clock was set back, and skipping should not last that long.
+        // After a lock timeout, locked rows are skipped for a short period. Ignore the period if
+        // its end is implausibly far away, which happens when the system clock has been set back.
         if (1..=4 * self.skip_for_ms).contains(&left_ms) {
             LockPolicy::Skip
         } else {
@@ -84,9 +85,9 @@ impl LockContention {
         now: Timestamp,
         statements: &(dyn Fn(LockPolicy) -> ErasedTransaction + Sync),
     ) -> StoreResult<ErasedOutput> {
-        // Use the lock timeout even when skipping locked rows, because the transaction can still
-        // wait for some locks. It waits for rows that many tasks share, such as counters, unless
-        // they have been locked for a long time.
+        // Set the short lock timeout even if this attempt skips locked rows. Rows that many tasks
+        // share, such as counters, are skipped only after they have been locked for a long time.
+        // The transaction may therefore still have to wait for such a row.
         match write(pool, Some(self.lock_wait), &statements(self.lock_mode(now))).await {
             Err(StoreError::Locked) => self.begin_skipping(now),
             result => return result,

@@ -32,11 +32,12 @@ const CHECKS_AFTER_OLDER_NODE: u8 = 3;
 pub struct JournalWriter {
     pub pool: Arc<PostgresPool>,
     pub tails: Mutex<TailCache>,
-    /// This mutex is locked while a journal is being opened. Its value is the number of checks that
-    /// must still find no older node before a journal may be opened (see
-    /// [`CHECKS_AFTER_OLDER_NODE`]).
+    /// Locked while a journal is being opened. The value is a countdown. A journal must not be
+    /// opened while a node of an older release is running, so after such a node has been seen, this
+    /// many more checks must confirm that it is gone. See [`CHECKS_AFTER_OLDER_NODE`].
     opening: tokio::sync::Mutex<u8>,
-    /// Whether the next check for older nodes is postponed until the journal's next rotation.
+    /// If set, the node does not check again for nodes of older releases until the next rotation,
+    /// which is the periodic replacement of the journal.
     is_postponed: AtomicBool,
 }
 

@@ -148,8 +148,9 @@ impl PostgresDatabase {
             PlanningMode::ByStatistics,
         )?);
 
-        // Connect with a read first, because reads are retried. The server may reject the first
-        // attempts while the probe's connections still count against its limit.
+        // Open the first connection with a read query, because the pool retries failed reads. A
+        // retry may be needed: the server may still count the connections of the earlier startup
+        // probe against its connection limit, and reject a new connection.
         let connectivity = pool
             .read(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await;

@@ -147,9 +147,10 @@ fn history_since(stored: &[u8], current: CurrentFacts, timeline: Option<u64>) ->
         return History::Unchanged;
     }
 
-    // Report a restore only if the server also started after the row was written. A server that was
-    // already running at that time is a promoted standby. Such a standby may have `shows_recovery`
-    // set too, because it can inherit old recovery settings from its primary.
+    // `shows_recovery` alone does not prove a restore, because a standby that was promoted in a
+    // failover can inherit old recovery settings from its primary. The server's start time tells
+    // the two cases apart. A restored server started after the row was written, while a standby was
+    // already running.
     if current.shows_recovery && current.server_started_ms > written_ms {
         History::Restored
     } else {

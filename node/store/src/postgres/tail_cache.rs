@@ -97,8 +97,9 @@ pub struct JournalRow {
     pub journal: i64,
     pub number: i64,
     pub server: String,
-    /// How many streams this node knows to be fenced, that is, barred from the journal. The insert
-    /// fails if the database has a different count, because another stream has then been fenced.
+    /// The number of streams that are blocked from writing to this journal, as far as this node
+    /// knows. If the database has a different number, another stream has been blocked in the
+    /// meantime, and inserting the row fails.
     pub fenced_count: usize,
     pub tasks: Vec<TaskId>,
     pub records: Vec<Vec<u8>>,

@@ -25,9 +25,9 @@ pub(super) async fn admit_node(pool: &PostgresPool) -> StoreResult<bool> {
         // This node is older than the schema, so it announces itself with an empty write. Every
         // write adds a row to the table `writes`, where the other nodes look for older nodes.
         //
-        // The write must come before the check below, because the upgrade may be getting finalized
-        // right now. In this order, either the other nodes see this node before they enable a new
-        // feature, or the check stops this node from starting.
+        // The write must come before the check below, because an operator may be finalizing the
+        // upgrade right now. If the write comes first, the other nodes see this node and leave new
+        // features off. If the finalization comes first, the check stops this node from starting.
         pool.write(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await?;
     }

@@ -44,8 +44,9 @@ impl LockableRows {
     }
 }
 
-/// Rows that many tasks share, such as the counter of a concurrency limit. Under load, such a row
-/// is nearly always locked, so a node that skipped every locked row would never get to update it.
+/// Describes rows that many tasks share, such as the counter of a concurrency limit. Unlike other
+/// rows, these cannot simply be skipped whenever they are locked. Under load they are locked nearly
+/// all the time, so a node would never get to update them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedRows {
     pub table: &'static str,
@@ -62,9 +63,10 @@ const RECENT_TRANSACTIONS: &str =
     AND xact_start > clock_timestamp() - current_setting('statement_timeout')::interval / 25";
 
 impl SharedRows {
-    /// Returns the ids of the rows that a long-running transaction has locked. No lock is retained,
-    /// so the caller can lock the other rows in the usual order. This function rolls back to a
-    /// savepoint, so no other statement may run concurrently on the connection.
+    /// Returns the ids of the rows that a long-running transaction has locked. The check briefly
+    /// locks the other rows, and releases them by rolling back to a savepoint. The caller can
+    /// therefore still take its locks in the usual order. No other statement may run on the
+    /// connection meanwhile, because the rollback would undo it.
     pub async fn locked_by_long_transactions(
         self,
         sql: &Sql<'_>,

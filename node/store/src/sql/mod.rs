@@ -109,9 +109,9 @@ impl Sql<'_> {
         }
     }
 
-    /// Prepares a query in advance, so that its future later sends it on the first poll. An
-    /// unprepared query needs an extra round trip first, and a later query in the same pipeline
-    /// could overtake it.
+    /// Prepares a query in advance, so that pipelined queries reach the server in order. A prepared
+    /// query is sent as soon as its future is polled. An unprepared query first needs a round trip
+    /// to prepare it, during which a later query could be sent ahead of it.
     pub async fn prepare(&self, sql: &str) -> Result<(), SqlFailure> {
         match self {
             Self::Sqlite(_) => Ok(()),

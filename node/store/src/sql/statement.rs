@@ -44,10 +44,10 @@ pub fn for_postgres(sql: &str) -> Arc<str> {
 /// Rewrites a single-row statement into a PostgreSQL statement that handles many rows. Each
 /// parameter becomes an array of the corresponding type in `types`.
 ///
-/// In such statements, write `key IN (?1)` rather than `key = ?1`. The `IN` form is rewritten so
-/// that PostgreSQL cannot use a hash join or merge join. Under `PlanningMode::ByKey`, it then has
-/// to look up each row by its key. With `=`, it may scan the entire index if its statistics say
-/// that the table is empty.
+/// In the single-row statement, write `key IN (?1)` rather than `key = ?1`. With `=`, PostgreSQL
+/// may scan the entire index if its statistics say that the table is empty. The `IN` form is
+/// rewritten to rule out hash joins and merge joins. On a connection with `PlanningMode::ByKey`,
+/// PostgreSQL must then look up each row by its key.
 pub fn for_many_rows(sql: &str, types: &[Type]) -> Arc<str> {
     translate_cached(&MULTI_ROW, sql, |sql| translate_to_multi_row(sql, types))
 }
@@ -76,8 +76,8 @@ const SQLITE_REPLACEMENTS: &[(&str, &str)] = &[
     // SQLite uses a partial index only if the query spells the condition exactly as the index does.
     ("= true", "= 1"),
     ("= false", "= 0"),
-    // Turn the limit into an expression. SQLite plans with the value of a bare `LIMIT` parameter,
-    // and would therefore recompile the statement for every call.
+    // Write `LIMIT 0 + ?` instead of `LIMIT ?`. If the limit is a plain parameter, SQLite uses its
+    // value to plan the query, and therefore recompiles the statement on every call.
     ("LIMIT ?", "LIMIT 0 + ?"),
 ];
 

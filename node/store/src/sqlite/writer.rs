@@ -186,8 +186,9 @@ impl SqliteWriter {
 
 /// Interval between compactions while the journal is below its size limit.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
-/// Each transaction also moves some chunks out of the journal, normally in proportion to the size
-/// of its appends. A transaction without any writes acts as if it had appended this many bytes.
+/// Sets the pace at which an idle writer moves chunks out of the journal. Normally, each
+/// transaction moves an amount in proportion to the bytes that it appends. An idle transaction
+/// appends nothing, so this number is used instead.
 const IDLE_SLICE_BYTES: usize = 256 * 1024;
 
 /// The writer thread's state.

@@ -27,9 +27,11 @@ pub fn preselect(column: &str, marker: &str) -> String {
     format!("strpos({column}, {marker}) > 0")
 }
 
-/// Parses `tasks.queue`. Returns `None` if the task has no record, or if the record is damaged,
-/// which is reported. Fails if the record is valid JSON of an unknown shape, because a newer node
-/// may have written it, and skipping the task would hide it.
+/// Parses a task's JSON record, the column `tasks.queue`. Returns `None` if the column is NULL.
+/// Invalid JSON is reported as damage, and also returns `None`.
+///
+/// Valid JSON with an unknown structure is an error. A newer node may have written it, so returning
+/// `None` would hide an intact task.
 fn parse_record(cell: Cell<'_>) -> Result<Option<QueueRecord>, SqlFailure> {
     match cell {
         Cell::Null => Ok(None),

@@ -197,8 +197,8 @@ pub const SELECT_ANY_WEBHOOK: &str = "SELECT 1 FROM webhooks LIMIT 1";
 /// Selects the webhooks that receive an event. The parameters are the event's agents, its users,
 /// the bit of its type, and whether the event is a change of an agent's status.
 ///
-/// The query is a union because `OR` needs a bitmap scan, and the connections that write batches of
-/// task changes do not use bitmap scans.
+/// The query uses `UNION ALL` instead of `OR`. PostgreSQL needs a bitmap scan to use indexes for an
+/// `OR`, and bitmap scans are disabled on the connections that write batches of task changes.
 pub const SELECT_SUBSCRIBED_WEBHOOKS: &str = "SELECT id FROM webhooks WHERE id = ANY(ARRAY(
             SELECT id FROM webhooks WHERE agent = ANY(ARRAY(
                 SELECT id FROM agents WHERE id = ANY(?1) AND (?4 OR status NOT IN ('suspended', 'banned'))))

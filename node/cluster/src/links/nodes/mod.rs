@@ -402,9 +402,10 @@ impl ClusterNodes {
         }
     }
 
-    /// While Redis is unreachable, this node cannot tell whether other nodes exist. This method
-    /// therefore reports one unresponsive address to the membership, so that a node without live
-    /// peers considers itself isolated. It does nothing unless Redis is the only transport.
+    /// Tells the membership whether Redis is reachable, if Redis is this node's only transport.
+    /// Without Redis, this node cannot find out whether other nodes exist. An outage is therefore
+    /// reported as one unresponsive peer address. If this node also has no live peers, it then
+    /// considers itself cut off from the cluster.
     fn report_redis_reachability(&self) {
         if self.config.transport == TransportChoice::Redis {
             let is_up = self

@@ -156,9 +156,9 @@ impl PoolConnections {
         }
     }
 
-    /// Limits the pool to its current size, so that calls wait for existing connections. If this
-    /// pool has no connection at all, the store's largest pool gives one up, so that the server can
-    /// accept a new one.
+    /// Reacts to a server that accepts no more connections. The pool's limit is lowered to its
+    /// current size, so that calls wait for an existing connection. If this pool has no connections
+    /// at all, the store's largest pool closes one of its own to make room on the server.
     fn limit_to_open_connections(&self) {
         let size = self.pool.status().size;
         self.shrink(size.max(1));

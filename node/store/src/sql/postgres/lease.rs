@@ -41,8 +41,9 @@ impl ServerGeneration {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Advances the counter if it still equals `generation`. It therefore advances only once, even
-    /// if many connections report the same server failure.
+    /// Records that the server of `generation` has failed, by advancing the counter. Nothing
+    /// happens if the counter has already moved past `generation`, so many connections can report
+    /// the same failure.
     fn end(&self, generation: u64) {
         let ended = self.0.compare_exchange(
             generation,

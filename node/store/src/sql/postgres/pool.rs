@@ -140,9 +140,9 @@ impl PostgresPool {
         )))
     }
 
-    /// Waits briefly until no other background job is using a connection. Periodic jobs wake up at
-    /// the same time, and would otherwise each open a connection. The wait is bounded, so that a
-    /// slow job does not delay the others.
+    /// Waits until no other background job is using a connection, so that the jobs take turns on
+    /// one connection. Periodic jobs wake up at the same time, and would otherwise each open their
+    /// own. The wait has a short timeout, so that one slow job does not delay the others.
     async fn background_permit(&self) -> Option<OwnedSemaphorePermit> {
         tokio::time::timeout(
             BACKGROUND_WAIT,

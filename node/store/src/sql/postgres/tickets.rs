@@ -18,8 +18,9 @@ use crate::sql::pages::saturating_i64;
 /// standby may have missed the sequence's last value and would issue it again.
 pub const NEXT_ID: &str = "nextval('writers') << 20 | floor(random() * 1048576)::bigint";
 
-/// Returns the lowest writer id that a process with this store format can have. A process encodes
-/// its format (the number of PostgreSQL migrations in its release) in the high bits of its id.
+/// Returns the lowest writer id that a process with the given `format` can have. A writer id
+/// identifies a process, and the format is the number of PostgreSQL migrations in the process's
+/// release. The format is stored in the high bits of the id, so older releases have lower ids.
 /// Releases before format 38 left those bits zero.
 #[must_use]
 pub const fn first_writer_id_of_format(format: usize) -> u64 {

@@ -80,8 +80,9 @@ fn read_record(rest: &mut &[u8], version: u8) -> Result<JournalRecord, DamagedCh
     })
 }
 
-/// The task ids to search for in a damaged row. They are indexed by each half of the id, because
-/// the other half may be damaged.
+/// The ids of the tasks with open streams, which are searched for in a damaged row. An id in that
+/// row may itself be partly damaged. Each id is therefore indexed twice, by its first half and by
+/// its second half, so that one intact half is enough to look it up.
 pub struct OpenStreams(HashMap<Vec<u8>, Vec<TaskId>>);
 
 impl OpenStreams {
@@ -95,9 +96,9 @@ impl OpenStreams {
         Self(halves)
     }
 
-    /// Looks for a task id at the start of `bytes`, and returns the task. The second half of an id
-    /// is enough for a match. The first half is not, because tasks created in the same millisecond
-    /// share it.
+    /// Returns the task whose id, possibly damaged, is at the start of `bytes`. Finding only the
+    /// second half of an id counts as a match. Finding only the first half does not, because all
+    /// tasks created in the same millisecond have the same first half.
     fn find(&self, bytes: &[u8]) -> Option<TaskId> {
         let is_match = |task: &TaskId| {
             let id = task.as_bytes();

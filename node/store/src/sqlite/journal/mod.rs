@@ -98,7 +98,8 @@ struct StagedChanges {
 struct Compaction {
     /// The tasks whose chunks still have to be moved. The next task is at the end.
     tasks: Vec<TaskId>,
-    /// Once the chunks have been moved, the journal rows with ids below this one can be deleted.
+    /// The journal rows with ids below this value can be deleted once the compaction has moved all
+    /// their chunks.
     rows_end: i64,
     /// The number of journal rows that each transaction deletes.
     delete_batch_rows: i64,
@@ -355,9 +356,9 @@ impl ChunkJournal {
         self.compaction.is_some()
     }
 
-    /// Moves the next slice of the current compaction. The slice is twice as large as
-    /// `appended_bytes`, and at least `SLICE_BYTES_MIN`. After an error, the transaction must be
-    /// rolled back.
+    /// Moves the next batch of chunks from the journal to the permanent tables. To keep up with new
+    /// chunks, it moves twice as many bytes as this transaction has appended (`appended_bytes`),
+    /// and at least `SLICE_BYTES_MIN`. After an error, the transaction must be rolled back.
     pub fn compact(
         &mut self,
         database: &SqliteConnection,

@@ -42,9 +42,9 @@ struct ReplayedStream {
     /// The last sequence number in the permanent tables.
     stored_seq: u64,
     tail: MemtableTail,
-    /// An estimate of the last sequence number in the stream's damaged records. If an intact record
-    /// follows, its first sequence number shows exactly which chunks were lost, and the estimate is
-    /// not needed.
+    /// The estimated sequence number of the last chunk that was lost in a damaged record. The
+    /// estimate is used only if the stream has no intact record after the damaged one. Such a
+    /// record would show exactly where the lost chunks end.
     lost_upto: u64,
     is_damaged: bool,
 }

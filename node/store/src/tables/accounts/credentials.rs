@@ -200,9 +200,10 @@ pub async fn revoke_credential(
     let is_recursive = include_derived || kind != CredentialKind::UserToken;
     let mut revoked = vec![id];
 
-    // Revoke the issued credentials level by level, with one statement for each level. Each
-    // statement waits for any transaction that is issuing a credential from that level. The next
-    // statement takes a fresh snapshot, and therefore sees the new credential.
+    // Revoke the credentials that this credential issued, then the credentials that those issued,
+    // and so on, with one statement for each level. This also catches a credential that is being
+    // issued concurrently. The statement for its issuer waits until that transaction commits, so
+    // the next statement sees the new credential.
     let mut generation = vec![id];
     while !generation.is_empty() {
         let issuer_ids = Value::ids(generation.iter().copied());
@@ -251,9 +252,10 @@ pub async fn rotate_credential(
     successor: StoredCredential,
     hash: SecretHash,
 ) -> Result<(StoredCredential, Vec<CredentialId>), SqlFailure> {
-    // Lock the issuer first, which is the credential that created this one. Otherwise, a concurrent
-    // rotation of the issuer would not see the new credential that is added here. This needs a
-    // loop, because the issuer may be replaced by a rotation just before it is locked.
+    // Lock the issuer first, which is the credential that created the one being rotated. Otherwise,
+    // a concurrent rotation of the issuer would miss the successor that is added here. The issuer
+    // may also be replaced between reading its id and locking it, so repeat until the locked
+    // credential is still the issuer.
     let mut made_by = issuer_of(sql, old_id).await?;
     let mut locked_issuer = None;
     while made_by != locked_issuer {

@@ -32,9 +32,11 @@ pub struct AdminSelect {
     /// The number of leading `values` that the conditions use. Later values belong to other parts
     /// of the query.
     condition_value_count: usize,
-    /// The alternatives of the `OR` condition that selects a user's or an agent's rows, such as "is
-    /// the client" and "is the provider". Each alternative can use its own index. If the query
-    /// filters by both a user and an agent, only the agent's alternatives are stored, because they
+    /// The parts of the `OR` condition that selects one user's or one agent's rows, such as "is the
+    /// client" and "is the provider". They are stored separately so that each part can be queried
+    /// through its own index.
+    ///
+    /// If the query filters by both a user and an agent, this holds only the agent's parts, which
     /// match fewer rows.
     owner_branches: Vec<String>,
 }
@@ -118,8 +120,9 @@ impl AdminSelect {
         self.and(&self.owner_branches.join(" OR "));
     }
 
-    /// Returns the SQL text after `FROM` for the rows that can be on a page. No index can return
-    /// the rows of an `OR` in order, so each branch of the `OR` selects its newest rows separately.
+    /// Returns a `FROM` clause that selects the candidate rows for one page. The owner filter is an
+    /// `OR` of several conditions, and no single index returns the rows of an `OR` in order. Each
+    /// condition therefore gets its own subquery, which selects its newest rows.
     fn candidates(&self, key: &str, page_clause: &str) -> String {
         if self.owner_branches.is_empty() || self.from_clause.contains(" INDEXED BY ") {
             return self.from_clause.clone();
@@ -280,10 +283,11 @@ pub fn paginate_in_memory<T>(
     )
 }
 
-/// Returns the strings that SQL's `lower` may produce from `text` in its various capitalizations.
+/// Returns the spellings to compare with SQL's `lower(column)` in a case-insensitive search for
+/// `text`.
 ///
-/// `lower` may convert only ASCII letters. Other letters are therefore tried as typed, in lower
-/// case, in upper case and capitalised.
+/// One spelling is not enough, because `lower` may leave non-ASCII letters such as `É` unchanged.
+/// The result therefore has those letters as typed, in lower case, in upper case and capitalised.
 pub fn case_variants(text: &str) -> BTreeSet<String> {
     let lower = text.to_lowercase();
     let capitalised = lower

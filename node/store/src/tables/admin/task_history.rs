@@ -79,9 +79,9 @@ pub(super) async fn read_id_page(
     crate::tables::lists::read_page(sql, list, request, 0, read, |id| *id).await
 }
 
-/// Reads the ids of a page of top-level tasks. In a user's list, a child task also counts as
-/// top-level if another user submitted it to one of this user's agents. The user cannot see the
-/// parent of such a task.
+/// Reads the ids of a page of top-level tasks, which are normally the tasks without a parent. A
+/// user's list also includes a child task that another user submitted to one of this user's agents,
+/// because this user cannot see that task's parent.
 ///
 /// No index contains only top-level tasks, so this searches a limited window of tasks and filters
 /// out the children. A page can therefore be short or empty and still have a next page. Its `total`

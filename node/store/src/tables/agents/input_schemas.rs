@@ -21,8 +21,8 @@ async fn save_schemas(
 ) -> Result<(), SqlFailure> {
     agents::lock(sql, agent).await?;
 
-    // A removed schema is stored as `null`, so that it overrides other agents' older schemas for
-    // the same capability.
+    // When an agent removes a schema, store `null` instead of deleting the row. The newest row for
+    // a capability wins, so deleting it would bring back another agent's older schema.
     let upsert = "INSERT INTO input_schemas (agent, folded, updated_at, document) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (agent, folded) DO UPDATE SET updated_at = excluded.updated_at, document = excluded.document";
     let row = |(capability, schema): (&String, _)| {
@@ -39,9 +39,9 @@ async fn save_schemas(
         .map(drop)
 }
 
-/// Returns the most recently set schema of each capability. Only the schemas of active agents
-/// count. Unless `ignore_audience` is set, the agent must also be in the search's audience, which
-/// means that it may claim the searching client's tasks.
+/// Returns the most recently set input schema of each capability, among the schemas of active
+/// agents. By default, only agents that may claim the searching client's tasks are considered.
+/// `ignore_audience` lifts that restriction.
 async fn newest_schemas(
     sql: &Sql<'_>,
     search: &CapabilitySearch,

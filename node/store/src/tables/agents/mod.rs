@@ -427,8 +427,8 @@ pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
         "?1::text IS NULL AND ?10::text IS NULL"
     };
 
-    // `preselect` is a text search for the viewer's id in the list of agents that may see this
-    // agent.
+    // `visible_to` is a JSON list of who may see the agent. This condition searches its text for
+    // the id of the viewer, who is running the query.
     let may_list_viewer = json_markers::preselect("visible_to", "?9");
     let order = order_by(sort);
     format!(
@@ -480,9 +480,9 @@ pub async fn find_agents(
     Ok(agents)
 }
 
-/// Returns an SQL condition that selects the agents that are allowed to work on the searching
-/// client's tasks, as given by `search.audience`. Also returns the value for the condition's
-/// parameter `?3`.
+/// Returns an SQL condition that selects the agents in `search.audience`, together with the value
+/// for the condition's parameter `?3`. The audience is the set of agents that may work on the tasks
+/// of the client who is searching.
 pub(super) fn audience_condition(search: &CapabilitySearch) -> (&'static str, Value<'static>) {
     match search.audience {
         QueueAudience::Owner(user) => ("owner = ?3", Value::from(user)),

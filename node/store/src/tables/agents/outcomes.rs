@@ -29,17 +29,20 @@ use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, Value, values};
 
 /// The first version of Muster's schema on PostgreSQL that has the table `pending_outcomes`.
 const PENDING_OUTCOMES_FORMAT: usize = 32;
-/// New task outcomes are first counted in `pending_outcomes`, and are later added to the agent's
-/// row. With the value 4, they are added once they exceed a quarter of the counts in that row. The
-/// row must stay roughly current, because nodes of the first release read only that row, and there
-/// is no way to tell whether such a node is running.
+/// Decides when an agent's pending counts (in `pending_outcomes`) are added to the counts in the
+/// agent's own row. With the value 4, this happens once the pending counts exceed a quarter of the
+/// row's counts.
+///
+/// The agent's row must stay roughly up to date, because nodes of Muster's first release read only
+/// that row. Such nodes cannot be detected, so one might always be running.
 const FLUSHED_PER_PENDING_MIN: u64 = 4;
 
 /// Returns the SQL expressions for an agent's exact numbers of completed and failed tasks. `agents`
 /// is the query's name for the table of agents.
 pub fn columns(agents: &str) -> String {
-    // The lookup uses `<=`. With `=`, the planner expects a single row, and so may read all
-    // versions and sort them.
+    // Write `p.agent <= id` instead of `p.agent = id`, so that the query scans the index backwards
+    // and stops at the newest version. With `=`, the planner expects a single row, and may read and
+    // sort all versions.
     let exact = |count| {
         format!(
             "{agents}.tasks_{count} + coalesce((SELECT CASE WHEN p.agent = {agents}.id THEN {count} END

@@ -44,8 +44,9 @@ pub async fn lock_and_load(
         .iter()
         .partition(|turn| relations.conversations.contains_key(&turn.conversation.id));
 
-    // Find out which open turns are instructions (turns whose message only the worker sees). This
-    // is needed only if the conversation is nearly full, or if the new turn may replace open turns.
+    // Find out which open turns are instructions, meaning turns whose message only the worker sees.
+    // Skip this query unless the conversation is near its limit of open turns, or the new turn may
+    // replace open turns.
     let mut open_turn_ids = Vec::new();
     for turn in &turns_of_existing {
         let Some(conversation) = relations.conversations.get(&turn.conversation.id) else {

@@ -94,8 +94,8 @@ pub(super) async fn find(
         let found = match name {
             TurnSelector::Task(task) => select_turns(sql, "task = ?1", &values![*task]).await?,
             TurnSelector::After(previous) => {
-                // A conversation's first turn has no predecessor, so the index lists that turn
-                // under the conversation's id instead.
+                // The index is keyed by each turn's previous turn. A conversation's first turn has
+                // no previous turn, so it is indexed under the conversation's id instead.
                 let after = previous.map_or(*id.as_bytes(), |previous| *previous.as_bytes());
                 select_turns(
                     sql,
@@ -341,9 +341,9 @@ const FOLDED_AT_ONCE: usize = 64;
 /// * The task is a completed child whose parent may still read its stream. The parent must be open
 ///   or retryable, and must either relay the stream or use it as the child's result.
 pub async fn save_needed_folds(sql: &Sql<'_>, ids: &[TaskId]) -> Result<(), SqlFailure> {
-    // The query only finds candidates, and `save_fold_if_needed` checks each of them exactly. The
-    // query looks for outputs of four bytes in order to find `null`. That output means that the
-    // child's result is in its stream.
+    // The query only finds candidates, and `save_fold_if_needed` makes the final decision. A child
+    // task whose result is its stream has the JSON output `null`. The query finds such tasks
+    // cheaply by looking for outputs that are four bytes long.
     let may_wake_parent = TaskMarker::WakesParent.preselect("queue");
     let query = format!(
         "SELECT {} FROM tasks t WHERE id = ANY(?1) AND (SELECT 1 FROM turn_parts WHERE task = t.id) IS NULL
@@ -393,8 +393,9 @@ async fn save_fold_if_needed(sql: &Sql<'_>, task: &Task) -> Result<(), SqlFailur
     };
     stream_output::each_chunk(sql, id, add).await?;
 
-    // `wakes_parent` is set if the parent forwards this child's stream to its own readers. The
-    // output `null` means that the stream is the child's result.
+    // The parent still needs this child's stream in two cases. If `wakes_parent` is set, the parent
+    // forwards the stream to its own readers. If the child's output is `null`, the stream itself is
+    // the child's result.
     let is_relayed = task
         .queue
         .as_ref()
@@ -416,9 +417,10 @@ pub(super) async fn last_user_turn(
     sql: &Sql<'_>,
     task: TaskId,
 ) -> Result<Option<Task>, SqlFailure> {
-    // The query walks back for as long as the text of a turn's JSON record (the column `queue`)
-    // looks like an instruction. A user's text can look like that by accident, so the parsed
-    // records decide which turn is returned.
+    // An instruction is a turn whose message only the worker sees. The query follows the previous
+    // turns for as long as a text search in their JSON record (the column `queue`) says that they
+    // are instructions. That search can match a user's text by accident, so the records are parsed
+    // afterwards to make the final choice.
     let query = format!(
         "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 1::bigint UNION ALL
         SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path
@@ -463,13 +465,13 @@ pub(super) async fn instructions_among(
     Ok(rows.into_iter().flatten().collect())
 }
 
-/// When `turn` is retried, the turns after it may have to move behind the retry, so that they stay
-/// in the conversation. Returns the first of those turns. It is the turn on the current branch that
-/// follows `turn`, or follows an earlier retry of `turn`. `head` is the last turn of the current
-/// branch.
+/// Returns the turn that should follow the new retry of `turn`, so that the rest of the
+/// conversation is kept. For example, if the conversation has the turns A, B and C, and A is
+/// retried, this returns B. If A has been retried before, B is the turn that follows that earlier
+/// retry. `head` is the last turn of the conversation's current branch.
 ///
-/// Later turns are kept only if one of them is an instruction or an automatic follow-up, because a
-/// user cannot send those again. Otherwise, this returns `None`.
+/// Returns `None` if the later turns need not be kept. They are kept only if one of them is an
+/// instruction or an automatic follow-up, because a user cannot send those again.
 pub(super) async fn first_follower(
     sql: &Sql<'_>,
     turn: TaskId,
@@ -497,7 +499,8 @@ pub(super) async fn first_follower(
         .many(&query, &values![head.task, distance], read_turn)
         .await?;
 
-    // The path starts with the current branch's turn at the same depth as `turn`.
+    // The first entry of `path` is the turn at the position of `turn` in the current branch, and
+    // the second entry is the turn that follows it.
     let [(turn_on_branch, _), (follower, _), ..] = path[..] else {
         return Ok(None);
     };

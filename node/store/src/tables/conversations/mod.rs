@@ -77,10 +77,11 @@ static UPDATE: LazyLock<String> = LazyLock::new(|| {
 /// Selects the open turns of the conversation `?1`. This is used to rebuild the conversation's list
 /// of open turns if that list is corrupt.
 ///
-/// `work` holds the queue entries. Turns in the phase `in_review` are left out, because they have
-/// ended and only wait to be paid. Turns in the phase `held` wait for an earlier turn, so they are
-/// sorted last, after any running turn. A held turn that is being cancelled is not moved to the
-/// end.
+/// The table `work` holds the queue entries. Turns in the phase `in_review` are left out, because
+/// they have ended and are only waiting to be paid.
+///
+/// Turns in the phase `held` are waiting for an earlier turn, so they are sorted after any running
+/// turn. The exception is a held turn that is being cancelled, which keeps its position.
 const OPEN_TURNS: &str = "SELECT task FROM turns JOIN work w ON w.id = task
     WHERE conversation = ?1 AND w.phase <> 'in_review' ORDER BY w.phase = 'held' AND w.due_at IS NULL, depth, task";
 

@@ -18,12 +18,16 @@ use crate::SqlStore;
 use crate::sql::{Row, SqlFailure, transaction, values};
 use crate::tables::json_markers;
 
-/// The query for an agent's invitations. Each subquery has its own limit, so that many offers from
-/// strangers cannot hide a payment channel that is being closed. Channel statuses are tested with
-/// `<>`, which keeps the planner from using the index of all agents' channels by status.
+/// The query for the negotiations and payment channels that are waiting for an agent's response.
+/// Each subquery has its own limit, so that many offers from strangers cannot push a closing
+/// payment channel out of the result.
 ///
-/// The columns are whether the row is a payment channel, the row's id, and a negotiation's offers.
-/// The offers are NULL if the agent has certainly not made an offer.
+/// Channel statuses are tested with `<>` rather than `=`. With `=`, the planner might scan the
+/// index by status, which covers the channels of all agents.
+///
+/// The result has three columns: a flag that is true for a payment channel, the id, and a
+/// negotiation's offers. The offers are returned only if they might include an offer from this
+/// agent, and are NULL otherwise.
 static INVITATIONS_QUERY: LazyLock<String> = LazyLock::new(|| {
     // This is only a text search for the agent's id in the JSON list of offers. `read_invitation`
     // checks each match exactly.

@@ -23,9 +23,9 @@ use crate::tables::tasks::writes;
 const MATCHES_REVISION: &str = "deal = ?1 AND team = ?2 AND revision = ?3";
 const NO_TEAM: [u8; 16] = [0; 16];
 
-/// Returns the value of the column `team`, which is `NO_TEAM` for a negotiation. The column is part
-/// of the primary key, so that a negotiation cannot collide with a vote. The agent that opens a
-/// negotiation chooses its id, and could choose the id of a vote.
+/// Returns the value of the column `team`: the team's id for a vote, and `NO_TEAM` for a
+/// negotiation. An agent can choose any id for a new negotiation, including the id of an existing
+/// vote. This column is part of the primary key, so the two rows still cannot collide.
 fn team_key(deal: Deal) -> [u8; 16] {
     if let Deal::Vote(team, _) = deal {
         *team.as_bytes()
@@ -34,9 +34,9 @@ fn team_key(deal: Deal) -> [u8; 16] {
     }
 }
 
-/// If a task is about to wait for a negotiation or a vote, locks that task and checks that the
-/// agent is its worker. Call this first in a transaction. A concurrent transaction that ends the
-/// task then has to wait for the lock, and will see the new wait.
+/// Locks the task that is about to start waiting for a negotiation or a vote, if there is one, and
+/// checks that the calling agent is the task's worker. Call this first in a transaction. If another
+/// transaction is ending the task, the lock makes it run afterwards, so it sees the new wait.
 pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), SqlFailure> {
     let Some(wait) = &writes.wait else {
         return Ok(());

@@ -75,8 +75,9 @@ pub async fn erase_next_rows(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bo
         }
     }
 
-    // Report more work whenever any row was changed. Another node may be erasing the same rows, so
-    // a count below the limit does not prove that no rows are left.
+    // Return `true` (more rows may remain) whenever any row was changed, even if the count is below
+    // the limit. Another node may be erasing the same rows at the same time, so a low count does
+    // not prove that the erasure is complete.
     Ok(changed > 0)
 }
 

@@ -111,8 +111,9 @@ async fn find_tasks(
     condition: &str,
     values: &[Value<'_>],
 ) -> Result<Vec<SelectedTask>, SqlFailure> {
-    // The query checks that the conversation exists. In a damaged store a task may outlive its
-    // conversation, and the caller would then be told to delete that conversation forever.
+    // Return a task's conversation only if that conversation still exists. The caller has to delete
+    // the conversation before the task. In a damaged store the conversation may already be gone,
+    // and the caller would then retry forever.
     let query = format!(
         "SELECT id, ended_at IS NULL, (SELECT c.id FROM conversations c WHERE c.id = tasks.conversation AND tasks.parent IS NULL) AS turn_of
         FROM tasks WHERE {condition} LIMIT {TASKS_MAX}"
@@ -152,9 +153,10 @@ async fn find_selected_tasks(
             .await
         }
         TaskSelection::OfEndUser(client, name) => {
-            // Leave out child tasks whose root task has an end user, because a child inherits the
-            // end user's name from its root. Such a child belongs to another client's end user, who
-            // only happens to have the same name.
+            // A child task inherits the end user's name from its root task, which another client
+            // may have created. For example, this client's end user "alice" is not the same person
+            // as the other client's "alice". So leave out the child tasks whose root task has an
+            // end user.
             let condition = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
             find_tasks(sql, condition, &values![*client, name]).await
         }
@@ -211,9 +213,10 @@ pub async fn erase_next_tasks(
     Ok(Some(TaskErasureStep::Deleted(deleted)))
 }
 
-/// Saves some ended child tasks from erasure, by making the client of their root task their new
-/// client. This applies to children that one of `workers` created while working for another client,
-/// because they are part of that client's work. Returns how many children were transferred.
+/// Keeps the ended child tasks that belong to another client's work, instead of erasing them. For
+/// example, client A gives a task to agent B, and B creates a child task to help with it. When B is
+/// erased (B is in `workers`), A becomes the child's client. Returns how many children were
+/// transferred.
 async fn transfer_children(
     sql: &Sql<'_>,
     tasks: &[SelectedTask],

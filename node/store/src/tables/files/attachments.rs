@@ -146,8 +146,9 @@ pub async fn attach(
         .collect();
     sql.execute_for_each(insert, &rows).await?;
 
-    // The task may not exist yet. Schedule a check of the files for the time `stored_by` at the
-    // latest. That check removes the attachments if the task was never stored.
+    // Files are attached before their task is stored, and storing the task can fail. So schedule a
+    // check of these files no later than `stored_by`, the deadline for storing the task. If the
+    // task does not exist by then, the check removes the attachments.
     let mark = "UPDATE files SET is_attached = true, due_at = CASE WHEN due_at < ?2 THEN due_at ELSE ?2 END WHERE id = ANY(?1)";
     sql.execute(mark, &[ids, (*stored_by).into()])
         .await

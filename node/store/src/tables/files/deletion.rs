@@ -35,9 +35,10 @@ pub async fn detach_from_tasks(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<(), Sq
         return Ok(());
     }
 
-    // Schedule an immediate check of whether each file is still needed. If `is_attached` is set,
-    // also reset `kept_until`, so that the file can be deleted at once. If it is not set, the file
-    // has just been uploaded again for another task, and must be kept.
+    // Set `due_at` to the present, so that the cleanup job checks right away whether each file is
+    // still needed. Normally, also reset `kept_until`, which lets the job delete the file at once.
+    // The exception is a file with `is_attached` unset. Someone has just uploaded that file again
+    // for another task, so it must be kept.
     let mark_due = "UPDATE files SET due_at = ?2, kept_until = CASE WHEN is_attached THEN 0 ELSE kept_until END WHERE id = ANY(?1)";
     sql.execute(mark_due, &[Value::ids(files), DUE_IMMEDIATELY.into()])
         .await?;
@@ -96,8 +97,10 @@ pub async fn files_awaiting_deletion(
     limit: usize,
 ) -> Result<Vec<FileId>, SqlFailure> {
     // A discarded file's `due_at` is at most `RETRY_DELAY_MS` in the future. The query looks twice
-    // that far ahead, because another node's clock may be fast. `coalesce` only stops the planner
-    // from using the index by client, which would read all of a client's files.
+    // that far ahead, in case a node with a fast clock set the time.
+    //
+    // `coalesce(client, id)` is used instead of `client` to stop the planner from choosing the
+    // index by client, which would read all of a client's files.
     let query = format!(
         "SELECT id FROM files WHERE due_at IS NOT NULL AND due_at <= ?2 AND coalesce(client, id) = ANY(?1)
             AND (due_at = {DUE_IMMEDIATELY} OR state = 'discarded') ORDER BY due_at LIMIT ?3"

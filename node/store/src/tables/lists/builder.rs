@@ -34,8 +34,10 @@ struct RoleFilter {
     id_parameter: String,
     /// Whether the parameter is a user's id, and the column must hold one of that user's agents.
     is_through_agents: bool,
-    /// A condition that excludes the rows of the previous role, so that no row is counted twice.
-    /// The page query omits the condition, because it would have to skip over all those rows.
+    /// An SQL condition that excludes the rows that already match the previous role. For example,
+    /// if an agent is both the client and the provider of a task, the task must be counted only
+    /// once. Only the count query uses this condition. In the page query, skipping those rows could
+    /// be slow.
     exclude_previous_role: String,
 }
 
@@ -81,9 +83,9 @@ pub struct ListBuilder {
     range: String,
     /// A row must match one of these roles, if there are any.
     roles: Vec<RoleFilter>,
-    /// A second group of roles, for a list that is filtered twice, such as by a user and by an
-    /// agent. A row must match one of `roles` and also one of these. These roles compare their
-    /// column directly with an id, so `is_through_agents` is never set.
+    /// The roles of a second filter, for a list that is filtered both by a user and by an agent,
+    /// for example. A row must then match one of `roles` and also one of `second_roles`.
+    /// `is_through_agents` is never set on these roles.
     second_roles: Vec<RoleFilter>,
     statuses: Option<Vec<&'static str>>,
     intersected_ranges: Vec<IndexRange>,
@@ -177,9 +179,10 @@ impl ListBuilder {
             });
         }
 
-        // A list can have two groups of roles, but only the group in `self.roles` may match through
-        // a user's agents. Put the new group there if `self.roles` is empty, or if only the new
-        // group needs that ability.
+        // A list can be filtered by two groups of roles, `self.roles` and `self.second_roles`. Only
+        // `self.roles` supports matching through a user's agents (`is_through_agents`). The new
+        // group goes into `self.roles` if that is empty, or if the new group needs this support and
+        // the existing group does not.
         let is_direct = |group: &[RoleFilter]| !group.iter().any(|role| role.is_through_agents);
         if self.roles.is_empty() || (!is_direct(&roles) && is_direct(&self.roles)) {
             std::mem::swap(&mut self.roles, &mut roles);
@@ -304,10 +307,11 @@ impl ListBuilder {
         (condition + &self.range, order)
     }
 
-    /// Returns one subquery of the union, which selects its newest rows. Its columns are `id` and
-    /// the sort key, which is named `place`. If the list covers all of a user's agents, this
-    /// subquery covers only one agent. `cursor` is an exclusive upper bound on the sort key, and is
-    /// `None` for a count.
+    /// Returns the SQL for one branch of the list's `UNION`, which selects the branch's newest
+    /// rows. The result has the columns `id` and `place` (the sort key).
+    ///
+    /// `cursor` is an exclusive upper bound on the sort key, and is `None` when counting rows. For
+    /// a list of all of a user's agents, the returned query covers a single agent.
     fn branch_query(
         &self,
         branch: UnionBranch<'_>,
@@ -355,9 +359,9 @@ impl ListBuilder {
                 }
             }
 
-            // A count needs `ORDER BY` only to make the planner choose an index. Omit it when
-            // counting completed rows. Most rows are completed, so a scan in any order soon reaches
-            // the limit.
+            // Omit `ORDER BY` when counting completed rows. A count query uses `ORDER BY` only to
+            // make the planner choose an index. No index is needed here: most rows are completed,
+            // so a scan in any order soon reaches the count's limit.
             let matches_most_rows = branch.role.is_none()
                 && branch.status == Some("completed")
                 && self.range.is_empty();

@@ -406,9 +406,9 @@ pub async fn fetch(
         )
         .await?;
 
-    // An at-most-once message is no longer open once it is marked as delivered. The query therefore
-    // selects the open messages, and also the messages that this call has just marked. Later calls
-    // will not return those at-most-once messages again.
+    // Select the open messages, plus the messages that this call has just marked as delivered. The
+    // second group is needed for at-most-once messages, which stop being open as soon as they are
+    // marked. They are returned by this call only, and never by a later one.
     let query = format!(
         "SELECT {COLUMNS} FROM messages WHERE seq = ANY(?1) AND (open = true OR seq = ANY(?2)) ORDER BY seq"
     );
@@ -649,8 +649,8 @@ pub async fn expire(
     let handoffs: Vec<_> = handoffs
         .map(|mail| (mail.message.id, Some(NOT_ANSWERED_REASON)))
         .collect();
-    // The argument `false` is `include_started`: an offered task that has started continues when
-    // its message expires.
+    // Pass `false` for `include_started`. If the recipient has already started an offered task, the
+    // task continues even though the message with the offer has expired.
     decline_handoffs(sql, &handoffs, false, now).await?;
 
     sql.execute(

@@ -106,10 +106,10 @@ pub async fn apply(
     let mut result = BatchResult { deferred, ..result };
     locks::read_omitted_inputs(sql, &mut jobs).await?;
 
-    // Some ended tasks have server parts, which are output items that the server writes, such as
-    // questions and answers. These are about to be appended to the tasks' streams. The streams must
-    // first be detached from their journals (shared buffers for new chunks). Detach them all in one
-    // call, because each call may have to restart the transaction.
+    // The server itself writes some output items, such as questions and answers. These "server
+    // parts" are appended to a task's stream when the task ends. Before that, the stream's newest
+    // chunks must be moved out of the journal, a buffer that many streams share. Do this for all
+    // the streams in one call, because each call may have to restart the transaction.
     let ended_with_server_parts = jobs.iter().filter(|job| {
         job.state.waits.server_part_count > 0 && job.has_just_ended() && job.last_seq.is_none()
     });
@@ -355,9 +355,10 @@ async fn assign_scanned(
         mut rows,
     }: ScannedJobs<'_>,
 ) -> Result<(), SqlFailure> {
-    // Some jobs may be skipped because another transaction has locked the counter of a limit that
-    // applies to them. Normally, scan for those jobs again soon. In `Skip` mode, a lock is known to
-    // be held for a long time, so leave them to the next regular poll.
+    // Skip a job if another transaction has locked the counter of a limit that applies to the job.
+    // Such a lock is normally brief, so request another scan of the queue. With `LockPolicy::Skip`,
+    // however, some transaction is known to be holding locks for a long time. The skipped jobs then
+    // wait for the next regular poll.
     if let Some(position) = assigner.skip_rows_with_locked_counters(&mut rows)
         && loader.locks == LockPolicy::Wait
     {

@@ -156,8 +156,8 @@ impl NeededSharedRows {
         now: Timestamp,
         task: TaskId,
     ) {
-        // Leave out the limits that fail a task instead of delaying it. Their counters are not
-        // locked when a worker claims a task.
+        // Only the limits that delay a task need their counter locked when a worker claims the
+        // task. Leave out the other limits, which fail the task instead.
         let limits = rules.limits_for(limited_task, now).into_iter().flatten();
         let locked = limits.filter(|limit| !limit.bound.fails_tasks());
         self.add(
@@ -191,9 +191,9 @@ impl NeededSharedRows {
     }
 }
 
-/// Returns the open tasks that a change to one of `tasks` may affect: all descendants, and the open
-/// turns of the same conversation. Each result is paired with the id of the task in `tasks` that it
-/// is related to.
+/// Returns the open tasks that a change to one of `tasks` may affect. These are the task's
+/// descendants, and the other turns (tasks that answer a message) in its conversation. Each result
+/// is a pair of the affected task and the id of the task in `tasks` that affects it.
 async fn relatives(sql: &Sql<'_>, tasks: &[&Task]) -> Result<Vec<(Task, TaskId)>, SqlFailure> {
     let conversations = tasks
         .iter()

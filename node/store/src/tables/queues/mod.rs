@@ -261,9 +261,10 @@ impl WorkStore for SqlStore {
             .filter_map(|(lane, position)| Some((*lane, (*position)?)))
             .collect();
 
-        // Also report an agent's empty queue (lane) if the agent has direct tasks. Those tasks are
-        // addressed to the agent and are in no queue, but its workers can still claim them. An
-        // agent's lane has the same id as the agent.
+        // A lane is a queue, and each agent has its own lane with the same id as the agent. An
+        // agent can also have direct tasks, which are addressed to the agent and are in no lane.
+        // The agent's workers can claim those tasks, so report the agent's lane as having work even
+        // if the lane itself is empty.
         if includes_provider_lanes && found.len() < positions.len() {
             let empty_lanes: Vec<_> = positions
                 .iter()

@@ -39,10 +39,13 @@ pub async fn saved_positions(
     .await
 }
 
-/// Returns the position from which a reconnecting subscription resumes. A client may have saved
-/// several positions, one for each connection, and the server cannot tell which connection is back.
-/// This therefore returns the lowest position, so that no message is missed. It deletes the
-/// highest, so the lowest stays for the remaining connections.
+/// Returns the position from which a reconnecting subscription resumes, and uses up one saved
+/// position.
+///
+/// A client with several connections has saved one position for each, and the server cannot tell
+/// which connection has come back. To be safe, every connection resumes from the lowest position.
+/// The highest position is the one that gets deleted, so that the lowest is still there for the
+/// other connections.
 pub async fn take(
     sql: &Sql<'_>,
     key: SubscriptionKey,

@@ -227,9 +227,10 @@ pub async fn serve_wait_lanes(
     Ok(())
 }
 
-/// Returns the position after which a group's next wait lane (a queue of blocked jobs) is placed. A
-/// group is, for example, one customer. The lane goes after the group's other lanes, and never
-/// before the first lane that waits for this counter.
+/// Returns the position after which to place a group's next wait lane. A wait lane is a queue of
+/// jobs that a limit has blocked, and a group is, for example, one customer. The result is the
+/// position of the group's last lane. It is raised to the position of the limit's first lane if
+/// necessary, so that a new group cannot jump ahead of all the others.
 async fn base_position(
     sql: &Sql<'_>,
     (counter_id, group): (LimitCounterId, Option<[u8; 16]>),

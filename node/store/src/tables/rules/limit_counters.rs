@@ -38,8 +38,9 @@ use crate::tables::tasks::rules_version::{VERSION, check_version};
 
 /// The first version of Muster's schema on PostgreSQL that has the table `allowance_versions`.
 const VERSIONS_TABLE_FORMAT: usize = 50;
-/// Nodes of older releases take this lock exclusively, instead of locking single counters. Its key
-/// is `rules` in ASCII.
+/// Takes the advisory lock with the key `rules` (in ASCII) in shared mode. Nodes of older releases
+/// do not lock individual counters. They take this one lock exclusively instead, so holding it
+/// keeps those nodes away from the counters.
 const OLDER_NODES_LOCK: &str = "pg_advisory_xact_lock_shared(491261224307)";
 const ROWS: LockableRows = LockableRows {
     table: "allowances",

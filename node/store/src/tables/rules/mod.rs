@@ -233,10 +233,10 @@ async fn save_rule_change(
     ))
     .await?;
 
-    // All of the owner's blocked tasks must be checked against the new rules. They are in wait
-    // lanes (queues), and a lane is checked when its limit counter is due. So attach all the
-    // owner's lanes to a special counter that is due now. That counter has the same id as the
-    // owner.
+    // The rules have changed, so all of the owner's blocked tasks must be checked again. Blocked
+    // tasks wait in queues called wait lanes. Each lane points to a limit counter, and is checked
+    // when that counter becomes due. So point all of the owner's lanes to one special counter, and
+    // make that counter due now. The special counter's id is the owner's id.
     let attach_lanes = "UPDATE wait_lanes SET allowance = ?1 WHERE owner = ?1";
     if sql.execute(attach_lanes, &values![owner]).await? > 0 {
         let state = Json::from_value(&LimitCounterState::default());

@@ -242,9 +242,10 @@ pub async fn count_owner_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResu
     }
 
     if owner.is_some() {
-        // A realtime channel's `bytes` and a message's `bytes_end` are running totals, so the
-        // oldest message is enough to calculate the size of the history. `said` is the published
-        // message.
+        // Calculate the size of each realtime channel's history from its oldest message alone.
+        // `c.bytes` is the total that was ever published to the channel, and `bytes_end` is that
+        // total just after the oldest message. The difference is the size of all newer messages.
+        // `said` is the oldest message's own content.
         let history = format!(
             "SELECT coalesce(sum((SELECT c.bytes - bytes_end + octet_length(said) + (c.last_seq - seq + 1) * {ROW_BYTES}
                 FROM app_messages WHERE channel = c.id ORDER BY seq LIMIT 1)), 0) FROM app_channels c WHERE app = apps.id"

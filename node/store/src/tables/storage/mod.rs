@@ -24,9 +24,11 @@ use crate::sql::{Dialect, Row, Sql, SqlFailure, transaction, values};
 /// The key under which data without an owner is counted.
 pub const OWNERLESS: UserId = UserId::from_bytes([0; 16]);
 
-/// The SQL expression for the user who is charged for the instances of the class `c`. A class
-/// defines a hosted agent, which is a long-lived object such as a chat room. The value is NULL for
-/// a class that needs no credential, because anybody can create its instances.
+/// The SQL expression for the user whose storage quota is charged for the instances of the class
+/// `c`. A class defines a hosted agent, which is a long-lived object such as a chat room.
+///
+/// If the class can be used without a credential, anybody can create instances of it. No user is
+/// charged then, and the value is NULL.
 const CLASS_OWNER: &str = "CASE WHEN c.needs_credential OR c.access_min > 0
     THEN coalesce((SELECT id FROM users WHERE id = c.owner), (SELECT a.owner FROM agents a WHERE a.id = c.owner)) END";
 
@@ -138,9 +140,9 @@ impl StorageStore for SqlStore {
     }
 
     async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<StorageUsage> {
-        // Set `due_at` to 1 ms after `earliest_at`. Any change to the owner's data sets `due_at`
-        // equal to `earliest_at`, so `save_recount` can tell whether the data changed during the
-        // recount.
+        // Set `due_at` to 1 ms after `earliest_at`, as a marker. Any change to the owner's data
+        // makes the two columns equal again. `save_recount` later compares them to find out whether
+        // the data changed during the recount.
         const BEGIN: &str = "UPDATE storage_usage SET earliest_at = ?2, due_at = ?2::bigint + 1 WHERE owner = ?1 RETURNING bytes, counted_at";
         let read = |row: &mut Row<'_>| {
             Ok(StorageUsage {

@@ -78,10 +78,10 @@ pub async fn claim(
                 Box::pin(journals::detach(sql, vec![id])).await?;
             }
 
-            // Wait for any concurrent transaction that is ending the task, so that the result shows
-            // that the task has ended. The stream's `closed` flag is not enough for that. If the
-            // stream's row was inserted just now, the other transaction cannot see the row, and
-            // does not close it.
+            // Lock the task's row, which waits for any transaction that is ending the task right
+            // now. The result then shows that the task has ended. Checking the stream's `closed`
+            // flag would not be enough: if the stream's row was only just inserted above, the other
+            // transaction cannot see that row and will not set the flag.
             sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id])
                 .await?;
         }

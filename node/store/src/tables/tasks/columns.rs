@@ -284,9 +284,11 @@ pub static UPDATE: LazyLock<String> = LazyLock::new(|| {
     )
 });
 
-/// Returns the parameters of [`UPDATE`]. The second parameter says whether the task has ended
-/// without any output in its stream. In that case, the statement rechecks the flag `has_chunks`,
-/// which then stays set only if the task's channel (its binary input and output) has chunks.
+/// Returns the parameters of [`UPDATE`].
+///
+/// The second parameter is true if the task has ended with an empty output stream. It tells the
+/// statement to recompute the column `has_chunks`. The result is not always false, because a task
+/// can also have chunks in its channel, which carries binary input and output.
 pub fn update_values(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
     let mut row = Vec::from(values![task.id, task.status.is_final() && is_stream_empty]);
     row.extend(column_values(task).changing());

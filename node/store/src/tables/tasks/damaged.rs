@@ -107,8 +107,8 @@ pub fn cancel_if_damaged(mut job: Job) -> Job {
         job.state.status(),
         job.task().and_then(|task| task.ended_at),
     ) {
-        // A completed task keeps its queue entry only while it waits for its price to be paid. The
-        // lost state must therefore have been `InReview`.
+        // The task's queue state was corrupt, but it can be reconstructed. A completed task stays
+        // in the queue only while it waits to be paid, and that phase is `InReview`.
         (TaskStatus::Completed, Some(ended_at)) if has_lost_state => {
             job.state.phase = JobPhase::InReview(ended_at.plus_ms(review_ms));
         }

@@ -35,9 +35,11 @@ const PREVIEW_BYTES: usize = 200;
 /// An SQL condition: a step of the task `?1` has received the event `e`.
 const IS_RECEIVED: &str = "EXISTS (SELECT 1 FROM steps s WHERE s.task = ?1 AND s.event = e.number)";
 
-/// An SQL condition: the event `e` is visible to the task `?1`. An event can be hidden from a retry
-/// of the task and all later retries, and `withheld_from` then names that retry. The event stays
-/// visible to earlier tasks. Those have lower ids, because task ids are ordered by time.
+/// An SQL condition: the event `e` is visible to the task `?1`.
+///
+/// If `withheld_from` is set, it is the id of a retry. The event is hidden from that retry and from
+/// all later retries, but earlier tasks still see it. Task ids increase over time, so comparing the
+/// ids tells which task is earlier.
 const IS_VISIBLE: &str =
     "body IS NOT NULL AND (withheld_from IS NULL OR e.task <> ?1 AND withheld_from > ?1)";
 
@@ -59,9 +61,10 @@ fn read_event(row: &mut Row<'_>) -> Result<StoredEvent, SqlFailure> {
     })
 }
 
-/// Returns where this task's events are stored, because they move to the retry when a task is
-/// retried. The result is the task that now has the events, and the number of the last event that
-/// belongs to the original task. An open task has not been retried, so it still has all its events.
+/// Finds where this task's events are stored. When a task is retried, its events move to the retry.
+/// This returns the id of the task that now holds the events, and the number of the last event that
+/// arrived before the retry. An open task cannot have been retried, so it still holds its own
+/// events.
 async fn event_location(
     sql: &Sql<'_>,
     task: TaskId,

@@ -58,8 +58,9 @@ pub struct QueueWriteContext<'a> {
 #[derive(Clone, Copy)]
 pub struct CachedAssumptions {
     pub rules_version: i64,
-    /// Whether any webhook exists, according to the cache. Only `false` has to be verified, because
-    /// it would cause webhook events to be lost if it were wrong.
+    /// Whether any webhook exists, according to the cache. The transaction verifies only the value
+    /// `false`. A wrong `false` would lose webhook events, while a wrong `true` only costs a
+    /// lookup.
     pub has_webhooks: bool,
 }
 
@@ -135,9 +136,10 @@ async fn write_common_rows(
         has_webhooks,
     }) = queue.assumptions
     else {
-        // If a task has ended, read the version of the rules. The value is not needed, but reading
-        // it takes a lock that waits for any concurrent rule change. Without the lock, that change
-        // might count the ended task as still open.
+        // If a task has ended, read the version of the rules (the owners' limits on tasks) just for
+        // the lock that the read takes. The lock makes this transaction and a concurrent rule
+        // change run one after the other. The rule change counts open tasks, and might otherwise
+        // still count the ended task.
         let version = if jobs.iter().any(Job::has_just_ended) {
             rules_version::VERSION
         } else {

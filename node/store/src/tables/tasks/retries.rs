@@ -71,10 +71,12 @@ pub async fn event_location(sql: &Sql<'_>, task: TaskId) -> Result<(TaskId, u32)
     }
 }
 
-/// Locks the latest retry of `old`, or `old` itself if it has none. If another retry is added in
-/// the meantime, this locks that one too. The lock ensures that an external event which arrives
-/// concurrently is not lost. The event is either stored before the events move to the new retry, or
-/// is sent to the new retry directly.
+/// Locks the latest retry of `old`, or `old` itself if it has no retry. If yet another retry is
+/// added while this waits, that retry is locked too.
+///
+/// The caller is about to move the locked task's external events to the retry `new`. The lock keeps
+/// an event that arrives at the same time from being lost. Such an event is either stored before
+/// the move, or sent directly to `new`.
 async fn lock_chain(sql: &Sql<'_>, old: TaskId, new: TaskId) -> Result<RetryTransfer, SqlFailure> {
     let mut locked = old;
     loop {
@@ -185,10 +187,10 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
         )
         .await?;
     } else if !is_fork && !is_erased {
-        // No later retry exists, so move the deleted retry's events and callbacks back to the
-        // previous task. Keep the row in `retry_links`, to remember that the previous task was
-        // already retried. Retrying it again could repeat steps that the deleted retry ran, so that
-        // request must explicitly name its starting step (`from`).
+        // The deleted retry was the last one, so move its events and callbacks back to the previous
+        // task. Keep the row in `retry_links`, which records that the previous task has been
+        // retried once. A second retry could repeat steps that the deleted retry ran. The row
+        // forces the caller of such a retry to name the starting step (`from`) explicitly.
         let restore = "UPDATE task_events SET task = ?1, withheld_from = nullif(withheld_from, ?2)
             WHERE task = ?2 AND number <= (SELECT last_event FROM retry_links WHERE retry = ?2)";
         sql.execute(restore, &params).await?;

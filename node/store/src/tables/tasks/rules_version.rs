@@ -5,9 +5,11 @@ use muster_actors::ports::store::StoreError;
 
 use crate::sql::SqlFailure;
 
-/// An SQL expression for the version of all rules. Its `FOR SHARE` locks no row, but takes a table
-/// lock that makes a change of the rules wait until this transaction ends. The change therefore
-/// sees every claim that was made under the old rules.
+/// An SQL expression for the version number of all rules (the owners' limits on tasks).
+///
+/// The `FOR SHARE` subquery matches no row, and exists only to take a lock on the table. With that
+/// lock held, a change of the rules has to wait until this transaction ends. The change then sees
+/// all tasks that workers have claimed under the old rules.
 pub const VERSION: &str = "coalesce((SELECT max(version) FROM rule_sets), (SELECT version FROM rule_sets WHERE false FOR SHARE), 0)";
 
 /// Fails with `Conflict` if the cached rules are not the stored ones.

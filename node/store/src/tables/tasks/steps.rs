@@ -205,8 +205,9 @@ async fn log_lines(
         .await
 }
 
-/// Lists the unclaimed tasks that some worker has already run. A task is included if it belongs to
-/// `owner`, or if `agent` has run it or is named as one of its allowed agents.
+/// Lists the tasks that a worker has run before, but that no worker has claimed at the moment. The
+/// list is limited to three kinds of task: tasks that belong to `owner`, tasks that `agent` has
+/// run, and tasks that name `agent` as an allowed worker.
 async fn list_parked(
     sql: &Sql<'_>,
     agent: AgentId,

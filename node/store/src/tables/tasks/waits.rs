@@ -85,8 +85,10 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Sq
     let insert = "INSERT INTO server_parts (task, number, attempt, part, answered_at) VALUES (?1, ?2, ?3, ?4, ?5)";
     sql.defer_each(insert, &part_rows).await?;
 
-    // When a task ends, move its remaining server parts into its stream. If it did not complete,
-    // first save its answers in its step records, so that a retry can use them.
+    // Server parts are output items that the server writes, such as questions and answers. When a
+    // task ends, move its remaining server parts into its stream. If the task failed or was
+    // cancelled, first copy the answers into its step records, so that a retry does not have to ask
+    // again.
     if job.state.waits.server_part_count > 0 && job.has_just_ended() {
         if job.state.waits.times_asked > 0 && job.state.status() != TaskStatus::Completed {
             Box::pin(steps::outcomes::save_unseen_answers(sql, job)).await?;
@@ -250,10 +252,11 @@ async fn children_among(
 /// Returns the children that are queued, or that have a queued descendant. The search does not go
 /// below a running task, because that task's worker makes the same check for its own children.
 async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren, SqlFailure> {
-    // The phase `queued` means that a task waits for a worker, and `parked` that its handler is
-    // waiting. A `limited` task is blocked by a rule (a limit that its owner has set). Such a task
-    // is reported only if the parent also counts against a rule's limit, which the table
-    // `rule_claims` records.
+    // The query looks at each descendant's queue phase. `queued` means that the task waits for a
+    // worker. `parked` means that the task's handler is waiting, so the search continues with that
+    // task's children. `limited` means that one of the owner's limits blocks the task. A `limited`
+    // task is reported only if `parent` also counts against a limit, which shows as a row in
+    // `rule_claims`.
     let query = "WITH RECURSIVE tree (child, id, phase) AS (
             SELECT id, id, (SELECT phase FROM work WHERE work.id = tasks.id) FROM tasks WHERE parent = ?1 AND ended_at IS NULL
             UNION ALL SELECT tree.child, c.id, (SELECT phase FROM work WHERE work.id = c.id)

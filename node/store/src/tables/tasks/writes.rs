@@ -97,9 +97,10 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &FinishTask) -> Result<Task, Sql
     let head = stream_output::lock(sql, finish.task).await?;
     let task = locks::lock_direct_task(sql, finish.task).await?;
 
-    // Fail if the task has children, questions (counted by `server_part_count`) or cleanups (work
-    // to run after it ends). This function cannot end children and questions, or start cleanups.
-    // Such a task has been queued in the meantime, so a queue transaction must end it.
+    // This function ends only simple tasks that bypass the queue. It cannot end a task's children
+    // or questions (counted by `server_part_count`), or start its cleanups (work to run after the
+    // task ends). If the task has any of these, it has been moved into the queue in the meantime.
+    // Fail, so that a queue transaction ends the task instead.
     let needs_batch = task.queue.as_ref().is_some_and(|record| {
         record.links.has_children || record.has_cleanups || record.waits.server_part_count > 0
     });

@@ -127,9 +127,10 @@ async fn sum_page(
 
     let mut conditions = selection::conditions("t", &selection, &mut bind);
 
-    // In a query for one owner, ignore the tags of tasks that another owner submitted. Those tags
-    // were chosen by the buyer. A tag such as `customer` would otherwise mix the buyer's customers
-    // into the seller's totals. A query for all owners always uses the tags.
+    // When the query is for one owner, ignore the tags of tasks that this owner's agents ran for
+    // somebody else. The other party chose those tags. For example, their `customer` tag names
+    // their customers, which must not appear in this owner's totals. A query for all owners always
+    // uses the tags.
     let tags_apply = if scope.has_one_owner() {
         "u.owner = coalesce(t.client_owner, t.client)"
     } else {

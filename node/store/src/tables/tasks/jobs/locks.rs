@@ -322,8 +322,9 @@ async fn try_lock_tasks(
 pub fn claimable_direct_sql(sql: &Sql<'_>, provider: &str) -> String {
     let provider = match sql.dialect() {
         Dialect::Sqlite => provider.to_owned(),
-        // Use `ANY` instead of a plain `=`, with which the planner would ignore the
-        // `ORDER BY provider`. That ordering makes PostgreSQL choose the index by provider.
+        // Write `provider = ANY(...)` instead of `provider = ...`, so that PostgreSQL uses the
+        // index by provider. The query selects that index through `ORDER BY provider`. With a plain
+        // `=`, the planner knows that all rows have the same provider, and ignores the ordering.
         Dialect::Postgres => format!("ANY(ARRAY[{provider}])"),
     };
     format!(

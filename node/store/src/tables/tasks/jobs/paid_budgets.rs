@@ -67,9 +67,10 @@ async fn add_and_check(
         if id != task.id {
             ancestors.push(id);
         } else if family != task.id {
-            // Check the task's price against its own budget only if the task is a retry. An
-            // original task was already checked when it was submitted. Rejecting it here would fail
-            // a transaction that other tasks share.
+            // This task is a retry, so also check its price against its own budget. An original
+            // task needs no such check here, because it was checked when it was submitted. A
+            // rejection at this point is costly, because it fails a transaction that other tasks
+            // share.
             payers.push(task.without_input());
         }
     }

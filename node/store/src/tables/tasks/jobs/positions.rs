@@ -104,8 +104,9 @@ async fn assign_in_group(
         .map(|job| (job.id, positions.front(now)))
         .collect();
 
-    // Assign positions in order of priority, most urgent first. An urgent job can move a less
-    // urgent job back only by updating that job's row, and the jobs in this list have no rows yet.
+    // Give the most urgent jobs their positions first. Normally, an urgent job gets ahead of less
+    // urgent jobs by updating their rows. The jobs in this list have no rows yet, so they must be
+    // placed in the right order from the start.
     for priority in [Priority::Urgent, Priority::Normal, Priority::Idle] {
         let mut last = None;
         for job in other_jobs.iter().filter(|job| job.priority() == priority) {

@@ -113,9 +113,10 @@ pub fn write<'a>(
                 deletions.push(Vec::from(values![job.id]))
             }
             (QueuePlacement::Stored(entry), _) => {
-                // Do not postpone a stored due time that is still in the future. The job is then
-                // merely checked too early. In return, renewing a claim does not have to update the
-                // index on `due_at`.
+                // If the job's new due time is later than the stored one, and the stored one is
+                // still in the future, keep the stored time. The only cost is that the job is
+                // checked too early. The benefit is that renewing a claim does not have to update
+                // the index on `due_at`.
                 let future_due_at = entry.due_at.filter(|at| *at > now);
                 let due_at = job
                     .state

@@ -73,8 +73,9 @@ impl RetryTransfer {
     }
 
     async fn withhold_events(&self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
-        // The new retry continues from `retried_task`, not from that task's later retries. Events
-        // that were withheld only from those later retries therefore become available again.
+        // The new retry continues from `retried_task`, and ignores any other retries that this task
+        // has had. If an event was hidden (withheld) starting from one of those other retries, make
+        // it visible again.
         let release = "UPDATE task_events SET withheld_from = NULL WHERE task = ?1 AND withheld_from = ANY(?2)";
         sql.execute(
             release,

@@ -30,9 +30,9 @@ pub async fn load_step_data(
             continue;
         };
 
-        // A task may have run even if its attempt count is 0. If a task is addressed to one agent,
-        // that agent can work on it without claiming it. A request to wait shows that this has
-        // happened.
+        // Check whether the task has run. Usually its attempt count shows that. But an agent can
+        // work on a task that is addressed to it without claiming the task, which leaves the count
+        // at 0. In that case, the agent's request to wait proves that the task has run.
         let has_run = job.state.attempt > 0
             || matches!(event, JobEvent::WorkerCall(_, _, WorkerAction::Wait(_)));
         if !job.state.status().is_final() && has_run && job.state.may_end_attempt(event, batch.now)
@@ -59,9 +59,9 @@ pub async fn load_step_data(
         .await?;
     let mut counts: HashMap<TaskId, (u32, u32)> = counts.into_iter().collect();
 
-    // Also count the records that arrive in this batch, because they are not stored yet. They may
-    // even be the task's first records. A worker sends them along with its request to wait, and
-    // they count only if they come from the task's current attempt.
+    // The query counted only the stored step records. A worker can also send new records along with
+    // its request to wait, and those are in this batch but not stored yet. Add them to the counts,
+    // provided that they come from the task's current attempt.
     for (id, event) in batch
         .events
         .iter()

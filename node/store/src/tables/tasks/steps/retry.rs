@@ -42,9 +42,9 @@ pub async fn copy(
         return Err(StoreError::NotFound.into());
     }
 
-    // A reset step remembers its child task in `former_child`, so that it can continue that child
-    // when it runs again. A worker can write any task id into a record, so the id is ignored if it
-    // belongs to the child of an unrelated task.
+    // Reset the steps that must run again. If a step had started a child task, save the child's id
+    // in `former_child`, so that the step can continue the same child. The id was written by a
+    // worker and cannot be trusted, so it is not saved if it names another task's child.
     let reopen = "UPDATE steps SET status = 'pending', tries = 0, ended_at = NULL, end_order = NULL, output = NULL, result = NULL,
             former_child = CASE WHEN child IS NULL OR child = former_child THEN former_child
                 WHEN NOT EXISTS (SELECT 1 FROM tasks c WHERE c.id = steps.child AND coalesce(c.parent, c.id) <> ?2) THEN child
