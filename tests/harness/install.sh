@@ -188,10 +188,14 @@ install_npm() {
   done
 }
 
-# The compiler leaves the output of removed sources in place, where a test could still import it.
+# The compiler leaves the output of removed sources in place, where a test could still import it, so each build starts
+# in an empty folder. The earlier build stays in place until then, because tests in another terminal may be using it.
 build_typescript_library() {
-  rm -rf sdk/typescript/dist
-  npm --prefix sdk/typescript run --silent build
+  local dist=sdk/typescript/dist
+  rm -rf "$dist.new"
+  npm --prefix sdk/typescript run --silent build -- --outDir dist.new || return
+  rm -rf "$dist"
+  mv "$dist.new" "$dist"
 }
 
 # The doors' clients and Cloudflare's packages need it. All else is tested on the oldest Node that the library supports.
