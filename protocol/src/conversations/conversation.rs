@@ -32,8 +32,9 @@ const NAME_CHARS_MAX: usize = 128;
 /// How many instructions from tasks and schedules may be waiting in one conversation. The limit is
 /// needed because the conversation's row lists all open turns, and is rewritten for each new turn.
 const OPEN_INSTRUCTIONS_MAX: usize = 1_000;
-/// Restoring the store from a backup raises every conversation's version to a multiple of this
-/// number. That shows whether a client got its version before or after the restore.
+/// Restoring the store from a backup raises every conversation's version to a higher multiple of
+/// this number. Dividing a client's version by this number therefore shows whether the client got
+/// that version before the restore.
 const VERSIONS_PER_RESTORE: u64 = 1 << 24;
 
 /// The owner of conversations, which is either a client agent or one of that agent's end users.
@@ -119,15 +120,16 @@ pub struct Conversation {
     /// The turns that have not ended, oldest first. Only the first may run.
     pub open_turns: Vec<TaskId>,
     pub version: u64,
-    /// The version at which this conversation started. If a client has a version of at most
-    /// `base_version`, its copy may be of an earlier, deleted conversation with the same name.
+    /// The version at which this conversation started. A deleted conversation's name can be used
+    /// again. A client whose version is `base_version` or lower may still have a copy of the
+    /// deleted conversation.
     pub base_version: u64,
     /// The version after the last `PATCH` request.
     pub patched_version: u64,
     /// Whether the conversation is being deleted. It is then hidden from clients while its turns
     /// are erased.
     pub is_deleted: bool,
-    /// The worker that last claimed one of its turns.
+    /// The worker that most recently claimed one of the conversation's turns.
     pub last_worker: Option<Box<LastWorker>>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
@@ -165,8 +167,9 @@ pub fn hash_turn_key(conversation: ConversationId, key: &str) -> [u8; 16] {
 }
 
 /// The turns that came after a failed turn that is being retried. A retry normally starts a new
-/// branch of the conversation, which leaves out these turns. If one of them is an instruction, such
-/// as a reminder, they all move behind the retry instead. They then stay in the history.
+/// branch of the conversation, so these turns would disappear from the history. That must not
+/// happen to an instruction from the backend, such as a reminder. If these turns include one, they
+/// are all moved so that they follow the retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowingTurns {
     pub first: TaskId,
@@ -425,9 +428,10 @@ impl Conversation {
                 Ok(vec![(*running_turn, Signal::CancelIfAsking(error))])
             }
             TurnBusyPolicy::Queue | TurnBusyPolicy::Interrupt => {
-                // The new turn starts a branch, which cancels the open turns of the old branch. The
-                // open turns up to `previous` belong to both branches, so they are cancelled only
-                // if the new turn interrupts.
+                // The new turn starts a new branch after the turn `previous`. Open turns after
+                // `previous` belong only to the old branch, and are cancelled. `previous` and the
+                // turns before it belong to the new branch too. They are cancelled only if the
+                // policy is `Interrupt`.
                 let is_previous = |open_turn: &TaskId| {
                     previous.is_some_and(|previous| previous.task == *open_turn)
                 };

@@ -60,10 +60,12 @@ pub struct EndUserSettings {
     /// The rate limit for turns and steering messages, per user and node. Defaults to 20.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub turns_per_minute: Option<u32>,
-    /// The storage limit for one user's turns and answers. Defaults to 1 GiB or an eighth of the owner's quota.
+    /// The storage limit for one user's turns and answers. Defaults to 1 GiB or an eighth of the
+    /// owner's quota, whichever is lower.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stored_bytes_max: Option<u64>,
-    /// The maximum number of open turns per user. Defaults to 1,000 or an eighth of `queue.open_per_owner_max`.
+    /// The maximum number of open turns per user. Defaults to 1,000 or an eighth of
+    /// `queue.open_per_owner_max`, whichever is lower.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub open_turns_max: Option<u64>,
     /// The maximum number of concurrent requests and event streams, per user and node. Defaults to 500.
@@ -78,7 +80,8 @@ pub struct EndUserSettings {
 pub struct IdentityProvider {
     /// The URL of the provider's JWK Set.
     pub url: String,
-    /// The `iss` of its tokens. Commas separate alternatives.
+    /// The `iss` claim that the provider's tokens must have. To allow several values, separate them
+    /// with commas.
     pub issuer: String,
     /// The required `aud` claim. If a token has no `aud`, Muster checks `azp`, or else `client_id`. Separate alternatives
     /// with commas.
@@ -457,8 +460,9 @@ pub fn without_backend_fields(mut task: Task) -> Task {
 
     let input = if task.has_chat_input() {
         let mut input = TurnInput::from_task(&task);
-        // Hide the message if it is an instruction. Also hide it if it is a copy of the context's
-        // last message, which may be a system message.
+        // Hide the message if it is an instruction for the worker. Also hide it if it is only a
+        // copy of the last imported message, because that may be a system message which the end
+        // user must not see.
         if input.repeats_context() || task.is_instruction() {
             input.text = String::new();
             input.message = None;
@@ -488,9 +492,10 @@ pub fn without_backend_fields(mut task: Task) -> Task {
     }
 }
 
-/// Copies the backend's system messages and options from a replaced turn to the end user's new
-/// turn. The user's page cannot send those fields again, because it never received them. Returns
-/// whether the backend's options were copied.
+/// Called when an end user edits or regenerates a turn. Copies the system messages and options that
+/// the application's backend set on the `replaced` turn into the new turn's input. The user's page
+/// never received those fields, so it cannot send them itself. Returns whether the backend's
+/// options were copied.
 pub fn inherit_backend_fields(input: &mut TurnInput, replaced: &Task, is_forwarded: bool) -> bool {
     let earlier = TurnInput::from_task(replaced);
     inherit_system_messages(input, &earlier);

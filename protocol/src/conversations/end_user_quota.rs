@@ -17,8 +17,8 @@ const COUNT_TTL_MS: u64 = 600_000;
 /// The assumed size of a turn's answer. The estimate uses this size until the real usage is next
 /// counted in the store.
 const ANSWER_BYTES: u64 = 64 * 1024;
-/// A node waits for a while after a slow count in the store, before it counts again. A count that
-/// takes at most this long is not considered slow.
+/// Counting a user's usage in the store can be slow. If a count takes longer than this, the node
+/// waits for a while before it counts again.
 const QUICK_COUNT_MS: u64 = 50;
 
 /// An end user's current usage, or an amount that is about to be added.
@@ -81,8 +81,9 @@ impl EndUserUsageEstimate {
         // Each turn that was added since the last count will get an answer, so add the assumed size
         // of those answers.
         let bytes = addition.bytes + self.open_turns.added() * ANSWER_BYTES;
-        // `is_near` is true once the additions since the last count would use more than a quarter
-        // of the capacity that was left at that count.
+        // Check whether the user may be close to a limit. The last count showed how much room was
+        // left. `is_near` is true if the additions since then would fill more than a quarter of
+        // that room.
         let is_near = self.bytes.is_near(bytes, quota.bytes.value)
             || self
                 .open_turns

@@ -70,7 +70,8 @@ macro_rules! turn_request {
             #[schema(value_type = Option<TaskId>)]
             pub previous_task_id: Option<Option<TaskId>>,
             pub if_busy: Option<TurnBusyPolicy>,
-            /// The capability that should answer. If neither this nor a provider is set, the previous turn's values apply.
+            /// The capability that should answer. If the request sets neither `capability` nor
+            /// `provider_agent_id`, both are taken from the previous turn.
             pub capability: Option<String>,
             /// The agent that should answer.
             pub provider_agent_id: Option<AgentId>,
@@ -128,12 +129,12 @@ turn_request! {
     user_budget_max: MeterAmounts,
     max_price: Amount,
     price: Amount,
-    /// Always rejected, because an agreement pays for only one task, and a turn can lead to
-    /// follow-up turns.
+    /// This field is always rejected. An agreement pays for only one task, but a turn can cause
+    /// further turns, each of which is a separate task.
     #[schema(ignore)]
     agreement_id: AgreementId,
-    /// Always rejected, because the maximum covers only one task, and a turn can lead to follow-up
-    /// turns.
+    /// This field is always rejected. The `up_to` amount covers only one task, but a turn can cause
+    /// further turns, each of which is a separate task.
     #[schema(ignore)]
     up_to: Amount,
     #[schema(value_type = Option<String>)]

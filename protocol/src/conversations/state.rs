@@ -58,7 +58,7 @@ pub struct SaveStateRequest {
     /// A name that distinguishes several states of one turn. Empty by default.
     #[serde(default)]
     pub name: String,
-    /// The attempt that came with the claim.
+    /// The attempt number that the worker received when it claimed the task.
     pub attempt: Option<u32>,
 }
 
@@ -110,8 +110,9 @@ pub fn encode_state(chain: &[StoredState], task: TaskId, state: &[u8]) -> Stored
     })
 }
 
-/// Encodes a state as a difference from a base. Returns `None` if that saves nothing, or if
-/// rebuilding the state would read more than twice its size.
+/// Encodes a state as a difference from an earlier state. Returns `None` if the state should be
+/// stored in full instead. That is the case if the difference is no smaller than the state. It is
+/// also the case if rebuilding the state would read more than twice the state's size.
 fn encode_as_delta(chain: &[StoredState], task: TaskId, state: &[u8]) -> Option<StoredState> {
     let number = chain.last()?.number + 1;
     let stride = BASE_STRIDES

@@ -96,7 +96,8 @@ pub struct TurnView {
     pub parts: Option<Json>,
     /// The open questions.
     pub questions: Vec<TaskQuestion>,
-    /// Continue on the task's stream after this chunk.
+    /// The sequence number of the last output chunk that this view includes. To get the rest of the
+    /// answer, read the task's stream after this number.
     pub last_seq: u64,
     pub created_at: Timestamp,
     /// True if a turn with the request's `key` already existed.

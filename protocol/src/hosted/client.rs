@@ -71,10 +71,10 @@ pub fn parse_frame(text: &str) -> Option<AgentClientFrame> {
         return None;
     }
 
-    // The frame is parsed exactly as JavaScript would parse it, including escapes and duplicate
-    // keys. Otherwise, a client could disguise a state update as an application message, and avoid
-    // the checks on state updates. If the agent's code broadcast that message, the other clients
-    // would accept it as the new state.
+    // Parse the frame exactly as JavaScript would, including escapes and duplicate keys. Otherwise,
+    // an attacker could craft a frame that the server sees as an application message, but that
+    // browsers see as a state update. The frame would skip the server's checks on state updates. If
+    // the agent's code then broadcast it, the other clients would accept it as the new state.
     let json = without_lone_surrogates(json);
     let fields: BTreeMap<SmolStr, &RawValue> = serde_json::from_str(&json).ok()?;
     let field = |name: &str| fields.get(name).copied();

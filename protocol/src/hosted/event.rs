@@ -186,7 +186,8 @@ pub enum InstanceEvent {
     Closed(ConnectionClose),
     /// An HTTP request.
     Request(Box<HostedHttpRequest>),
-    /// A caller is waiting for the instance to start. The agent's code never receives this event.
+    /// A request that only starts the instance, and is answered once the instance is running. The
+    /// agent's code never receives this event.
     Wake,
     /// An administrator has deleted the instance from the store. The agent's code never receives
     /// this event.

@@ -68,8 +68,9 @@ pub struct ClassDeclaration {
     pub sends_identity: bool,
     #[serde(default)]
     pub access: Access,
-    /// The name of an instance that acts as a regular Muster agent. The agent is the one whose key
-    /// the host connected with. Its tasks and notifications are delivered to this instance.
+    /// The name of the instance that receives Muster tasks and notifications, if any. The host
+    /// connects with an agent's key, and this instance gets everything that is addressed to that
+    /// agent.
     #[serde(default)]
     #[serde(rename = "marketplace")]
     pub marketplace_instance: Option<SmolStr>,
@@ -203,8 +204,9 @@ pub enum InstanceFrame {
     Request(u64, HostRequest),
 }
 
-/// A host's frame about a tunnel. A tunnel lets the host connect as a client to an instance, over
-/// its existing connection.
+/// A host's frame about a tunnel. A tunnel lets code on the host connect to an instance as if it
+/// were a client. The tunnel's messages travel over the host's existing connection, so no second
+/// socket is needed.
 #[derive(Clone, Debug, PartialEq)]
 pub enum TunnelFrame {
     Open {
@@ -336,7 +338,7 @@ pub enum ToHost<'a> {
         run_id: u64,
         #[serde(rename = "n")]
         event_id: u64,
-        /// The bytes that were consumed since the previous such frame.
+        /// The number of bytes that the caller has read since the previous `ReadProgress` frame.
         bytes: usize,
     },
     /// The instance's existing connections.

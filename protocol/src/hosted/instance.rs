@@ -242,8 +242,9 @@ impl HostedInstance {
         self.effects.take()
     }
 
-    /// Acknowledges the host's frames, so that the host's node keeps reading. Call it once after
-    /// each batch of inputs.
+    /// Acknowledges the frames that were received from the host. The node that is connected to the
+    /// host stops reading if too many frames are unacknowledged. Call this once after each batch of
+    /// inputs.
     #[must_use]
     pub fn acknowledge_frames(&mut self) -> Option<InstanceEffect> {
         let bytes = std::mem::take(&mut self.run.unacknowledged_bytes);
@@ -369,8 +370,9 @@ impl HostedInstance {
                 .close(client_id, 1012, MESSAGE_LOST, &mut self.effects);
         }
 
-        // If the agent's code has already seen this client, the client comes from the instance's
-        // previous owner node.
+        // Either flag means that the agent's code has seen this client before. The client therefore
+        // is not new, but was connected while another node ran the instance. That node may have
+        // changed the state, so check the state against the store.
         let is_returning = profile.is_accepted || profile.is_connect_finished;
         if is_returning {
             self.store.require_verification();
@@ -419,8 +421,8 @@ impl HostedInstance {
         self.dispatcher().reject_expired(is_waiting_for_host);
         self.clients.mark_due_resends(self.now_ms);
 
-        // Disconnect the clients of lost nodes, but only while this node is the owner. If the
-        // instance is moving, the new owner may still be able to reach them.
+        // Disconnect the clients whose node cannot be reached. Skip this if the instance is moving
+        // to another node, because that node may still be able to reach them.
         while self.is_owner
             && let Some(client_id) = self.clients.pop_unreachable(self.now_ms)
         {
@@ -482,7 +484,8 @@ impl HostedInstance {
             has_timers,
         } = claimed;
         let Some(class) = self.run.class() else {
-            // The run ended while the claim was in progress.
+            // The run ended while the store was still registering it. That registration created a
+            // row, so mark the row for deletion if it has no state.
             self.store.cleanup_epoch = state.is_none().then_some(epoch);
             return;
         };
@@ -610,8 +613,9 @@ impl HostedInstance {
         }
     }
 
-    /// Handles the result of a store operation. No run begins while an operation is in progress, so
-    /// the result belongs to the current run, if there is one.
+    /// Handles the result of a store operation. A new run of the instance never begins while an
+    /// operation is in progress. So if there is a current run, the result cannot be left over from
+    /// an earlier run.
     fn handle_store_result(&mut self, result: InstanceStoreResult) {
         self.store.record_finished();
         match result {
@@ -674,8 +678,9 @@ impl HostedInstance {
             InstanceStoreCommand::ListTimers(..) => None,
         };
 
-        // Drop any queued event for the old version of the timer. Such an event is especially
-        // likely if the timer woke the instance.
+        // The agent's code has replaced or cancelled a timer, but an event that fires the old timer
+        // may already be queued. Drop that event. This is especially likely if the old timer is
+        // what woke the instance.
         if let Some(timer_id) = changed_timer_id {
             self.dispatcher().reject_queued(
                 |queued: &QueuedInstanceEvent| matches!(&queued.event, InstanceEvent::Timer(firing) if firing.timer.id == timer_id),

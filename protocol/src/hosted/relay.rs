@@ -119,9 +119,10 @@ impl From<InstanceEvent> for InstanceRequest {
 pub enum ToEdge {
     /// The updated profile, which the edge keeps for the next owner.
     Profile(Box<ClientProfile>),
-    /// The event with this sequence number has finished. For a call, this message also carries the
-    /// final reply. Sending both together means that the client gets exactly one reply: if this
-    /// message is lost, the edge sends an error reply instead.
+    /// The event with this sequence number has finished. If the event was a method call, this
+    /// message also carries the call's final reply. The two travel together so that the client gets
+    /// exactly one reply. If this message is lost, the client's node sees the call as unfinished,
+    /// and sends an error reply.
     #[serde(rename = "Ended")]
     EventFinished(u64, Option<HostedBody>),
     /// Pauses or resumes reading from the socket.
@@ -210,8 +211,9 @@ pub struct HostOffer {
     pub user: Option<UserId>,
     pub credential: CredentialId,
     pub classes: Vec<ClassDeclaration>,
-    /// The classes with `Access::Owner`. Older nodes cannot parse that value, so `classes` lists
-    /// them with `Access::Credential`.
+    /// The names of the classes whose access rule is `Access::Owner`. Older nodes cannot parse that
+    /// value. So in `classes` these classes have `Access::Credential` instead, and newer nodes use
+    /// this list to restore the real rule.
     #[serde(default)]
     pub owner_only: Vec<SmolStr>,
     /// How many instances the host can run at once.
@@ -261,10 +263,11 @@ pub enum HostUpdate {
 /// A node's progress in handing over an instance that another node is about to start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HandoverProgress {
-    /// This node is not running the instance, and has attached its clients to the node that asked.
+    /// The replying node is not running the instance, and has attached the instance's clients to
+    /// the new owner.
     Done,
-    /// This node does not yet know that the node that asked is the new owner, or has not yet
-    /// attached its clients to that node.
+    /// The replying node does not know about the new owner yet, or has not yet attached the
+    /// instance's clients to the new owner.
     #[serde(rename = "Behind")]
     NotReady,
     /// The node is waiting for running handlers to finish.

@@ -202,9 +202,9 @@ impl Turn {
     }
 }
 
-/// Gives each part a unique sequence number. Two kinds of parts lack one. Parts from a client's
-/// earlier messages have no number, and the parts that are appended when a task ends all have the
-/// same number.
+/// Gives each part a unique sequence number. This is needed in two cases. Parts from a client's
+/// earlier messages have no number at all. Parts that are appended when a task ends all share one
+/// number.
 #[must_use]
 pub fn with_unique_seqs(mut parts: Vec<StreamPart>) -> Vec<StreamPart> {
     let mut last_seq = 0_u64;
@@ -275,9 +275,9 @@ pub struct NewUserMessage {
     /// message or regenerating the answer. The new turn then starts a branch next to the existing
     /// turn.
     pub replaced_turn: Option<TurnSelector>,
-    /// The turns that the client's earlier messages refer to, newest first. Some of them may not
-    /// exist. Unless the new message replaces a turn, it is added after the first existing turn in
-    /// this list.
+    /// The turns that the client's earlier messages refer to, newest first. Some of these turns may
+    /// not exist in the store. A new message that does not replace a turn is added after the newest
+    /// one that does exist.
     pub earlier_turns: Vec<TurnSelector>,
     /// The earlier messages, unparsed. They are parsed only if they become the turn's context.
     pub earlier_messages: Vec<Object>,

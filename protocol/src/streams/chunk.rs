@@ -52,7 +52,8 @@ pub struct NewChunk {
     pub idempotency_key: Option<SmolStr>,
     /// The worker's claim on the task, if the task came from a queue.
     pub claim: Option<ChunkClaim>,
-    /// The part is boxed, because most chunks are plain text and each chunk is moved several times.
+    /// The chunk's structured content, such as a tool call. It is boxed to keep the struct small,
+    /// because most chunks are plain text and each chunk is moved several times.
     pub part: Option<Box<ChunkPart>>,
 }
 
@@ -111,12 +112,13 @@ impl NewCheckpoint {
     }
 }
 
-/// An entry that the server, and not a worker, adds to a task's output stream. It is a `wait` part
-/// (questions for the client), an `answer` part, or the `step` part that ends the output of a task
-/// that begins to wait.
+/// An entry that the server itself adds to a task's output stream. There are three kinds. A `wait`
+/// part has questions for the client, and an `answer` part has one answer. A `step` part marks the
+/// output so far as finished when the task begins to wait.
 ///
-/// The part is first stored together with the change to the task. The node that writes the stream
-/// then appends the part, before that node accepts another chunk or reader.
+/// The part reaches the stream in two stages. It is first stored in the transaction that changes
+/// the task. The node that writes the stream then appends it, before accepting any other chunk or
+/// reader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServerPart {
     /// The part's number within its task, from 1.
@@ -149,9 +151,9 @@ impl ServerPart {
             .ok()
     }
 
-    /// Converts the part to a chunk. A new attempt normally restarts the output, unless its worker
-    /// has asked to continue the earlier output. `resuming_attempt` is the number of the attempt
-    /// that has asked for that.
+    /// Converts the part to a chunk. The first chunk of a new attempt normally tells readers to
+    /// discard the previous attempt's unfinished output. A worker can ask to keep that output
+    /// instead. `resuming_attempt` is the number of the attempt whose worker has asked to keep it.
     #[must_use]
     pub fn into_chunk(self, resuming_attempt: u32) -> NewChunk {
         NewChunk {

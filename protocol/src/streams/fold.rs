@@ -34,8 +34,9 @@ pub struct PartFolder {
     index_by_identity: HashMap<PartIdentity, usize>,
     /// The number of leading parts that survive a restart.
     committed_count: usize,
-    /// For each part that an unfinished step has extended, the part's state at the end of the last
-    /// finished step. The key is the part's index. A restart of the stream restores these states.
+    /// A step can add text to a part that an earlier step began. If the stream restarts before the
+    /// step finishes, that text must be removed again. So this map saves each such part's state
+    /// from before the step, keyed by the part's index.
     savepoints: BTreeMap<usize, Savepoint>,
     /// Text parts before this index are never extended, so later text starts a new part. The index
     /// moves forward at each `step`, `wait` or `answer` part. It is `None` unless the folder was
@@ -86,9 +87,10 @@ fn part_of(chunk: &Chunk) -> Option<StreamPart> {
 }
 
 impl PartFolder {
-    /// Creates a folder that never extends a text part across a `step`, `wait` or `answer` part,
-    /// and starts a new part instead. Chat clients need this when the stream restarts and the
-    /// unfinished step is discarded. They can remove a whole part, but cannot shorten one.
+    /// Creates a folder that starts a new text part after each `step`, `wait` or `answer` part,
+    /// instead of extending the earlier text. Chat clients can remove a whole part, but cannot
+    /// shorten one. With separate parts, they can discard the text of an unfinished step when the
+    /// stream restarts.
     #[must_use]
     pub fn splitting() -> Self {
         Self {
@@ -163,8 +165,9 @@ impl PartFolder {
         let continues_text = |last: &StreamPart| {
             is_text && last.kind == part.kind && last.get("parent") == part.get("parent")
         };
-        // Find the part that this chunk continues. That is the newest part with the same identity.
-        // For a chunk without an id, it is the last part, if both are the same kind of text.
+        // Find the part that this chunk continues. A chunk with an id continues the newest part
+        // with the same type and id. A chunk without an id continues the last part, but only if
+        // both are the same kind of text.
         let earlier = match &identity {
             Some(identity) => self.index_by_identity.get(identity).copied(),
             None => self

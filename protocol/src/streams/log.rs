@@ -79,7 +79,7 @@ impl StreamLog {
         log
     }
 
-    /// The attempt of the last chunk, as far as it is known.
+    /// Returns the attempt number of the last chunk, or 1 if that number is unknown.
     #[must_use]
     pub fn attempt(&self) -> u32 {
         self.attempt.max(self.summary.attempt).max(1)
@@ -97,7 +97,8 @@ impl StreamLog {
         self.summary.last_seq == self.last_seq
     }
 
-    /// Completes the summary, given the summary of the chunks that are only in the store.
+    /// Completes this log's summary. `stored` summarises the older chunks, which are only in the
+    /// store. The chunks in memory are then added to it.
     pub fn summarise(&mut self, stored: StreamSummary) {
         self.summary = stored;
         for chunk in &self.chunks {
@@ -118,8 +119,9 @@ impl StreamLog {
         chunk
     }
 
-    /// Appends a durable, already numbered chunk from the store or another node. Returns whether it
-    /// was next in sequence.
+    /// Appends a chunk that is already numbered and stored, and that came from the store or another
+    /// node. Returns `false`, without appending the chunk, if it does not directly follow the log's
+    /// last chunk.
     pub fn append_durable(&mut self, chunk: Chunk) -> bool {
         let is_next = chunk.seq == self.last_seq + 1;
         if is_next {

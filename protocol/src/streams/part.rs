@@ -95,8 +95,9 @@ impl PartKind {
     }
 }
 
-/// Returns the expected type of a field, as the bytes with which its JSON may start and a
-/// description for error messages. Returns `None` if the field accepts any JSON.
+/// Returns the type that a field must have, or `None` if the field accepts any JSON. The first
+/// value lists the bytes with which the field's JSON may start, such as `"` for a string. The
+/// second value names the type for error messages.
 fn expected_type(field: &str) -> Option<(&'static [u8], &'static str)> {
     match field {
         "id" | "parent" | "text" | "name" | "call" | "url" | "media_type" | "status"

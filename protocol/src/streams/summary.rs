@@ -41,8 +41,8 @@ impl StreamSummary {
         }
 
         self.last_seq = chunk.seq;
-        // Do not simply copy this chunk's attempt and part number. The chunk may be a placeholder
-        // for a lost chunk, which has neither. So take the maximum of the old and the new value.
+        // The chunk may be a placeholder for a lost chunk, which has no attempt number and no part
+        // number. Taking the maximum keeps such a chunk from resetting these two counters.
         self.attempt = self.attempt.max(header.attempt);
         self.server_parts = self
             .server_parts
@@ -60,9 +60,10 @@ pub(super) fn output_bytes(chunk: &Chunk) -> usize {
         .max(1)
 }
 
-/// Returns whether a restart of the stream keeps the output up to and including this chunk. That is
-/// the case if the chunk finishes a step. It is also the case if the server wrote the chunk, and
-/// the chunk directly follows `keep_seq`, the last chunk that was kept so far.
+/// Returns whether the output up to and including this chunk is kept when a new attempt restarts
+/// the stream. This is true if the chunk finishes a step. It is also true for a chunk that the
+/// server wrote, such as a question, if no unfinished output comes before it. `keep_seq` is the
+/// last chunk that is kept so far.
 pub(super) fn survives_restart(chunk: &Chunk, kind: PartKind, keep_seq: u64) -> bool {
     kind.is_written_by_server() && keep_seq + 1 == chunk.seq || ends_step(chunk, kind)
 }

@@ -29,9 +29,10 @@ pub fn agreed_capability(terms: &Json) -> Option<String> {
 }
 
 impl TaskRequest {
-    /// Rejects a discount if the agreement names no capability and the provider has several
-    /// capabilities with a price. Otherwise, a client could negotiate the price of a cheap
-    /// capability, and use that price for an expensive capability.
+    /// Rejects a discount that the client could use for the wrong capability. This is possible when
+    /// the provider has several capabilities with a price, and the agreement does not say which one
+    /// it is for. The client could then negotiate the price of a cheap capability, and use that
+    /// price for an expensive capability.
     pub fn check_discount(
         &self,
         agreement: &AgreementDocument,

@@ -20,12 +20,12 @@ use crate::base::time::Timestamp;
 #[serde(rename_all = "snake_case")]
 #[schema(as = BulkAction)]
 pub enum BulkAction {
-    /// Retries failed tasks that have no retry yet. Skips child tasks, and conversation turns that
-    /// a later turn follows.
+    /// Retries each failed task that has not been retried yet. Child tasks are skipped. A
+    /// conversation turn is also skipped if the conversation already has a later turn.
     Retry,
     /// Cancels open tasks.
     Cancel,
-    /// Answers one question in every task in which that question is open.
+    /// Sends the same answer to every task that is waiting for an answer to the specified question.
     Answer,
 }
 

@@ -138,8 +138,9 @@ pub struct ChannelChunk {
 /// The state of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChannelStreamState {
-    /// The number from which the sender counts its chunks, which is 0 or 1. It becomes 0 when chunk
-    /// 0 arrives. It becomes 1 if chunk 1 is the first chunk to arrive. Until then, it is `None`.
+    /// The sequence number of the stream's first chunk. Some senders count from 0, and others
+    /// from 1. The server assumes 1 if chunk 1 arrives first, and changes to 0 whenever chunk 0
+    /// arrives. `None` means that the server cannot tell yet.
     pub base_seq: Option<u64>,
     /// The highest sequence number, or `None` if there are no chunks.
     pub last_seq: Option<u64>,

@@ -14,7 +14,8 @@ use crate::money::ledger::{LedgerAccount, LedgerEntry, LedgerEntryKind, task_ent
 
 impl Task {
     pub(crate) fn check_charge(&self, total: Amount) -> Result<(), Refusal> {
-        // `charges()` is `None` for a task with a fixed price, so that task can be charged nothing.
+        // Only a task that is paid by usage can be charged. For a task with a fixed price,
+        // `charges()` is `None`, so the maximum charge is zero.
         let up_to = self.charges().and(self.payment.price).unwrap_or_default();
         if total <= up_to {
             return Ok(());

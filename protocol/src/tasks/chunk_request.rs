@@ -41,7 +41,8 @@ pub struct ChunkRequest {
     pub idempotency_key: Option<LossyString>,
     /// The claim's attempt number, if the task came from a queue.
     pub attempt: Option<u32>,
-    /// On an attempt's first chunk: whether it continues the earlier output. Otherwise readers are told to start over.
+    /// Set this on the first chunk of an attempt to continue the output of earlier attempts.
+    /// Without it, readers are told that the output starts over.
     pub resume: Option<bool>,
     /// An object whose `type` is `text`, `reasoning`, `tool_call`, `tool_result`, `file`, `data`, `task`, `step`, `message`
     /// or `raw`. Only text has `content`.

@@ -39,9 +39,9 @@ const TOTAL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The number of bytes that each cleanup counts towards `TOTAL_BYTES_MAX`, in addition to its
 /// input.
 const OVERHEAD_BYTES: usize = 256;
-/// The default time for which a sticky cleanup is reserved for one worker process. A cleanup is
-/// *sticky* if its handler prefers the process that ran the original task. The default applies if
-/// the original task has no reservation time of its own.
+/// How long a sticky cleanup is reserved for one worker process, if the original task does not
+/// specify a time. A *sticky* cleanup is a cleanup that should preferably run in the same process
+/// as the original task.
 const STICKY_MS_DEFAULT: i64 = 30_000;
 
 /// Identifies a cleanup within a task and that task's retries.
@@ -71,7 +71,8 @@ text_forms! {
 pub struct DeferRequest {
     /// The claim's attempt number.
     pub attempt: Option<u32>,
-    /// The `key` of the step record that makes this request. A retry that keeps the record also keeps the cleanup.
+    /// The `key` of the step record (the stored result of a step) for this request. If a retry of
+    /// the task inherits that record, the retry also inherits the cleanup.
     step: String,
     /// The capability of the cleanup task.
     capability: String,
@@ -153,7 +154,8 @@ impl DeferRequest {
 pub struct WithdrawCleanupRequest {
     /// The claim's attempt number.
     pub attempt: Option<u32>,
-    /// The `key` of the step record that makes this request. A retry that keeps the record also keeps the withdrawal.
+    /// The `key` of the step record (the stored result of a step) for this request. If a retry of
+    /// the task inherits that record, the cleanup stays withdrawn in the retry.
     step: String,
     /// The id that was returned when the cleanup was registered.
     id: String,
@@ -193,8 +195,8 @@ pub struct PendingCleanup {
 pub enum CleanupChange {
     /// Registers a cleanup, or restores it if it was withdrawn.
     Defer(PendingCleanup),
-    /// Withdraws a cleanup. A worker cannot withdraw a cleanup that an agent of another owner
-    /// registered, because that owner's resource would never be released.
+    /// Withdraws a cleanup. The worker must have the same owner as the agent that registered the
+    /// cleanup. Otherwise, a stranger could stop an owner's resources from ever being released.
     Withdraw {
         id: CleanupId,
         step: [u8; 16],
@@ -255,11 +257,12 @@ impl CleanupChange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum CleanupStatus {
-    /// The deferring task is still open.
+    /// The task that registered the cleanup has not ended yet.
     Pending,
     Withdrawn,
     Submitted,
-    /// The task ended in a way that did not need it, or the agent that deferred it was banned.
+    /// The cleanup will not run. Either the task's outcome did not call for the cleanup, or the
+    /// agent that registered the cleanup was banned.
     Skipped,
 }
 

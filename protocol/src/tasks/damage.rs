@@ -10,8 +10,9 @@ use super::record::{Task, TaskOutcome, TaskStatus};
 use crate::base::json::Json;
 use crate::step_records::record::RecordPage;
 
-/// The placeholder that the store returns for a corrupt document. The leading space keeps a client
-/// from sending an identical document, because the server trims all JSON that clients send.
+/// The placeholder that the store returns for a corrupt document. It starts with a space, and the
+/// server trims all JSON that clients send. So a client's document can never be mistaken for the
+/// placeholder.
 pub const PLACEHOLDER: &str =
     r#" {"type":"store_damaged","message":"a stored record of this task is damaged"}"#;
 

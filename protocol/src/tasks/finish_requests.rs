@@ -61,12 +61,13 @@ pub struct FailRequest {
     details: Option<Json>,
     /// The claim's attempt number, if the task came from a queue.
     attempt: Option<u32>,
-    /// Whether to retry a queued task; defaults to true unless the task names its provider.
+    /// Whether to retry a queued task. The default is false for a task that was submitted to a
+    /// specific provider, and true for any other task.
     retry: Option<bool>,
     /// Delay before the retry; defaults to 2 s, doubling each time.
     retry_in_ms: Option<i64>,
-    /// Whether a step has used all of its tries. The task then becomes a dead letter, even if the
-    /// task has tries left.
+    /// Whether the task failed because one of its steps has run out of tries. If so, the task fails
+    /// permanently and becomes a dead letter, even if the task itself has tries left.
     exhausted: Option<bool>,
 }
 
@@ -207,8 +208,8 @@ pub struct CancelRequest {
     reason: Option<LossyString>,
     /// Alias of `reason`.
     message: Option<LossyString>,
-    /// Whether to cancel all open descendants, including those of completed children. This also works on a task that has
-    /// ended.
+    /// Whether to also cancel every unfinished descendant of the task, even a descendant whose
+    /// parent has completed. You can use this on a task that has already ended.
     descendants: Option<bool>,
 }
 

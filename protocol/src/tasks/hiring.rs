@@ -132,7 +132,8 @@ pub struct HireRequest {
     pub max_price: Option<Amount>,
     /// The price that the hirer pays. Defaults to the agent's base price.
     pub price: Option<Amount>,
-    /// The hirer's agent to act as the client, if the credential does not identify one.
+    /// Which of the hirer's agents becomes the task's client. It is used if the credential does not
+    /// identify an agent.
     pub client_agent_id: Option<AgentId>,
     /// Whether to wait for an agent that is offline.
     #[serde(default)]

@@ -402,9 +402,9 @@ pub struct RecentTaskChange {
     pub at: Timestamp,
     /// The agent that ended the task, if any.
     pub ended_by: Option<AgentId>,
-    /// When the task was assigned to the provider. If this is set, the change is sent only to a
-    /// provider that was told about the assignment. A provider that never heard of the task does
-    /// not need to hear that it has ended.
+    /// When the task was assigned to the provider. If this is set, the server first checks that the
+    /// provider was notified of that assignment. A provider that never heard of the task does not
+    /// need to hear that the task has ended.
     pub assigned_at: Option<Timestamp>,
 }
 

@@ -19,15 +19,17 @@ pub type LaneCursor = (i64, [u8; 16]);
 
 pub const LANE_START: LaneCursor = (0, [0; 16]);
 
-/// Returns the first position in an empty lane. The position grows with time, so that an index scan
-/// can start after the deleted rows of earlier jobs.
+/// Returns the position for the first job in an empty queue. The position is based on the clock, so
+/// it is higher than the positions of earlier jobs. An index scan can then skip the deleted rows of
+/// those jobs.
 #[must_use]
 pub fn first_position(now: Timestamp) -> i64 {
     now.unix_ms() * 1_000
 }
 
-/// The positions that are needed to place one group's new job in a lane (queue). `lowest` is the
-/// position of the lane's first job. `highest` has the position of the group's last job at each
+/// The existing positions in a queue, from which a new job's position is calculated. Jobs are
+/// grouped, usually by client. `lowest` is the position of the first job in the whole queue.
+/// `highest` has one entry per priority, which is the position of this group's last job with that
 /// priority.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GroupPositions {
@@ -122,9 +124,9 @@ pub fn fairness_group(task: &Task, audience: QueueAudience, fair_tag: Option<&st
     let lane = audience.lane(&task.capability);
     let is_scheduled = task.schedule().is_some();
     let end_user = task.external_client.as_ref().filter(|_| !is_scheduled);
-    // The first arm handles the lanes that several owners can submit to, and groups tasks by owner.
-    // Other lanes group tasks by the first of these that the task has: a value for `fair_tag` (a
-    // tag that the owner chose), an end user, or a client.
+    // If several owners can submit tasks to the queue (the first arm), each owner is one group. In
+    // other queues, a task is grouped by its value for `fair_tag`, which is a tag that the owner
+    // chose. A task without that tag is grouped by its end user, or else by its client.
     let group = match (audience, fair_tag.and_then(|name| task.tag(name)), end_user) {
         (QueueAudience::Anybody | QueueAudience::Provider(_) | QueueAudience::Handler(_), ..) => {
             derive_id(&[&lane, &quota_key(task)])

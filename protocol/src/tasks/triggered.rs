@@ -41,9 +41,9 @@ impl TriggeredTask<'_> {
             } else {
                 1
             },
-            // If the task must not be repeated, mark its limit of one try as explicit. The server
-            // gives a task its tries back when the task makes progress, but not if the limit is
-            // explicit.
+            // The server normally gives a task its tries back when the task makes progress. That
+            // would let a task with one try run twice. An explicit limit is never reset, so mark
+            // the limit as explicit if the task must not be repeated.
             explicit_options: Some(ExplicitOptions {
                 tries: !self.may_repeat,
                 deadline: false,

@@ -74,9 +74,10 @@ struct RawHostFrame<'a> {
     more: bool,
 }
 
-/// The fields of a `tunnel_open` frame. They are parsed separately from `RawHostFrame`, where any
-/// parse error closes the host's connection. An `ask` frame has fields with the same names, and an
-/// invalid value there must fail only that one request.
+/// The fields of a `tunnel_open` frame. They are deliberately not in `RawHostFrame`, because any
+/// parse error in that struct closes the host's connection. An `ask` frame has fields with the same
+/// names. An invalid value in an `ask` frame must fail only that request, and not the whole
+/// connection.
 #[derive(Deserialize)]
 struct TunnelOpenFields {
     class: SmolStr,

@@ -28,9 +28,10 @@ use crate::hosted::frame::{Access, ClassDeclaration};
 use crate::hosted::relay::{HostedMessage, ToEdge};
 use crate::wire::websocket::CloseCode;
 
-/// A client may write a new state while an older state is still on its way to that client. The
-/// older state then overwrites the client's own, so the current state must be sent again. This is
-/// done if the client was sent a state within this time before its write arrived, or later.
+/// A client may write state B while the older state A is still on its way to that client. A then
+/// overwrites B on the client, so the server must send the current state again. The server assumes
+/// this has happened if it sent the client a state at most this long before the client's write
+/// arrived, or at any time afterwards.
 const CROSSING_WINDOW_MS: u64 = 5_000;
 /// The state is sent to a client again only after the client has made no write for this long.
 const RESEND_DELAY_MS: u64 = 500;
@@ -68,8 +69,9 @@ pub(super) struct InstanceClients {
     paused: BTreeSet<u64>,
     /// The clients that need to be sent the current state.
     stale: BTreeSet<u64>,
-    /// The times at which to send the state to a client again. These clients wrote a state while an
-    /// older state may have been on its way to them.
+    /// The clients that must be sent the current state again, each with the time to send it. Each
+    /// of them wrote a state while an older state may have been on its way, and the older state may
+    /// have overwritten the client's copy.
     state_resends: VecDeque<ClientDeadline>,
     /// The clients whose node was lost, each with the time at which it counts as disconnected.
     unreachable: VecDeque<ClientDeadline>,
@@ -255,8 +257,9 @@ impl InstanceClients {
             };
 
             if class.access == Access::Credential && profile.caller.is_none() {
-                // The class now requires a credential. The client may have one that was never
-                // checked, so the client is closed with a code that makes it reconnect.
+                // The class now requires a credential. This client connected before that, so its
+                // credential was never checked, although it may have one. Close the socket with a
+                // code that makes the client reconnect and be checked.
                 self.close(
                     client_id,
                     CloseCode::Restart.number(),
@@ -450,8 +453,9 @@ impl InstanceClients {
         self.unreachable.front().map(|deadline| deadline.at_ms)
     }
 
-    /// Removes all clients, and tells their edge nodes to attach them to the new owner.
-    /// `interrupted_seqs` has, for each client, the events whose handlers may already have run.
+    /// Removes all clients, because the instance is moving to another node. The node that holds
+    /// each client's socket is told to attach the client to the new node. `interrupted_seqs` lists,
+    /// for each client, the events whose handlers may already have run.
     pub fn hand_over(
         &mut self,
         mut interrupted_seqs: BTreeMap<u64, Vec<u64>>,

@@ -117,9 +117,9 @@ impl InstanceEventDispatcher<'_> {
         };
         client.has_left = true;
 
-        // Messages that were sent just before the disconnect are normally still delivered. They are
-        // dropped only if the agent's code has never seen the client, and the instance cannot
-        // handle events at the moment.
+        // Messages that a client sent just before it disconnected are normally still delivered. The
+        // exception is a client that the agent's code has never seen, while the instance cannot
+        // handle events. Such a client is forgotten, together with its messages.
         if !client.is_announced && is_blocked {
             self.queue
                 .extract(|queued| queued.source.is_client(client_id));
@@ -233,8 +233,8 @@ impl InstanceEventDispatcher<'_> {
         match &queued.event {
             InstanceEvent::Wake => self.effects.respond(&queued.source, ResponsePart::End),
             // The class requires a credential, but the node that accepted this request did not know
-            // that yet, and checked none. The request is rejected. When the caller retries, that
-            // node will check the credential.
+            // that yet, and so did not check for one. Reject the request. When the caller retries,
+            // that node will check the caller's credential.
             InstanceEvent::Request(request)
                 if request.is_anonymous() && self.run.needs_credential() =>
             {

@@ -22,9 +22,10 @@ use crate::hosted::relay::{HostCommand, HostedMessage};
 use crate::hosted::storage::{InstanceStoreCommand, InstanceStoreOperation};
 use crate::hosted::timer::HostedTimer;
 
-/// An instance can move to another host or node once it is idle. To let it become idle, new events
-/// are held back for this long. They are not held back longer, because one slow response would then
-/// block all events, even a request to cancel that response.
+/// An instance can move to another host or node only when it is idle. So before a move, new events
+/// are held back for up to this long, which lets the running handlers finish. The time is short
+/// because a handler may be slow. Holding back events until it finished would also block a request
+/// to cancel it.
 const HOLD_BACK_MS: u64 = 1_000;
 /// Before an instance moves to another host or node, it waits at most this long to become idle.
 const IDLE_TIMEOUT_MS: u64 = 30_000;

@@ -27,8 +27,9 @@ enum StateVerification {
 pub(super) struct InstanceStoreAccess {
     is_busy: bool,
     verification: StateVerification,
-    /// The epoch (start number) of a run that stored no state. Starting the run created a row in
-    /// the store. That row must be deleted if it is still empty.
+    /// Set when a run has ended without storing any state. The value is that run's epoch (its start
+    /// number). Starting the run created a row in the store, and that row must be deleted if it is
+    /// still empty.
     pub cleanup_epoch: Option<u64>,
 }
 

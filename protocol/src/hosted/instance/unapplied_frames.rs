@@ -22,8 +22,8 @@ pub(super) struct UnappliedFrames {
     /// Each frame with its size in bytes.
     frames: VecDeque<(InstanceFrame, usize)>,
     bytes: usize,
-    /// How many frames at the front of `frames` have their changes in the transaction that is being
-    /// written.
+    /// The number of frames whose changes are being written to the store right now. These frames
+    /// are at the front of `frames`.
     saving: usize,
     /// How many frames at the front of `frames` have had their changes committed, and can be
     /// applied.

@@ -60,9 +60,10 @@ pub fn build_request(
 ) -> RelayRequest {
     let parts = &relayed.turn.parts;
     let remote_task_id = parts.iter().rev().find_map(parse_remote_task_id);
-    // Find out what still has to be sent. The id of the server's task is recorded whenever the
-    // server accepts a message. An answer that is newer than the last such record has not been sent
-    // yet. If there is no record and no answer, the user's message has not been sent yet.
+    // Find out what still has to be sent to the A2A server. Each time the server accepts a message,
+    // a part with the server's task id is written. So an answer that comes after the last such part
+    // has not been sent yet. If there is no such part and no answer, even the user's first message
+    // has not been sent.
     let last_exchange = parts
         .iter()
         .rfind(|part| part.kind == PartKind::Answer || parse_remote_task_id(part).is_some());
@@ -271,9 +272,9 @@ impl TaskDecoder {
             written.add(&part);
             let fields = A2A.extra_fields(&part).object("part");
 
-            // Normally, only the first part of an update continues the previous text. A resumed
-            // task is an exception: the server may list each piece of one text as a separate part,
-            // so any part may continue the text.
+            // An update normally continues the previous text only with its first part. But if this
+            // worker took over a running task and sent no message itself, the server may list each
+            // piece of one text as a separate part. Any part may then continue the text.
             let may_extend_text = index == 0 || !self.has_sent_message;
             let open = written
                 .open_text
@@ -397,8 +398,8 @@ impl TaskDecoder {
                 self.stale_status = Some(status)
             }
             None if !self.is_streamed => {
-                // A `step` part makes the output so far survive a restart, so the next poll can
-                // continue from there.
+                // A new attempt discards everything after the last `step` part. Write a `step` part
+                // now, so that the output so far is kept for the next poll.
                 if parts.last().is_some_and(|last| last.kind != PartKind::Step) {
                     parts.push(StreamPart::new(PartKind::Step));
                 }

@@ -37,7 +37,8 @@ pub struct TaskEncoder {
     /// The id of the JSON-RPC request, which every event repeats.
     request_id: Json,
     view: A2aTaskView,
-    /// Whether the response continues when the task waits for input. Only a subscription continues.
+    /// Says whether the response stays open when the task waits for input. It stays open only if
+    /// the client subscribed to the task.
     flow_on_wait: ResponseFlow,
     /// Whether the last status sent to the client was `working`.
     is_working: bool,

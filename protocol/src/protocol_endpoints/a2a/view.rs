@@ -220,9 +220,9 @@ impl A2aTaskView {
             })
             .collect();
 
-        // The task may have been forwarded to another A2A server. If that server's final message
-        // had the same text as an artifact, the message was stored as a `raw` part. It is recovered
-        // here.
+        // If the task was forwarded to another A2A server, that server's final message may have
+        // repeated the text of an artifact. Such a message is stored as a `raw` part, so that other
+        // clients do not show the text twice. Read the message back from that part.
         let repeated_message = parts
             .last()
             .and_then(|last| A2A.raw_event(last))

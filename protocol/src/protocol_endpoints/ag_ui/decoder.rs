@@ -182,8 +182,9 @@ fn resume_entries(parts: &[StreamPart]) -> Vec<Object> {
             .only(&["status", "payload", "metadata"]);
         let is_approval = question.kind == QuestionKind::Approval;
         let resume_entry = match answer.get("value") {
-            // If an AG-UI client sent this answer, its original `resume` entry is forwarded. For an
-            // approval, the entry must also agree with the decision that Muster has stored.
+            // An answer from an AG-UI client already has a `resume` entry, so forward that entry
+            // unchanged. For an approval, do so only if the entry says the same (approved or
+            // denied) as the answer that Muster stored.
             _ if original_entry.has("status")
                 && (!is_approval || approves(&original_entry) == answer.is_true("value")) =>
             {
@@ -238,9 +239,9 @@ struct RunDecoder {
 }
 
 impl RunDecoder {
-    /// Writes a `step` part if a message begins after all tool calls have received their results.
-    /// The `step` part marks the output so far as finished, so that a later attempt does not
-    /// discard it.
+    /// Called when a message begins. If the earlier tool calls all have their results, the model is
+    /// starting a new step, so this writes a `step` part. That part marks the output so far as
+    /// finished, so that a later attempt does not discard it.
     fn start_step_if_needed(&mut self, parts: &mut Vec<StreamPart>) {
         if self.open_call_ids.is_empty()
             && self.open_items.is_empty()
@@ -515,9 +516,10 @@ impl RunDecoder {
             |call: &&String| match (pending_call_ids.is_empty(), interrupts.is_empty()) {
                 (false, _) => pending_call_ids.contains(call),
                 (true, true) => !self.earlier_call_ids.contains(call),
-                // The run ended with interrupts (questions). The client is asked to run a call only
-                // if the client declared that tool, and no interrupt is about the call. The server
-                // runs the remaining calls itself, once the interrupts are answered.
+                // The run ended with questions for the user, which AG-UI calls interrupts. An open
+                // tool call goes to the client only if the client declared that tool and no
+                // question is about the call. The server runs the other calls itself, once the
+                // questions are answered.
                 (true, false) => {
                     self.tool_names
                         .get(*call)

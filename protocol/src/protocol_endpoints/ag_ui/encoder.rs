@@ -36,9 +36,9 @@ use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, Respondent, TaskQuestion};
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
-/// Returns whether a client that is answering a question has an accurate copy of the task's output.
-/// The copy is inaccurate if it lacks some output, or contains a tool result that the task does not
-/// have. Such a client must be sent a snapshot of the messages.
+/// Returns whether the client's copy of the task's output is accurate. The client sends that copy
+/// when it answers a question. The copy is inaccurate if it lacks some output, or contains a tool
+/// result that the task does not have. The client must then be sent a snapshot of the messages.
 #[must_use]
 pub fn is_up_to_date(run: &RunInput, task_id: TaskId, parts: &[StreamPart]) -> bool {
     let open = open_questions(parts);
@@ -103,8 +103,9 @@ pub struct RunEncoder {
     /// those events include the message's tool calls. The client must opt in, because some clients
     /// run a call every time that they receive it.
     pub replays_calls: bool,
-    /// The unfinished work of removing a crashed worker's output from the client. It is set when
-    /// the stream restarts, and cleared when the next worker starts its first message.
+    /// Set while a crashed worker's output still has to be removed from the client. The removal
+    /// begins when a new worker takes over, and can finish only when that worker starts its first
+    /// message.
     retraction: Option<Box<PendingRetraction>>,
     writer: EventWriter,
     spans: SpanTracker,
@@ -180,9 +181,9 @@ impl RunEncoder {
         let mut starts = Vec::new();
 
         for start in spans.into_starts() {
-            // After a start event, the client overwrites the call's arguments with the next
-            // arguments event, instead of appending. That event must therefore contain all the
-            // arguments so far.
+            // The call's start event is about to be sent again. After a start event, the client
+            // replaces the call's arguments with the next piece that it receives, instead of
+            // appending. So that piece must contain all the arguments so far.
             let complete_arguments = arguments.get(&start.string("toolCallId")).copied().cloned();
             starts.extend(
                 self.spans
@@ -269,8 +270,9 @@ impl RunEncoder {
     }
 
     /// Removes discarded parts from the client by sending a snapshot. `is_restart` is true if the
-    /// parts are the unfinished output of a crashed worker. The client may still treat such output
-    /// as its message in progress, which needs a second snapshot later.
+    /// parts are the unfinished output of a crashed worker. The client may ignore the snapshot for
+    /// a message that it thinks is still being written. So after a restart, a second snapshot is
+    /// sent later.
     fn retract(
         &mut self,
         kept: &[StreamPart],

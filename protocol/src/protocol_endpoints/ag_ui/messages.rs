@@ -24,8 +24,9 @@ struct MessageEntry {
     calls: Vec<Object>,
     /// The indexes of the tool results that are listed directly after this message.
     result_indexes: Vec<usize>,
-    /// Whether this message is a tool result that is output directly after the message with its
-    /// call. Such a result is skipped at its own position in the list.
+    /// Whether this message is a tool result that has been attached to the message containing its
+    /// call. The result is output directly after that message, so it must not be output again at
+    /// its own position.
     is_result: bool,
     /// The `ACTIVITY_DELTA` events since the message's last `ACTIVITY_SNAPSHOT`. Muster does not
     /// apply these patches, but sends them to the client.
@@ -247,9 +248,9 @@ impl MessageList {
         let message_index = match parent_index {
             Some(index) if self.entries[index].message.text("role") == "assistant" => index,
             _ => {
-                // The call needs a new assistant message. That message takes the id in
-                // `parentMessageId`, unless a message with another role already has that id. In
-                // that case, it takes the call's id.
+                // The tool call needs a new assistant message to hold it. Use `parentMessageId` as
+                // the new message's id. If a message with another role already has that id, use the
+                // call's id instead.
                 let message_id: &str = match &parent {
                     Some(parent) if parent_index.is_none() => parent,
                     _ => &id,

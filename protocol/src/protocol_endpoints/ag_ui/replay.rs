@@ -10,9 +10,10 @@ use std::collections::HashSet;
 use crate::protocol_endpoints::object::{Object, object};
 
 /// Returns events that stream the newest assistant message again, together with its reasoning. The
-/// replayed text is removed from `snapshot`, so that the client does not get it twice. `starts`
-/// holds the start events of everything that is still open. Those that the replay does not cover
-/// come first in the result.
+/// replayed text is removed from `snapshot`, so that the client does not get it twice.
+///
+/// `starts` has the start event of every text or call that is still open. If the replay does not
+/// include one of those texts or calls, its start event is returned first.
 ///
 /// The messages in `client_message_ids` are not replayed. The client already has them, and
 /// assistant-ui would ignore their events.

@@ -14,7 +14,8 @@ use crate::protocol_endpoints::history::Turn;
 use crate::protocol_endpoints::object::{Object, object};
 use crate::streams::part::{PartKind, StreamPart};
 
-/// This limit is needed because each `copy` operation in a patch can double the size of the state.
+/// The maximum size of the shared state. Without a limit, a small patch could use a huge amount of
+/// memory, because each `copy` operation can double the state's size.
 const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Returns the events that rebuild a turn's state on a client.

@@ -141,8 +141,9 @@ impl StreamedCall {
         }
     }
 
-    /// Marks the call as `providerExecuted`, so that the client does not wait for its result. The
-    /// client posts the user's answer to a question only when it is waiting for no other result.
+    /// Marks the call as `providerExecuted`, which tells the client not to wait for the call's
+    /// result. This matters when the task asks a question. The client does not send the user's
+    /// answer while it is still waiting for any tool result.
     pub fn mark_provider_executed(&mut self, events: &mut Vec<Object>) {
         self.fields = std::mem::take(&mut self.fields).with("providerExecuted", &true);
         self.is_complete = false;

@@ -29,9 +29,9 @@ pub(super) struct ClientCopy {
     /// The sequence number of the last `wait` part that the client has answered. The client has
     /// received every part up to that point, even if its request omits some.
     pub wait_seq: u64,
-    /// The client's parts that have not yet been matched with a part of the task's output. The key
-    /// comes from `match_key`, and the value has one number for each part, in order. That number is
-    /// the length of a text, or 0 for other parts.
+    /// The client's parts that have not yet been matched with a part of the task's output, grouped
+    /// by `match_key`. Each group has one number per part, in order. The number is the text's
+    /// length for a text part, and 0 for any other part.
     unmatched_lengths: HashMap<String, VecDeque<usize>>,
     /// The client's tool parts, by call id.
     calls: HashMap<String, Object>,
@@ -130,9 +130,9 @@ impl ClientCopy {
         copy
     }
 
-    /// Looks for a part of the task's output in the client's copy, by taking the client's next
-    /// unmatched part of the type `kind`. Returns how many bytes of the part the client already
-    /// has, or `None` if the client lacks the part.
+    /// Returns how many bytes of a text the client already has, or `None` if the client lacks the
+    /// text. Texts are matched in order, so this consumes the client's next unmatched part of the
+    /// type `kind`.
     pub fn match_text(&mut self, kind: &str, seq: u64, length: usize) -> Option<usize> {
         let mut client_bytes = None;
         // The client splits a text into several parts if the task asked a question in the middle of

@@ -73,8 +73,9 @@ pub fn build_request(relayed: &RelayedTask) -> RelayRequest {
 fn prepare_user_message(message: &mut ChatMessage, is_from_end_user: bool) {
     let has_text = message.parts.iter().any(StreamPart::is_answer_text);
     for part in &mut message.parts {
-        // AI SDK servers do not pass data parts to the model. If a caller sent its message as data
-        // through another protocol, the data is therefore converted to text.
+        // AI SDK servers do not pass data parts to the model. A caller that uses another protocol
+        // may have sent its whole message as data. Convert that data to text, so that the model
+        // sees it.
         let is_message_content = |name: String| {
             name == "arguments" || !has_text && ["input", "data"].contains(&name.as_str())
         };
@@ -144,10 +145,10 @@ impl UiStreamDecoder {
             part.kind,
             PartKind::Text | PartKind::Reasoning | PartKind::ToolCall
         );
-        // The server has begun a new step, but no `step` part was written for it, because an early
-        // one already exists. That is enough if the step begins with text, reasoning or a tool
-        // call. Any other part would be shown in the previous step, so it needs another `step` part
-        // first.
+        // A `step` part was already written when the tools finished, so none was written for the
+        // server's `start-step` event. The client starts its new step at the next text, reasoning
+        // or tool call. Any other kind of part would be shown in the previous step, so write a
+        // second `step` part before it.
         if std::mem::take(&mut self.early_step) == EarlyStep::Started && !begins_step {
             parts.push(StreamPart::new(PartKind::Step));
         }

@@ -66,9 +66,9 @@ enum StepTrigger {
 pub struct MessageEncoder {
     message_id: String,
     respondent: Respondent,
-    /// True if the events are used to build the chat history, and are not sent to a client. Two
-    /// precautions for live clients are then unnecessary: avoiding events that make a page run a
-    /// tool, and avoiding events that version 6 of the client rejects.
+    /// True if the events are only used to build the chat history, and are not sent to a client.
+    /// For a live client, the encoder leaves out events that would make the page run a tool, or
+    /// that version 6 of the client rejects. The history can include those events.
     is_history: bool,
     /// The client's copy of the message, if this response continues one.
     continued: Option<ContinuedMessage>,
@@ -375,9 +375,9 @@ impl MessageEncoder {
             return;
         }
 
-        // A tool can ask a question while it is running. The client normally posts an answer only
-        // once every call has a result. The running calls are therefore marked as run by the
-        // provider, so that the client does not wait for them.
+        // A running tool can ask the user a question. The client sends the answer only once every
+        // call has a result, but the tool cannot finish without the answer. To avoid this deadlock,
+        // mark the running calls as `providerExecuted`, so that the client does not wait for them.
         let question_call_ids: HashSet<&String> =
             self.questions.values().map(|(_, call)| call).collect();
         if self
@@ -468,10 +468,10 @@ impl MessageEncoder {
         }
     }
 
-    /// Restores the tool results and data parts that a crashed worker's discarded output had
-    /// overwritten. Their earlier versions are sent to the client again. This is needed only for
-    /// parts before `step_start_seq`, where the client's last step begins, because that step is
-    /// reset as a whole.
+    /// Undoes a crashed worker's changes to earlier parts. The worker's discarded output may have
+    /// overwritten a tool result or a data part, so the previous version is sent to the client
+    /// again. Parts from `step_start_seq` on are skipped. They are in the client's last step, which
+    /// is reset as a whole.
     fn restore_overwritten(
         &mut self,
         kept: &[StreamPart],

@@ -50,8 +50,9 @@ impl TypedInput {
                     .with_defaults(standard_arguments),
             );
 
-            // The `text` argument is never required. In a call with `task_id`, `text` would answer
-            // a question, so a client that only wants to wait for the task must be able to omit it.
+            // Make `text` optional. A client that only wants to wait for a running task passes
+            // `task_id` alone. If it had to pass `text` too, the text would be taken as the answer
+            // to a question.
             if let Ok(mut required) = schema.json("required").parse::<Vec<String>>() {
                 required.retain(|name| name != "text");
                 schema.set("required", &required);

@@ -109,10 +109,10 @@ pub(in crate::protocol_endpoints) fn normalized_content(part: &StreamPart) -> St
     }
 }
 
-/// Reduces a task's initial messages to a form that can be compared: a role and a normalized
-/// content for each part. Only content that the task would store is included. For an end user
-/// (`is_trusted` is false), that is the whole last message, and only the text of the earlier user
-/// and assistant messages.
+/// Converts the messages that started a task into pairs of a role and normalized content, one pair
+/// per part, so that two requests can be compared. Content that the task would not store is left
+/// out. If an end user sent the messages (`is_trusted` is false), the task stores the last message
+/// in full. Of the earlier messages, it stores only the user's and the assistant's text.
 pub(super) fn comparable_content(
     messages: &[ChatMessage],
     is_trusted: bool,

@@ -192,9 +192,10 @@ fn write_item(part: &StreamPart, trusts_caller: bool) -> Option<Object> {
 
 /// Formats a user or system message.
 fn write_input_message(message: &ChatMessage, relayed: &RelayedTask) -> Object {
-    // All file types are allowed if a backend submitted the task outside a conversation. The
-    // backend chose these files for a Chat Completions server. If the server rejects one, only this
-    // task fails. In a conversation, every later turn would repeat the file and fail too.
+    // Normally, only file types that model servers are known to accept are sent. In a conversation,
+    // a rejected file would be repeated in every later request, and all of those would fail too.
+    // Outside a conversation, only this one task would fail. So a backend that submits such a task
+    // may send any file type.
     let trusts_caller =
         !relayed.is_from_end_user && relayed.thread_id == relayed.turn.id.to_string();
 

@@ -40,10 +40,10 @@ pub const OPENAI: ProtocolName = ProtocolName("openai");
 
 /// The request fields that Muster interprets. All other fields are passed to the worker as options.
 const REQUEST_FIELDS: &[&str] = &["model", "messages", "stream", "stream_options", "n"];
-/// A key in a message's `extra`, which marks the message as a duplicate. A task must have a message
-/// of its own, which is normally the user's last message. If a request ends with another kind of
-/// message, all its messages are stored as context. The last one is then duplicated to serve as the
-/// task's message.
+/// A key in a message's `extra`, which marks the message as a duplicate. A task's input needs one
+/// main message, which is normally the user's message at the end of the request. If the request
+/// does not end with a user message, all of its messages are stored as earlier context. A marked
+/// copy of the last one then serves as the main message.
 const CONTEXT_COPY_KEY: &str = "in_context";
 /// The field in which a model explains that it refuses to answer. A part that holds a refusal has
 /// this field name in its `extra`.

@@ -100,9 +100,9 @@ impl CompletionRequest {
             ..message
         }));
 
-        // Count the messages that started the task. For a backend, the task has stored all of them.
-        // For an end user, it has stored only some, so the request's messages are counted instead,
-        // up to the last user message.
+        // Find out how many of the request's messages started the task. If a backend sent them, the
+        // task stored all of them, so count the task's messages. If an end user sent them, the task
+        // stored only some. In that case, count the request's messages up to the last user message.
         let initial_count = if is_trusted {
             task_messages.len()
         } else {

@@ -29,8 +29,9 @@ use crate::tasks::record::TaskStatus;
 
 pub const NO_ANSWER: &str = "[No answer]";
 pub const NO_MESSAGE: &str = "[No message]";
-/// After a turn has failed, texts above this length are left out of later requests or shortened,
-/// because they may have caused the failure. The length is in characters, or in bytes for a file.
+/// A very long text can make a model reject a request. So once a turn has failed, texts above this
+/// length are shortened or left out in later requests. The length is in characters, or in bytes for
+/// a file.
 const SAFE_TEXT_LENGTH_MAX: usize = 32 * 1024;
 
 impl RelayedTask {
@@ -77,9 +78,10 @@ impl RelayedTask {
 /// Removes content that may have caused a turn (one user message and its answer) to fail. Every
 /// later request repeats the history, so the same content would make all later turns fail too.
 ///
-/// No protocol reports which content a model accepts, so the cause has to be guessed. Files are
-/// replaced with text, and long texts are shortened. This is done in each failed turn. It is also
-/// done in the cancelled turns between a failed turn and the last completed turn before it.
+/// No protocol reports which content a model accepts, so the cause has to be guessed. In each
+/// failed turn, files are replaced with text, and long texts are shortened. Cancelled turns just
+/// before a failed turn are treated in the same way, back to the last completed turn, because the
+/// bad content may have come from one of them.
 fn drop_suspect_content(turns: &mut [Turn]) {
     let mut has_failed = false;
     for turn in turns.iter_mut().rev() {

@@ -109,8 +109,8 @@ const INVALID_REQUEST_CODES: &[&str] = &[
 /// a retry cannot succeed.
 const NO_CREDIT: &str = "insufficient_quota";
 const ERROR_FIELD_BYTES_MAX: usize = 100;
-/// The next two limits stay below Muster's own limits for the length of a question id and for the
-/// size of a chunk.
+/// These two limits keep the relay's question ids and text chunks below the sizes that a Muster
+/// server would reject.
 const QUESTION_ID_CHARS_MAX: usize = 120;
 const MERGED_TEXT_BYTES_MAX: usize = 32 * 1024;
 

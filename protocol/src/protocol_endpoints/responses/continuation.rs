@@ -300,7 +300,8 @@ impl ResponsesRequest {
                 )
             || text == text_with_prompts(parts, &question_log.rounds[..=round_index]);
 
-        // The `true` includes every message in the digest, as for a request from a trusted backend.
+        // The argument `true` makes the digest cover every message in full. With `false`, it would
+        // leave out the content that is not stored for an end user.
         let has_same_start = is_target_of(&self.model, task)
             && original_request.text("digest") == digest_of(original_items, true);
         (has_same_start && answers_earlier_rounds && text_matches)
@@ -348,9 +349,9 @@ impl ResponsesRequest {
         let user_parts = self.user_parts();
         let is_same_target = is_target_of(&self.model, task);
 
-        // A text message can answer a question while the task is running. After the task has
-        // completed, a message is accepted only for a question that was already answered, because
-        // the client may be retrying that answer.
+        // While the task is running, a text message can answer one of its questions. Once the task
+        // has completed, a message counts as an answer only if the question was already answered.
+        // The client is then probably sending the same answer again.
         let accepts_text = |asked: &&RoundQuestion<'_>| {
             asked.format == QuestionFormat::Prompt
                 && is_same_target

@@ -45,8 +45,8 @@ const RESTARTED_MESSAGE: &str = "the worker was lost while it was answering. Dis
 pub struct ResponseEncoder {
     head: ResponseHead,
     supports_retraction: bool,
-    /// This response contains only the parts after this sequence number, where the task's previous
-    /// response ended. It is `None` until the encoder has read that far.
+    /// The sequence number at which the task's previous response ended. This response contains only
+    /// the parts after that number. It is `None` until the encoder has read that far.
     after_seq: Option<u64>,
     items: OutputItems,
     message: Option<StreamingOutputItem>,
@@ -433,9 +433,9 @@ impl Encoder for ResponseEncoder {
         ResponseFlow::Continue
     }
 
-    /// Removes a draft that the worker has replaced. A client that does not support retraction
-    /// keeps both the draft and the final text. That is better than failing the response, which
-    /// would happen on every request to a worker that writes drafts.
+    /// Removes a draft that the worker has replaced with a final text. Some clients cannot remove
+    /// text that they have received, and so end up with both texts. Failing the response instead
+    /// would be worse, because every request to a worker that writes drafts would then fail.
     fn retract_replaced(
         &mut self,
         kept: &[StreamPart],
@@ -461,8 +461,9 @@ impl Encoder for ResponseEncoder {
         ResponseFlow::End
     }
 
-    /// Only a task's last response reports usage. Clients add up the usage of all responses, and
-    /// Muster has only the total for the task.
+    /// Usage is reported only here, in a task's last response. Muster knows only the total for the
+    /// whole task. Clients add up the usage of all responses, so reporting the total more than once
+    /// would count it twice.
     fn end(&mut self, parts: &[StreamPart], ending: &TaskOutcome, events: &mut Vec<Object>) {
         let is_completed = ending.status == TaskStatus::Completed;
         let is_output = |part: &&StreamPart| {

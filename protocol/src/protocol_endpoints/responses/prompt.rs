@@ -31,8 +31,8 @@ pub(super) const APPROVAL_REQUEST: &str = "approval_request";
 /// The delta field that holds reasoning items. The server needs these items back together with its
 /// calls.
 pub(super) const REASONING_ITEMS: &str = "reasoning_items";
-/// An internal field of a tool call. If it is present, the items in it are sent to the server, and
-/// the call and its result are not.
+/// An internal field of a tool call, which holds Responses API items. If the field is present,
+/// those items are sent to the server in place of the call and its result.
 const REPLACEMENT_ITEMS: &str = "responses_items";
 /// The fields that are allowed in the content of a tool result. `file_id` is excluded, because it
 /// would refer to a file in the operator's account with the provider.

@@ -17,7 +17,8 @@ use crate::protocol_endpoints::follower::TaskOutput;
 use crate::protocol_endpoints::object::{Object, invalid_field_error, object};
 use crate::tasks::record::Task;
 
-/// This limit is needed because each reference can require reading a task's whole output.
+/// The maximum number of references in one request. Resolving a single reference can require
+/// reading a task's whole output, so many references would be expensive.
 const REFERENCES_MAX: usize = 1_000;
 const ADVICE: &str = "Replace each reference with the full item. Some client libraries do this for you \
     if you set `store: false`";

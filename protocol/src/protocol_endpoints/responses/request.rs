@@ -21,9 +21,9 @@ use crate::protocol_endpoints::openai::request::{INVALID_LAST_MESSAGE, split_mes
 use crate::streams::part::StreamPart;
 use crate::tasks::record::Task;
 
-/// The name of an internal option. It lists the system messages that were merged into
-/// `instructions`. They are stored in the options because an end user can read the turn's message,
-/// and must not see them.
+/// The name of an internal option that lists the system messages which were merged into
+/// `instructions`. An end user must not see system messages. They therefore cannot be stored in the
+/// task's chat message, which the end user can read.
 pub(super) const SYSTEM_TEXTS: &str = "muster_system_messages";
 
 /// The request fields that Muster interprets. All other fields are passed to the worker as options.

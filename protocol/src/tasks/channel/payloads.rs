@@ -34,8 +34,9 @@ fn check_seq(seq: u64) -> Result<u64, Refusal> {
 /// The options with which a client subscribes to the channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChannelJoinRequest {
-    /// Whether to replay stored chunks. By default, the server replays the other side's chunks only
-    /// if the joining agent has not received any chunk yet.
+    /// Whether to send the stored chunks to the joining agent. If this is not set, an agent that
+    /// has never received a chunk gets the chunks that the other party has sent. Any other agent
+    /// gets no stored chunks.
     pub replay: Option<bool>,
     /// Replays only the input after this sequence number.
     pub input_after_seq: Option<u64>,

@@ -1,9 +1,10 @@
 //! A task as it is sent to the client or the provider on the task's channel.
 //!
 //! The *channel* is the socket topic on which the client (the agent that submitted the task) and
-//! the provider (the agent that runs it) exchange data. The input is omitted if its inline files
-//! were moved to file storage, because this copy of the input contains only references to those
-//! files.
+//! the provider (the agent that runs it) exchange data.
+//!
+//! If the task's input contained files, the server may have moved them to file storage. The stored
+//! input then has only references in place of the files, so it is left out of the payload.
 
 use serde::Serialize;
 
@@ -30,8 +31,8 @@ pub fn task_payload(task: &Task, side: TaskSide) -> Json {
     let mut task_view = view(task, side);
     let null = Json::null();
 
-    // A large input is left out to save bandwidth, unless the recipient is the provider and still
-    // has to work on the task.
+    // A large input is normally left out to save bandwidth. The provider of an unfinished task
+    // still gets the input, because the provider needs it to do the work.
     let is_input_needed = side == TaskSide::Provider && !task.status.is_final();
     if task.input_bytes() > REPEATED_INPUT_BYTES_MAX && !is_input_needed
         || task.has_stored_inline_files()

@@ -57,8 +57,8 @@ pub(super) const QUERY_HEADER: &str = "muster-callback-query";
 /// The hash of an event's idempotency key.
 pub type EventKey = [u8; 16];
 
-/// The events that a task waits for. Each key is an event name. Its value is the number of the
-/// newest event with that name that the worker has seen.
+/// The names of the events that a task waits for. Each name maps to the number of the last such
+/// event that the worker has seen. An event with a higher number is new to the worker.
 pub type AwaitedEvents = BTreeMap<String, u32>;
 
 pub fn check_name(name: &str, field: &'static str) -> Result<(), Refusal> {
@@ -135,10 +135,11 @@ impl NewEvent {
         })
     }
 
-    /// Creates the event for a change to a negotiation or a vote. The body must be hidden from a
-    /// task's client if the client and the worker have different owners. The body of a callback is
-    /// already hidden in that way. So this event gets empty `headers`, which make it count as a
-    /// callback.
+    /// Creates the event that reports a change to a negotiation or a vote.
+    ///
+    /// The event's body must be hidden from the task's client if the client and the worker have
+    /// different owners. The server already has this rule for callbacks, and it treats every event
+    /// that has `headers` as a callback. So this event is given an empty set of headers.
     #[must_use]
     pub fn from_deal_change(deal_id: [u8; 16], revision: u64, result: Option<&Json>) -> Self {
         let name = format!("{DEAL_PREFIX}{}", uuid::Uuid::from_bytes(deal_id));

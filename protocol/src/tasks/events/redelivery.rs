@@ -7,9 +7,9 @@
 //! reports the result to the task's callback URL. If the retry runs that step again, the service
 //! will send a new callback. The old callback is then stale, and must be withheld.
 //!
-//! A record's `order` is its position in the sequence in which the task's operations ended, and is
-//! `None` until the operation ends. Its `began` is the highest `order` that existed when the
-//! operation began.
+//! Two fields of a step record show which operation came first. Operations are numbered as they
+//! end, and `order` is that number. It is `None` while the operation is running. `began` is the
+//! `order` of the last operation that had ended when this operation began.
 
 use std::collections::{HashMap, HashSet};
 
@@ -38,12 +38,13 @@ pub fn callback_name(record: &StepRecord) -> Option<&str> {
 /// Compares the step records of an earlier task with the records that its retry inherits.
 struct RetryComparison<'a> {
     earlier_records: &'a [StepRecord],
-    /// The numbers of the step records that the retry inherits. Also includes an unfinished step
-    /// that will run again with the same idempotency key. The external service treats that second
-    /// run as a duplicate, and sends no new callback.
+    /// The numbers of the steps that will not cause a new callback in the retry. Most of these
+    /// steps are inherited by the retry, and so do not run again. An unfinished step also counts if
+    /// it will run again with the same idempotency key, because the external service then ignores
+    /// the second request.
     inherited_numbers: HashSet<u32>,
-    /// Maps an event's number to the step record of the `receive` call that consumed the event.
-    /// Contains only the calls that the retry runs again.
+    /// The `receive` calls that the retry will run again. Each key is the number of the event that
+    /// the call consumed in the earlier task, and the value is the call's step record.
     repeated_receivers: HashMap<u32, &'a StepRecord>,
 }
 
@@ -75,7 +76,8 @@ impl RetryComparison<'_> {
         match self.repeated_receivers.get(&callback.number) {
             // The retry starts from scratch, so it repeats whichever step caused the callback.
             Some(_) if self.inherited_numbers.is_empty() => true,
-            // The callback is stale if a repeated step began before the callback was received.
+            // A step can only have caused the callback if the step began before the callback was
+            // received. If the retry runs such a step again, the callback is stale.
             Some(receiver) => {
                 candidates.any(|record| is_repeated(record) && receiver.order > Some(record.began))
             }
@@ -116,9 +118,9 @@ pub fn events_to_withhold(
     let is_needed_again =
         |event: &EventSummary| comparison.repeated_receivers.contains_key(&event.number);
 
-    // Events with the same name are delivered in order. If one event's body was deleted, each later
-    // event would reach the wrong `receive` call. So no event with that name is delivered a second
-    // time.
+    // A handler receives the events of one name in order. An event whose body was deleted cannot be
+    // delivered again. If it were simply skipped, the second event would go to the first `receive`
+    // call, and so on. So the retry gets none of the already consumed events with that name.
     let deleted_events = events
         .iter()
         .filter(|event| !event.has_body && is_needed_again(event));

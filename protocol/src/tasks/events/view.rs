@@ -127,7 +127,8 @@ pub struct EventReceipt {
 /// The result of a bulk request.
 #[derive(Debug, Default, Serialize, utoipa::ToSchema)]
 pub struct NotifyResult {
-    /// The tasks that have received the event, including through an earlier request with the same key.
+    /// The number of tasks that have the event. This includes tasks that received it from an
+    /// earlier request with the same key.
     pub tasks: usize,
     pub refused: Vec<BulkRefusal>,
     /// Repeat the request with this cursor until it is null.

@@ -159,11 +159,13 @@ pub enum Signal {
     /// Like `Cancel`, but applies only if the task has open questions, and the end user is allowed
     /// to answer all of those questions.
     CancelIfAsking(Json),
-    /// Like `Cancel`, but sent to a conversation's open turns when a new turn interrupts them. A
-    /// turn that is still waiting ignores this signal if the application's backend or another task
-    /// created that turn. So a scheduled reminder, for example, is not cancelled.
+    /// Cancels a conversation turn (a task that answers one message), because a new turn interrupts
+    /// it. There is one exception, so that a scheduled reminder, for example, is not lost. If the
+    /// application's backend or another task created the turn, and the turn is still waiting, the
+    /// signal is ignored.
     Interrupt(Json),
-    /// The task may start, because the earlier turns or the previous cleanup task have ended.
+    /// The task may start, because the tasks that had to run before it have ended. Those tasks are
+    /// either the earlier turns of its conversation, or the previous cleanup task.
     PredecessorsEnded,
     /// This child has ended. The flag says whether it completed successfully.
     ChildEnded(TaskId, bool),
@@ -172,8 +174,8 @@ pub enum Signal {
     /// A descendant needs this many more milliseconds, so this task's deadline must be extended
     /// too.
     NeedsTime(i64),
-    /// A descendant is parked for this many milliseconds. This task's deadline may be sooner than
-    /// the descendant's deadline, and may have to be extended.
+    /// A descendant of this task will sleep for this many milliseconds. If this task's deadline
+    /// would pass in the meantime, the deadline may have to be extended.
     DescendantSleeps(i64),
     /// Reports whether this descendant has open questions.
     DescendantAsks(TaskId, bool),
@@ -184,12 +186,13 @@ pub enum Signal {
     Answer(Box<TaskAnswer>, AnsweredBy),
     /// This descendant has ended with open questions.
     WithdrawQuestions(TaskId),
-    /// The task would exceed this rule's limit, so it moves to a separate queue, called a wait
-    /// lane.
+    /// Starting the task would exceed the limit of the named rule. The task therefore moves to
+    /// `lane`, a separate queue in which it waits until the rule allows it to start.
     BlockedByRule { lane: Lane, rule: String },
     /// The rules now allow the task to start, so it returns to its normal queue.
     AllowedByRules,
-    /// Tells the task that owns a budget that `task` has stopped, because the budget is spent.
+    /// The descendant `task` has stopped because a budget is used up. This signal goes to the task
+    /// on which that budget was set.
     StoppedByBudget {
         task: TaskId,
         /// How many times the budget had been raised when the task stopped.
@@ -201,7 +204,8 @@ pub enum Signal {
     /// A descendant's price was refunded to the owner with this id. The refund lowers the amount
     /// spent, so an exhausted budget may have money left again.
     Refunded([u8; 16]),
-    /// Tells the task to ask its client whether to raise a rule's budget, which has been spent.
+    /// A spending limit that is set by a rule has been reached. This signal makes the task ask its
+    /// client whether to raise the limit.
     AskToRaiseRule(RuleIncreaseRequest),
     /// The question about a rule's budget no longer needs an answer.
     ExpireRuleQuestion,
@@ -286,7 +290,8 @@ pub enum JobEvent {
     /// The store was restored from a backup at this time, and the task was open in that backup.
     Restored {
         at: Timestamp,
-        /// Whether the task was offered to its provider in a handoff that has not been accepted.
+        /// Whether another agent had offered to hand the task over to its current provider, and the
+        /// provider had not accepted yet.
         is_unaccepted_handoff: bool,
     },
     /// The provider of a direct task (one that bypasses the queues) sends its first output.
@@ -490,7 +495,7 @@ pub enum JobEffect {
     Parked(AgentId),
     /// A parked task is back in its queue.
     Woken,
-    /// The task waits for this rule.
+    /// The task cannot start yet, because it would exceed the limit of the rule with this name.
     BlockedByRule(String),
     /// A task that has waited for a rule is back in its queue.
     AllowedByRules,
@@ -506,7 +511,8 @@ pub enum JobEffect {
     /// The task needs this many more milliseconds, so its ancestors' deadlines must be extended
     /// too.
     NeedsTime(i64),
-    /// The task is parked for this many milliseconds, during which its ancestors must not expire.
+    /// The task will sleep for this many milliseconds. Its ancestors are told, so that their
+    /// deadlines do not pass in the meantime.
     Sleeps(i64),
     /// Store the client's message.
     MessageReceived(Box<TaskMessage>),

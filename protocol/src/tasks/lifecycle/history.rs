@@ -42,9 +42,9 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
             .queue
             .as_ref()
             .is_some_and(|record| record.available_at > at);
-        // A new task is blocked only if it must wait for an earlier task. The earlier task is
-        // either a cleanup (which runs after another task has ended) or a turn (which answers a
-        // chat message).
+        // A task that is blocked from the start is waiting for an earlier task to end. Only two
+        // kinds of task do that. Cleanup tasks run one after another, and so do the turns of a
+        // conversation.
         let reason = if created.is_blocked() {
             Some(if task.cleanup().is_some() {
                 "cleanup"

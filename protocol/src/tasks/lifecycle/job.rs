@@ -91,7 +91,8 @@ pub struct Job {
     pub state: JobState,
     pub subject: JobSubject,
     pub placement: QueuePlacement,
-    /// For a new task that is not stored yet: a copy of the task as it was submitted.
+    /// A copy of the task as it was submitted. It is set only for a new task that is not stored
+    /// yet.
     pub as_created: Option<Arc<Task>>,
     /// The size of the task's input. It is set even if the input itself was not loaded.
     pub input_bytes: usize,
@@ -113,7 +114,8 @@ pub struct Job {
     /// stream does not exist or was not loaded. Setting it on a new task makes the store create the
     /// stream together with the task.
     pub last_seq: Option<u64>,
-    /// In a cluster, the node that will own the stream which is created with a new task.
+    /// The node that will own a new task's output stream. It is set only in a cluster, and only if
+    /// the stream is created together with the task.
     pub stream_owner: Option<SmolStr>,
     pub checkpoint: Option<Checkpoint>,
     /// The step records that a new task copies from the task that it retries.
@@ -239,9 +241,10 @@ impl Job {
             }
         };
 
-        // The task has ended but the queue state does not say so, so correct the state. This
-        // happens if the queue row was already deleted. It also happens if the task was ended as a
-        // direct task at the moment when a worker was claiming it.
+        // The task's record says that the task has ended, but the queue state does not. The record
+        // is right, so correct the state. The two can differ if the queue row was already deleted.
+        // They can also differ after a race, in which one request ended the task outside the queue
+        // while a worker was claiming it.
         if task.status.is_final() && !state.status().is_final() {
             state.phase = JobPhase::Ended(task.status);
             state.attempt = record.attempt;
@@ -494,10 +497,10 @@ impl Job {
                         "a task with children cannot be reassigned",
                     ));
                 }
-                // After a refund, a spent budget may have money left again. Any change to a budget
-                // wakes the tasks that the budget stopped, and withdraws the request for more
-                // budget. To get those effects, "change" the budget to the totals that it already
-                // has.
+                // A refund can put money back into a budget that was used up. The tasks that were
+                // waiting for that budget must then wake, and the request for more budget must be
+                // withdrawn. `ChangeBudget` already does both, so send that signal with the
+                // budget's current totals.
                 JobEvent::Signal(Signal::Refunded(owner))
                     if *owner == position::owner_of(task)
                         && task.paid_limit().is_some()
@@ -663,8 +666,8 @@ impl Job {
                     if has_audience_changed && record.recent_workers.first() != Some(provider) {
                         record.replay = None;
                         self.state.completed_steps = None;
-                        // The retry no longer inherits any work. So clear the lists of the earlier
-                        // tasks that the work came from.
+                        // The task's step records are gone, so it no longer continues the work of
+                        // earlier tasks. Clear the lists of those earlier tasks.
                         record.continues.clear();
                         record.continues_in_part.clear();
                         record.replaces.clear();

@@ -236,8 +236,9 @@ const fn requires_open_job(event: &JobEvent) -> bool {
 /// Returns whether a request to complete the job comes from the attempt that already completed it.
 /// A worker repeats the request if the response was lost, so the repeat must succeed.
 ///
-/// Returns `false` if the task names its provider and the request has no attempt number. That
-/// request gets the usual error for an ended task.
+/// There is one exception. For a task that is addressed to one specific agent, the request must
+/// include an attempt number to count as a repeat. Without the number, the request gets the usual
+/// error for an ended task.
 fn is_repeated_completion(state: &JobState, worker: WorkerIdentity, attempt: Option<u32>) -> bool {
     // The worker may have reconnected on another socket.
     let worker = WorkerIdentity {

@@ -151,8 +151,8 @@ pub fn periods(timeline: &[TimelineEntry]) -> Vec<TaskPeriod> {
                 periods.extend(start_period(PeriodKind::Waiting, Some("input".into())));
                 continue;
             }
-            // The last open question was answered, so end the question's period, which follows the
-            // current period in the list.
+            // The last open question was answered, so the period of waiting for an answer ends.
+            // That period is the last one in the list, after the period at `current_index`.
             "answered" if entry.reason.is_none() && periods.len() > current_index + 1 => {
                 if let Some(question_period) = periods.last_mut() {
                     question_period.ended_at = Some(entry.at);

@@ -100,8 +100,9 @@ fn with_question_id(answer: &TaskAnswer, question_id: String) -> Box<TaskAnswer>
 }
 
 /// Returns the signals that tell a task's ancestors that the task's questions have changed. The
-/// root task receives `signal_for_root`. The other ancestors are told only whether the task has
-/// open questions, because their deadlines are paused while it does.
+/// root task receives `signal_for_root`. The other ancestors only learn whether the task has any
+/// open question. They need to know this because an ancestor's deadline is paused while a
+/// descendant waits for an answer.
 fn question_signals(
     job: &Job,
     links: &TaskLinks,

@@ -184,9 +184,9 @@ pub struct JobState {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "steering")]
     pub steering_messages: Vec<MessageId>,
-    /// The tags, token claims and budget of the sender of the newest steering message (an extra
-    /// instruction from the client). If the task ends without reading those messages, they start a
-    /// new conversation turn. That turn uses these settings.
+    /// The settings (tags, token claims and budget) of whoever last sent an extra instruction to
+    /// this task. If the task ends without reading such instructions, the server starts a new
+    /// conversation turn for them. The new turn gets these settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steered_by: Option<Box<SenderSettings>>,
     /// When a signal marked the task as cancelled, and the error to end it with.
@@ -325,8 +325,9 @@ impl JobState {
         self.claim = Some(claim);
     }
 
-    /// Returns whether this event may end the active attempt without completing the job. If so, the
-    /// caller must first load the task's step progress.
+    /// Returns whether this event could end the active attempt while the job is still incomplete,
+    /// as a failure or a timeout does. The caller must load the task's step progress before it
+    /// applies such an event.
     #[must_use]
     pub fn may_end_attempt(&self, event: &JobEvent, now: Timestamp) -> bool {
         let may_end = match event {

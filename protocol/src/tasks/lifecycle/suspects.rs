@@ -16,8 +16,9 @@ use serde::{Deserialize, Serialize};
 /// The number of groups into which the suspects of one lost worker are split.
 const SUSPECT_GROUPS: u32 = 4;
 
-/// When a worker is lost, each of its jobs becomes a *suspect*. Given that the worker ran one job
-/// and `others` more jobs, returns how many of those suspects may now run together on one worker.
+/// Returns how many of a lost worker's jobs may now run together on one worker. Any of those jobs
+/// may have caused the crash, so they are split into smaller groups. `others` is the number of
+/// those jobs, minus one.
 #[must_use]
 pub fn suspect_limit_after_loss(others: u32) -> u32 {
     ((others + 1) / SUSPECT_GROUPS).max(1)
@@ -63,9 +64,10 @@ impl WorkerLoad {
         }
     }
 
-    /// Returns whether the worker may take one more job. `limit` is how many suspects (jobs that
-    /// may have crashed a worker) can run together with the new job, counting the job itself. It is
-    /// `None` if the new job is not a suspect, and the answer is then always yes.
+    /// Returns whether the worker may take one more job. An ordinary job, for which `limit` is
+    /// `None`, is always accepted. A job that may have crashed a worker is called a suspect. For a
+    /// suspect, `limit` is the most suspects that its worker may run at once, including the job
+    /// itself.
     #[must_use]
     pub fn can_take(self, limit: Option<u32>) -> bool {
         limit.is_none_or(|own| self.suspects < own.min(self.limit.unwrap_or(own)))

@@ -79,15 +79,17 @@ pub struct BudgetState {
     /// The id and expiry time of the open question about this task's own budget.
     pub question: Option<(String, Timestamp)>,
     pub rule_question: Option<RuleQuestion>,
-    /// When a request for more budget was declined. The task must then fail. If the refusal came
-    /// through the root task, the failure is deferred until this task's timeouts are next applied.
+    /// When a request for more budget was declined. The task must then fail. If the answer was
+    /// forwarded from the root task, this task does not fail at once, but the next time that its
+    /// timeouts are checked.
     #[serde(skip_serializing_if = "is_default")]
     pub declined_at: Option<Timestamp>,
 }
 
 impl BudgetState {
-    /// Returns when the budget next needs attention. That is when a question about the budget
-    /// expires, or when an increase was declined (which fails the task), whichever is earlier.
+    /// Returns the next time at which a budget timeout is due. This is normally when an open
+    /// question about the budget expires. If more budget was declined, the task is due to fail at
+    /// the time of the refusal. The earliest of these times is returned.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
         let rule_question_expiry = match self.rule_question {

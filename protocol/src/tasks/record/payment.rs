@@ -41,9 +41,9 @@ pub struct Payment {
     /// twice. This field is written to the store, but is not loaded from it.
     pub request_hash: Option<RequestHash>,
     /// Whether to leave the price out of the client's usage totals. This is set while the cluster
-    /// has nodes of an older release. Those nodes do not lower the usage after a refund, so a
-    /// refunded price would stay counted. This field is written to the store, but is not loaded
-    /// from it.
+    /// still has nodes of an older release. If such a node refunded the price, it would not
+    /// subtract the price from the totals, and the totals would stay too high. This field is
+    /// written to the store, but is not loaded from it.
     pub is_unmetered: bool,
 }
 

@@ -30,7 +30,7 @@ pub enum QuestionKind {
     Input,
 }
 
-/// The peer that can answer.
+/// Who may answer a question.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Respondent {
@@ -41,16 +41,16 @@ pub enum Respondent {
     Owner,
 }
 
-/// Describes which questions the sender of a text message may answer. A text message does not say
-/// which question it answers, so access cannot be fully checked when the message arrives. These
-/// permissions are passed to the transaction that later picks the question.
+/// Says which questions the sender of a text message may answer. A text message does not name a
+/// question. A store transaction later picks the question that the message answers, and only then
+/// can access be checked. So the sender's permissions are passed to that transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnswerPermissions {
     /// The sender's role in the task that receives the message.
     pub respondent: Respondent,
-    /// A root task also lists its descendants' questions. These are the ids of the descendants'
-    /// questions that the sender may answer in the role `respondent`. For the descendants' other
-    /// questions, the sender has only the role `Client`.
+    /// The ids of the descendant tasks' questions for which the sender also has the role
+    /// `respondent`. (A root task has a copy of each question of its descendants.) For any other
+    /// question of a descendant, the sender has only the role `Client`.
     pub forwarded_question_ids: Vec<String>,
 }
 
@@ -76,7 +76,7 @@ pub struct TaskQuestion {
     /// Unique within its task.
     pub id: String,
     pub kind: QuestionKind,
-    /// The id of the tool call that it is about.
+    /// The id of the tool call that the question is about.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub call: Option<String>,
     /// The text to show to a person.
@@ -319,7 +319,8 @@ pub struct AnswersRequest {
     pub answers: Vec<TaskAnswer>,
     /// Replaces the turn's options. End users can replace only the options that they set themselves.
     pub options: Option<Json>,
-    /// Whether a backend has forwarded it from an end user's page.
+    /// Whether the request came from an end user's page, and was passed on by the application's
+    /// backend.
     #[serde(skip)]
     #[schema(ignore)]
     pub is_forwarded: bool,

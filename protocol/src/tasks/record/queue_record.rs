@@ -195,14 +195,14 @@ pub struct QueueRecord {
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "recorded")]
     pub replay: Option<ReplayRequirements>,
-    /// If this task is a retry, the earlier tasks that it continues from the point where they
-    /// stopped. The newest comes first. The children of those tasks count as this task's children,
-    /// whether or not a step record mentions them.
+    /// If this task is a retry, the earlier tasks whose work it continues from where they stopped,
+    /// newest first. Every child of those tasks counts as a child of this task, even if no step
+    /// record mentions the child.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues: Vec<TaskId>,
-    /// The earlier tasks from which this retry keeps only the steps before a chosen step (the
-    /// `from` option). The newest comes first. All of these tasks are older than the tasks in
-    /// `continues`.
+    /// The earlier tasks whose work this retry continues only in part, newest first. A caller can
+    /// retry from a chosen step with the `from` option, and only the steps before that step are
+    /// then kept. All of these tasks are older than the tasks in `continues`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues_in_part: Vec<TaskId>,
     /// The earlier tasks whose work was discarded, because a retry started from scratch. This task
@@ -221,8 +221,9 @@ pub struct QueueRecord {
     pub has_forwarded_options: bool,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub schedule: Option<Box<ScheduledBy>>,
-    /// Set on a conversation turn that was started by a message from a task with a budget. It is
-    /// also set on the turns that this turn starts in the same way. See [`PostChain`].
+    /// Set if a task with a budget started this conversation turn by posting a message. If this
+    /// turn posts a message too, the next turn inherits the field. This keeps an endless chain of
+    /// turns within the budget. See [`PostChain`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub post_chain: Option<Box<PostChain>>,
     /// Whether the task's content was erased together with its conversation.
@@ -231,15 +232,15 @@ pub struct QueueRecord {
     /// Whether this turn was created from steering messages that the previous turn did not read.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_follow_up: bool,
-    /// The tags that the application's backend set, without the tags from an end user's token. This
-    /// field is set only if an end user created this turn from another turn, for example by
-    /// regenerating an answer.
+    /// The tags that the application's backend set, as opposed to tags from an end user's token. An
+    /// end user can create a turn from an earlier turn, for example by regenerating an answer. This
+    /// field is set only on such a turn.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend_tags: Option<Tags>,
-    /// The tags and budget of the sender of the latest steering message (an extra instruction from
-    /// the client). They are stored here for a retry, which inherits the unread steering messages.
-    /// If the retry does not read those messages either, they start a new turn with these tags and
-    /// this budget.
+    /// The tags and budget of whoever last sent an extra instruction (a steering message) to this
+    /// task. Instructions that a task never reads start a new conversation turn, which needs these
+    /// settings. The settings are stored here because a retry inherits the unread instructions, and
+    /// may not read them either.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steering_limits: Option<Box<SenderSettings>>,
     /// The negotiated agreement that set the task's provider and price.
@@ -335,10 +336,12 @@ impl QueueRecord {
         self.has_forwarded_options = is_forwarded;
     }
 
-    /// Records who replaced the task's options, which decides whether the end user may see the
-    /// options. `is_forwarded` means that the backend passed on an end user's request. Such a
-    /// request replaces only some options, and the other options may be the backend's secrets. So
-    /// options that were hidden before stay hidden.
+    /// Records who replaced the task's options. The end user may see the options only if they all
+    /// came from the end user.
+    ///
+    /// `is_forwarded` means that the application's backend passed on an end user's request. Such a
+    /// request replaces only some of the options, and the rest may contain the backend's secrets.
+    /// So if the options were hidden from the end user before, they stay hidden.
     pub(crate) fn record_options_change(&mut self, by: Respondent, is_forwarded: bool) {
         let were_visible =
             self.has_forwarded_options || self.options_by == Some(Respondent::Client);

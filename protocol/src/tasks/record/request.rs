@@ -35,7 +35,8 @@ pub struct TaskRequest {
     /// The maximum that the worker can charge. Use it instead of `price`. It is placed in escrow, and the unused amount is
     /// refunded when the task ends.
     pub up_to: Option<Amount>,
-    /// Wakes the parked parent whenever a worker claims this child, so that the parent can relay the child's output.
+    /// Applies to a child task. Each time a worker claims the child, the waiting parent task is
+    /// woken, so that the parent can relay the child's output.
     pub stream: Option<bool>,
     /// An agreement, which sets the provider and the price. The price is always held in escrow, and is paid at most once.
     pub agreement_id: Option<AgreementId>,
@@ -45,9 +46,10 @@ pub struct TaskRequest {
     pub metadata: Option<Json>,
     /// Up to 8 name-value pairs, for filters and rules. Children and retries inherit them.
     pub tags: Option<Tags>,
-    /// The combined usage limit for the task and its descendants, such as `{"cost": "0.50"}`. No step starts once the
-    /// limit is reached. A child's budget replaces the budget of its ancestors. The meter `@paid` limits the prices paid,
-    /// and is never replaced.
+    /// The combined usage limit for the task and its descendants, such as `{"cost": "0.50"}`. No
+    /// step starts once the limit is reached. The meter `@paid` limits the prices paid. If a child
+    /// task sets its own budget, that budget applies instead of its ancestors' budget. An
+    /// ancestor's `@paid` limit is the exception, and always applies.
     pub budget: Option<MeterAmounts>,
     pub if_spent: Option<IfSpent>,
     /// The highest budget that the end user can approve. Requests to go above these totals are sent to the owner.

@@ -126,10 +126,9 @@ impl QueueRecord {
         self.replaces = earlier_task_ids.collect();
     }
 
-    /// If the limit on prices (`@paid`) in the budget of `old` was raised, raises the retry's limit
-    /// too. The retry needs the higher limit, because the payments of `old` count against the
-    /// retry's budget. Does nothing if the retry was submitted with a different limit than `old`
-    /// was.
+    /// Carries over a raised limit on prices (`@paid`) from the task `old` to its retry. The prices
+    /// that `old` paid also count against the retry's budget, so the original limit could be too
+    /// low. Does nothing if the retry was submitted with a different limit than `old` was.
     fn inherit_paid_limit(&mut self, old: &Task) {
         let Some((budget, limit)) = self.options.budget.as_ref().zip(old.paid_limit()) else {
             return;

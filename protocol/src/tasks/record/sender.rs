@@ -28,8 +28,9 @@ impl SenderSettings {
     /// Applies these settings to a turn that was derived from another turn. The turn keeps its own
     /// tags and budget, except where these settings replace them.
     pub fn apply_to(&self, turn: &mut Task) {
-        // Decide who set the options now, before the token claims are replaced. Older releases did
-        // not record this, so for their tasks it must be inferred from the claims.
+        // Find out who set the turn's options before the token claims are overwritten. Tasks from
+        // older releases do not record who set the options, so the answer is inferred from those
+        // claims.
         let options_by = if turn.has_end_users_options() {
             Respondent::Client
         } else {

@@ -230,9 +230,9 @@ impl Task {
             .map_or(0, |record| record.waits.server_part_count)
     }
 
-    /// Returns the generation of the task's stream, which tells readers that sequence numbers may
-    /// have been reused. It is 0 unless the task was open when the store was restored from a
-    /// backup.
+    /// Returns a number that changes whenever the task's stream may have reused sequence numbers.
+    /// That can happen if the store is restored from a backup while the task is open. The number is
+    /// 0 if that has never happened.
     #[must_use]
     pub fn stream_generation(&self) -> u64 {
         self.queue
@@ -279,10 +279,10 @@ impl Task {
             .copied()
     }
 
-    /// Iterates over all earlier tasks in this chain of retries. Unlike [`Self::predecessors`],
-    /// this includes tasks whose work a retry discarded by starting from scratch. Any extra
-    /// instructions (steering messages) that the client sent to these tasks also apply to this
-    /// task.
+    /// Iterates over all earlier tasks in this chain of retries. If a retry started from scratch,
+    /// [`Self::predecessors`] leaves out the tasks before that retry, but this function includes
+    /// them. They still matter, because extra instructions that the client sent to them also apply
+    /// to this task.
     pub fn earlier_tasks(&self) -> impl Iterator<Item = TaskId> {
         self.predecessors().chain(
             self.queue
@@ -341,8 +341,8 @@ impl Task {
                 .is_some_and(|(budget, _)| budget.if_spent != IfSpent::Fail)
     }
 
-    /// Returns how much this task's own budget allows to be paid for tasks (the `@paid` meter), in
-    /// millionths.
+    /// Returns the limit on spending for priced tasks in this task's own budget. The limit is the
+    /// budget's `@paid` amount, in millionths.
     #[must_use]
     pub fn paid_limit(&self) -> Option<i64> {
         self.budget()

@@ -68,7 +68,7 @@ pub struct TaskView<'a> {
     /// The outcome of the task that registered this cleanup. Present only on a cleanup task.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub outcome: Option<CleanupOutcome<'a>>,
-    /// The agreement that has set its provider and price.
+    /// The agreement that set the task's provider and price.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub agreement_id: Option<AgreementId>,
     /// Escrow status; `none` if nothing was held.
@@ -99,8 +99,10 @@ pub struct TaskView<'a> {
     pub questions: Option<Vec<&'a TaskQuestion>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<Vec<WaitingFor>>,
-    /// Maps question ids to expiry times, for expired questions that may have already lost a race. The worker must
-    /// withdraw these questions before parking the task, or the task fails.
+    /// The questions that have expired without failing the task, as a map from question id to
+    /// expiry time. The handler may no longer need these answers, because something else that it
+    /// was waiting for may have happened first. The worker must withdraw these questions before
+    /// parking the task, or the task fails.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expired_questions: Option<BTreeMap<String, Timestamp>>,
     /// The name of the rule that is keeping the task queued.
@@ -115,7 +117,8 @@ pub struct TaskView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<TaskId>)]
     pub previous_task_id: Option<Option<TaskId>>,
-    /// True on a turn whose message is an instruction, which its end user does not see.
+    /// True if the turn's message is an instruction for the worker. The end user does not see such
+    /// a message.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub is_instruction: bool,
@@ -123,7 +126,7 @@ pub struct TaskView<'a> {
     pub schedule: Option<&'a ScheduledBy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_of: Option<TaskId>,
-    /// The version that a worker needs to continue it.
+    /// The handler version that a worker needs in order to continue the task.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
     /// The name of the step that caused the task to fail.

@@ -53,9 +53,10 @@ pub struct OpenQuestion {
     /// When the question expires. This is `None` for a copy of a descendant's question, because the
     /// descendant tracks the expiry.
     pub expires_at: Option<Timestamp>,
-    /// When the question expired, if the task was waiting for a worker at that time. An expired
-    /// question accepts no answer. The next worker can still withdraw the question. If that worker
-    /// instead keeps waiting for the answer, the task fails.
+    /// When the question expired. This is set only if the task was waiting for a worker at that
+    /// time, in which case the task does not fail immediately. The question no longer accepts an
+    /// answer. The next worker may withdraw the question if it does not need the answer. If it does
+    /// need the answer, the task fails.
     #[serde(default, skip_serializing_if = "is_default")]
     pub expired_at: Option<Timestamp>,
 }
@@ -124,7 +125,8 @@ pub struct TaskWaits {
     /// or for a rule.
     #[serde(rename = "is_withheld")]
     pub is_blocked: bool,
-    /// The rule that has delayed the task since its last claim.
+    /// The name of the rule (an owner's limit, such as on concurrency) that has delayed the task.
+    /// It is cleared when a worker claims the task.
     #[serde(skip_serializing_if = "is_default")]
     pub rule: Option<String>,
     #[serde(skip_serializing_if = "is_default")]

@@ -69,8 +69,10 @@ pub struct ChildrenRequest {
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 pub struct ChildRequest {
     pub task: TaskRequest,
-    /// The number of this call's record. Set it if the record is `pending` in a retry, or was `withdrawn`. The new child
-    /// then continues the earlier child. If the earlier child completed, it is returned instead.
+    /// The number of the parent's step record for this call. Set it when the call is made a second
+    /// time, which is the case if the record is `pending` in a retry or was `withdrawn`. The new
+    /// child then continues the work of the first call's child. If that child completed, it is
+    /// returned and no new child is created.
     pub record: Option<u32>,
 }
 
@@ -108,6 +110,7 @@ pub struct CreatedChild {
 pub struct QueuedChildren {
     /// The children that wait for a free slot.
     pub for_worker: Vec<TaskId>,
-    /// The children that wait for capacity under a rule. Empty unless the parent's claim also counts towards a rule.
+    /// The children that cannot start because a rule's limit is reached. They are listed only if
+    /// the running parent also counts towards a rule's limit.
     pub for_rule: Vec<TaskId>,
 }

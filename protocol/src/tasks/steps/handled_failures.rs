@@ -34,9 +34,10 @@ pub(super) fn handled_calls(records: &[StepRecord]) -> HashSet<u32> {
         .collect();
     newest_first.sort_by_key(|record| Reverse(record.began));
 
-    // The check below needs, for each failed call, the newest sibling operation that is not in the
-    // same `map` as that call. Two operations per enclosing step are enough to find it: the newest
-    // one, and the newest one that is not in the same `map` as the first.
+    // For each failed call, the check below looks for the newest other operation in the same
+    // enclosing step. Operations from the call's own `map` do not count. So keep two candidates for
+    // each enclosing step. The first is the newest operation. The second is the newest operation
+    // outside the first one's `map`, and is used if the failed call belongs to that `map`.
     let mut newest_by_parent: HashMap<Option<u32>, Vec<&StepRecord>> = HashMap::new();
     for record in newest_first {
         let found = newest_by_parent.entry(record.parent).or_default();

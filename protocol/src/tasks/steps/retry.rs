@@ -116,8 +116,8 @@ enum RecordAction {
     Dropped,
 }
 
-/// Returns what the retry does with a record by default. The default applies unless the caller
-/// chose to restart from a step (`from`) that affects this record.
+/// Returns what the retry normally does with a record. The caller can override this for some
+/// records by choosing a step to restart from (`from`).
 fn default_action(record: &StepRecord, task_status: TaskStatus) -> RecordAction {
     match (record.kind, record.status) {
         (StepKind::Handler, _) => RecordAction::Dropped,
@@ -193,13 +193,13 @@ impl RetryRequest {
         let mut dropped = Vec::new();
         let mut reopened = Vec::new();
 
-        // The records that are copied unchanged, by number. The value is true if the record is
-        // *closed*, which means that it or an enclosing step has completed. A replay never runs the
-        // code inside a closed record.
+        // Has an entry for each record that the retry copies unchanged, keyed by record number. The
+        // value is true if the record is *closed*, which means that its step or an enclosing step
+        // has completed. The retry never runs the code inside a closed step.
         let mut unchanged: HashMap<u32, bool> = HashMap::new();
 
-        // The races (waits for the first of several branches) that run again, and the unfinished
-        // operations inside them.
+        // A race waits for the first of several branches. This set has the record numbers of the
+        // races that the retry runs again, and of the unfinished operations inside those races.
         let mut in_reopened_race: HashSet<u32> = HashSet::new();
         for record in records {
             // This is `None` unless the record's parent is copied unchanged.
@@ -217,9 +217,10 @@ impl RetryRequest {
                 {
                     RecordAction::Reopened
                 }
-                // This record is still waiting for something, but that wait ended with the old
-                // task. The enclosing step did not complete, so the retry may reach this operation
-                // again. The record therefore cannot be copied unchanged.
+                // This record says that the operation is waiting, for example for an answer. That
+                // wait stopped when the old task ended. The retry may reach this operation again,
+                // because the enclosing step did not complete. So the record cannot be copied as it
+                // is.
                 _ if is_parent_closed == Some(false) && record.status == StepStatus::Waiting => {
                     default_action(record, status)
                 }

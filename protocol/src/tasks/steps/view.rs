@@ -26,7 +26,7 @@ pub struct StepView {
     pub started_at: Timestamp,
     /// The duration, or the time elapsed so far if the period has not ended.
     pub duration_ms: i64,
-    /// Its last error, even if a later try has succeeded.
+    /// The step's last error. It is kept even if a later try succeeded.
     pub error: Option<Json>,
     pub error_reason: Option<String>,
     pub child_task_id: Option<TaskId>,

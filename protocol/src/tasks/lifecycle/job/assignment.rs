@@ -40,7 +40,8 @@ pub struct Assignment<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub has_room: bool,
-    /// True if this worker has a name, and the last attempt or the previous turn ran on another worker.
+    /// True if the work has moved here from another worker, which ran the task's last attempt or
+    /// the conversation's previous turn. It is reported only to workers that have a name.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub moved: bool,

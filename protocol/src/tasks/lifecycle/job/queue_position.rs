@@ -21,9 +21,10 @@ impl Job {
         matches!(self.state.phase, JobPhase::BlockedByRule(_))
     }
 
-    /// Returns whether the job's only change was to enter or leave a wait lane (the queue for tasks
-    /// that a rule blocks). Nobody needs to be notified of such a move. The exception is a task
-    /// that is addressed to one specific agent, for which this returns `false`.
+    /// Returns whether the job has done nothing but move between its normal queue and a wait lane.
+    /// A wait lane holds the tasks that a concurrency limit or a similar rule is delaying. Such a
+    /// move needs no notification. Always returns `false` for a task that is addressed to one
+    /// specific agent.
     #[must_use]
     pub fn has_only_changed_lanes(&self) -> bool {
         let is_move = |effect: &JobEffect| {

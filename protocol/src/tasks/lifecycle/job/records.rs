@@ -21,10 +21,9 @@ impl Job {
     /// before, the task has made progress. The task then gets all of its tries back, unless the
     /// client set the number of tries explicitly.
     ///
-    /// `last_writing_attempt` is the newest attempt that has written a step record. If that is the
-    /// current attempt, the task from now on requires a worker that supports the current attempt's
-    /// handler version. An older handler might not recognise the record, and would run the step
-    /// again.
+    /// `last_writing_attempt` is the newest attempt that has written a step record. If the current
+    /// attempt has written one, later workers must support the handler version that this attempt
+    /// used. An older handler might not recognise the record, and would run the step again.
     pub fn record_step_progress(
         &mut self,
         completed_count: u32,
@@ -86,8 +85,9 @@ impl Job {
         fingerprints
     }
 
-    /// Records that these steering messages (extra instructions from the client) have become a new
-    /// turn of the conversation. A retry of this task must not receive the messages again.
+    /// Records that these client messages have been dealt with. The client sent them to this task
+    /// as extra instructions, and they have since become a new turn of the conversation. A retry of
+    /// this task must therefore not receive them again.
     pub(crate) fn mark_messages_consumed(&mut self, messages: Vec<MessageId>) {
         self.state.waits.answering_messages.extend(messages);
         self.copy_waits_to_record();

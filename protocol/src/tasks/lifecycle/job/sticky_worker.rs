@@ -28,8 +28,9 @@ pub(super) fn update_last_worker(record: &mut QueueRecord, effects: &[JobEffect]
         .iter()
         .any(|effect| matches!(effect, JobEffect::Requeued(_, ClaimEndReason::Released, ..)))
     {
-        // The server took the claim back, possibly before the worker received the task. Forget the
-        // worker, so that the next worker is always told that the task has moved.
+        // The server took the task back, and the worker may never have received it. So we cannot
+        // tell which worker really ran the task last. Clear the field, so that the next worker is
+        // always told that the task ran elsewhere before.
         record.named_worker = None;
     }
 }
@@ -76,9 +77,10 @@ impl Job {
     /// Returns the time until which this queued job is reserved for `worker`.
     #[must_use]
     pub fn sticky_until(&self, worker: &LastWorker) -> Option<Timestamp> {
-        // Find out how long a new task waited for earlier tasks, such as the earlier turns of its
-        // conversation. That wait pauses the task's deadline, and nothing else pauses the deadline
-        // before the first attempt. So `paused_ms` is the length of the wait.
+        // A new task may have waited for earlier tasks, such as the earlier turns of its
+        // conversation. `paused_ms` is how long the task's deadline has been paused. Before the
+        // first attempt, only this kind of wait pauses the deadline, so `paused_ms` is the length
+        // of the wait.
         let blocked_ms = if self.state.attempt == 0 {
             self.state.waits.paused_ms
         } else {

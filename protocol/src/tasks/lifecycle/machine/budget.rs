@@ -26,9 +26,10 @@ const QUESTION_EXPIRY_MS: i64 = 7 * DAY_MS;
 /// A budget remembers, and later wakes, at most this many stopped tasks.
 const STOPPED_TASKS_MAX: usize = 2_000;
 
-/// Handles the news that this task's budget is spent, and has stopped either this task or a
-/// descendant. Remembers the stopped task. If `question` is given, also asks the client for more
-/// budget. `grants_seen` is how many times the budget had been raised when the task stopped.
+/// Called when the task `task_id` cannot continue because this task's budget is used up. The
+/// stopped task is either this task or a descendant, and is remembered so that it can be woken
+/// later. If `question` is given, the client is also asked for more budget. `grants_seen` is how
+/// many times the budget had been raised when the task stopped.
 pub(super) fn on_task_stopped(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
@@ -76,8 +77,9 @@ pub(super) fn change_totals(
 
 /// Wakes a task because the budget that stopped it has been raised.
 pub(super) fn resume_task(state: &mut JobState, effects: &mut Vec<JobEffect>) {
-    // If a worker still has the task, the worker may be about to park it until the budget is
-    // raised. This flag makes the task wake again immediately in that case.
+    // A worker that still has the task may not know about the increase yet. The worker would then
+    // park the task to wait for an increase that has already happened. This flag makes the task
+    // wake immediately in that case.
     state.waits.was_budget_raised = state.phase == JobPhase::Claimed;
     parking::wake(state, effects);
 }

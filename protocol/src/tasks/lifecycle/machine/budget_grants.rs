@@ -38,8 +38,8 @@ pub(super) fn apply_answer(
     }
 
     if !is_approved {
-        // Record the refusal. The task does not fail here, but at the latest when its timeouts are
-        // next applied.
+        // Only record the refusal here. The task is failed later, for example by the next check of
+        // its timeouts, which looks at `declined_at`.
         budget.declined_at = Some(now);
     }
 }

@@ -77,9 +77,9 @@ pub(super) fn find_for_caller(
         Some(socket) => claim.socket == Some(socket.id),
         None => newest_attempt == 1,
     };
-    // A task can be addressed to one specific agent, its named provider. Any process of that agent
-    // may then act on the task. The exception is a caller whose socket differs from the claim's
-    // socket, because the claim then clearly belongs to another process.
+    // If a task is addressed to one specific agent, any process of that agent may normally act on
+    // the task. That does not hold if the caller and the claim both have a socket. The sockets then
+    // show which process owns the claim, and only that process qualifies.
     let both_have_sockets = worker.socket.is_some() && claim.socket.is_some();
     let is_open_to_any_process = state.policy.has_named_provider && !both_have_sockets;
     if attempt.is_some() || is_attempt_obvious || is_open_to_any_process {

@@ -63,9 +63,9 @@ pub(super) fn lose_claim(
         return;
     }
 
-    // The first time that a job loses its worker, the job is retried without a delay. When deciding
-    // whether this is the first time, ignore the earlier losses that another job on the same worker
-    // may have caused.
+    // A job is retried without a delay the first time that its worker is lost. An earlier loss does
+    // not count if that worker was also running other jobs, because one of those jobs may have
+    // caused the crash.
     let is_first_loss = state
         .failed_attempts
         .iter()

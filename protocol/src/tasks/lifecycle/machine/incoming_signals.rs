@@ -92,9 +92,9 @@ pub(super) fn apply(
         }
         // The root task keeps a copy of each question that a descendant asks the client.
         Signal::Ask(copies, expires_at) => questions::ask(state, effects, copies, *expires_at),
-        // Ignore the answer if the question has expired. When a question expires, the root task
-        // closes its copy and sends this signal. But this task's own question must stay open until
-        // its worker has learned of the expiry.
+        // Ignore an answer to a question that has expired. Such a signal comes from the root task,
+        // which keeps a copy of the question and closes the copy when it expires. This task must
+        // keep the original question open until its worker has learned of the expiry.
         Signal::Answer(answer, _) if state.waits.has_expired(&answer.question) => {}
         Signal::Answer(answer, by) => questions::apply_answer(state, effects, now, answer, *by),
         Signal::WithdrawQuestions(descendant) => {

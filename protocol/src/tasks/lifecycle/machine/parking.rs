@@ -17,10 +17,10 @@ use crate::tasks::lifecycle::state::{JobClaim, JobPhase, JobState};
 use crate::tasks::record::queue_record::Lane;
 use crate::tasks::record::waits::WaitForAny;
 
-/// Controls when a completed child wakes a parent that is waiting for any one of many children.
-/// Each wake-up runs the parent's handler again, which is expensive. So the parent wakes
-/// immediately only once 1/8 of the children have completed, such as 10 of 80. Before that point,
-/// the wake-up is delayed.
+/// A parent task can wait for whichever of its many children ends first. Waking the parent for
+/// every completed child would be expensive, because each wake-up runs the parent's handler again.
+/// So the wake-up is briefly delayed, unless at least 1/8 of the children have completed (such as
+/// 10 of 80).
 const WAKE_FRACTION_DIVISOR: usize = 8;
 /// How long a parent's wake-up is delayed, for each child that the parent waits for. The delay lets
 /// one run of the parent's handler process several children's results. More children make that run
@@ -34,9 +34,9 @@ pub(super) fn park(
     now: Timestamp,
     claim: JobClaim,
 ) {
-    // A question with `expired_at` has already expired, but the worker was given a chance to
-    // withdraw it. The worker is parking the task with the question still open, so the expiry now
-    // takes effect.
+    // A question with `expired_at` has already expired. The task did not fail at that time, in case
+    // the worker no longer needed the answer. The worker is now parking the task with the question
+    // still open, so it does need the answer. Let the expiry take effect.
     for open in &mut state.waits.open_questions {
         if open.expired_at.is_some() {
             open.expires_at = Some(now);

@@ -184,9 +184,9 @@ pub(super) fn apply_answer(
     budget_grants::apply_answer(&mut state.waits.budget, effects, now, answer);
 
     let wakes_on_any_answer = state.waits.wait_for_any.is_some();
-    // An answer to a descendant's question does not wake this task. An answer to the task's own
-    // question does, if the task was waiting for any one answer, or if this was its last open
-    // question.
+    // Wake the task if it was waiting for any one answer, or if all of its questions are now
+    // answered. Do not wake it for an answer to a descendant's question, because only the
+    // descendant was waiting for that answer.
     if descendant.is_none() && (wakes_on_any_answer || !state.waits.has_own_open_questions()) {
         state.input_needed = false;
         parking::wake(state, effects);

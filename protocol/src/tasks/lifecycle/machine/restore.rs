@@ -82,9 +82,10 @@ fn reason_against_rerun(state: &JobState, claim: JobClaim) -> Option<&'static st
     }
 }
 
-/// After a restore from a backup, fails a task whose provider works on it without having claimed
-/// it. The provider may have started the task after the backup was made, so the restore may have
-/// lost part of its work. The server cannot tell, so the task cannot safely continue.
+/// Fails a task after a restore from a backup, when its provider sends work without having claimed
+/// the task. The provider may have started between the backup and the restore, and the output from
+/// that period would then be lost. The server cannot tell whether this happened, so it is not safe
+/// to let the task continue.
 pub(super) fn reject_work_without_claim(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,

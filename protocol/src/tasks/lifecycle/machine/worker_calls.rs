@@ -29,8 +29,8 @@ pub(super) struct IncomingCall {
     pub now: Timestamp,
     /// A random number that varies the delay before a retry.
     pub jitter: u8,
-    /// The attempt that was active when this call arrived. Due timeouts are applied before the call
-    /// is handled, and may have ended that attempt since.
+    /// The number of the attempt that was active when this call arrived. The server applies due
+    /// timeouts before it handles the call, so that attempt may have just expired.
     pub attempt_before_timeouts: Option<u32>,
 }
 
@@ -113,10 +113,10 @@ impl IncomingCall {
         // now. In that case, do not create a new claim. `renew_claim` will restore the old claim,
         // and give back the try that the loss used up.
         //
-        // Without a socket, we cannot tell the lost process from its replacement. We assume that
-        // the caller is the lost process only if the call completes the task. Otherwise, each
-        // replacement would get the try back, and a task that keeps crashing would never run out of
-        // tries.
+        // A caller without a socket could be either the lost process or a new process that replaced
+        // it. Assume that it is the lost process only if the call completes the task. If every
+        // caller were assumed to be the lost process, each crash would get its try back. A task
+        // that keeps crashing would then never run out of tries.
         let is_from_lost_claim = state
             .claim
             .is_some_and(|lost_claim| match self.worker.socket {
