@@ -399,9 +399,10 @@ impl PubSub {
         event: Cow<'static, str>,
         payload: Json,
     ) {
-        // This node may have a temporary wildcard subscription to all agent topics, which also
-        // attracts publications that nobody here needs. Count the publications on those topics, so
-        // that the wildcard can be withdrawn if there are too many.
+        // When agents connect, this node temporarily subscribes to all agent topics with a
+        // wildcard. Other nodes then also send publications that no local subscriber needs. Count
+        // the publications that match the wildcard, so that the node can cancel the wildcard if
+        // there are too many.
         if matches_wildcard(&topic) {
             let mut table = self.interests.lock();
             self.send_interests(
@@ -413,9 +414,10 @@ impl PubSub {
         self.publish_locally(topic, event, payload);
     }
 
-    /// Tells the other nodes about new subscriptions to agent topics. Call this once a second. A
-    /// new subscription misses nothing while it waits for this call, because the node temporarily
-    /// subscribes to all agent topics with a wildcard.
+    /// Tells the other nodes about new subscriptions to agent topics. Call this once a second.
+    ///
+    /// A new subscriber misses no publications while it waits for this call. In the meantime, the
+    /// node subscribes to all agent topics with a wildcard.
     pub fn every_second(&self) {
         let mut table = self.interests.lock();
         self.send_interests(table.interests.tick_second());

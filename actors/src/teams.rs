@@ -431,9 +431,9 @@ impl Teams {
             self.context.upgrades.require(Feature::DealKeys).await?;
         }
 
-        // This vote is opened by a task, which then waits for the result and cannot vote. The
-        // opening agent can vote only if it has registered a vote handler. If it has none, mark it
-        // as abstaining, so that the vote does not wait for its ballot.
+        // A task is opening this vote, and will then wait for the result, so the task cannot cast a
+        // ballot. The task's agent can still vote if it has registered a vote handler. If it has no
+        // handler, mark the agent as abstaining, so that the vote does not wait for its ballot.
         if let TeamAction::OpenVote(
             _,
             request @ VoteRequest {

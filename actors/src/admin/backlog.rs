@@ -20,8 +20,8 @@ use crate::ports::store::{AdminQuery, PageRequest, StoreResult};
 /// The maximum number of queues that can have an alert at once, and also the maximum number of
 /// owners that can have a quota alert.
 const SUBJECTS_MAX: usize = 1_000;
-/// After each backlog check, the node pauses for this many times as long as the check took. A check
-/// reads all open tasks, so it can be expensive.
+/// A backlog check reads all open tasks, so it can be expensive. The node therefore pauses after
+/// each check. The pause is the check's duration multiplied by this factor.
 const PAUSE_PER_CHECK: u64 = 20;
 const PAUSE_MS_MAX: u64 = 60_000;
 /// The kinds of alerts that are computed from the store. Every node would compute the same alerts,

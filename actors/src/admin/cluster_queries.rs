@@ -1,6 +1,8 @@
-//! Sends an admin query to every node, and merges the replies. Requests and replies are ordinary
-//! pubsub messages, so an older node that does not subscribe to the topic is skipped. A node that
-//! does not reply in time is left out.
+//! Sends an admin query to every node, and merges the replies. The result leaves out any node that
+//! does not reply in time.
+//!
+//! Requests and replies are ordinary pubsub messages. A node that runs an older release may not
+//! subscribe to the request's topic. The sender does not wait for such a node.
 //!
 //! Each node replies with its *part* of the list. `LiveList::Pools` is the list of connected
 //! workers. A node is `suspect` if it has missed heartbeats.

@@ -86,9 +86,8 @@ impl AgentAddress {
 #[derive(Default)]
 struct MailboxEstimate {
     total: MailboxUsage,
-    /// How much of the mailbox each sender uses. To keep the map small, it holds only the senders
-    /// that had high usage when the mailbox was last counted, and those that have sent a message
-    /// since.
+    /// How much of the mailbox each sender uses. To keep the map small, a recount removes the
+    /// senders with low usage. Such a sender is added again when it sends its next message.
     senders: HashMap<AgentId, MailboxUsage>,
     /// When the mailbox was last counted in the store. `None` forces a new count.
     counted_at_ms: Option<u64>,
@@ -215,8 +214,9 @@ impl MailboxEstimate {
     }
 }
 
-/// The maximum number of senders whose usage is tracked for one mailbox. One more sender clears the
-/// tracked usage, and the mailbox is counted again in the store.
+/// The maximum number of senders whose usage is tracked for one mailbox. If another sender arrives
+/// at this limit, the usage of all senders is cleared, and the mailbox is counted again in the
+/// store.
 const SENDERS_MAX: usize = 1_024;
 /// The lifetime of a cache entry.
 const CACHE_TTL_MS: u64 = 5_000;
@@ -227,8 +227,8 @@ pub struct AddressCache {
     context: Arc<Context>,
     mailbox_limits: MailboxLimits,
     entries: Cache<AgentId, Arc<AgentAddress>>,
-    /// Counts invalidations. If an invalidation happens during a store read, the result may be
-    /// stale and is not cached.
+    /// The number of invalidations so far. If this number changes while an entry is being read from
+    /// the store, the entry may be stale and is not cached.
     invalidations: Mutex<u64>,
 }
 
@@ -299,10 +299,10 @@ impl AddressCache {
         let now_ms = self.context.environment.monotonic_ms();
         let estimated_result = {
             let mut mailbox = address.mailbox.lock();
-            // The estimate does not include deliveries, so the mailbox may have room even if the
-            // estimate is at the limit. The mailbox is therefore counted again at once. The
-            // exception is a mailbox that was really full at its last count, which waits for
-            // `RECOUNT_INTERVAL_MS`.
+            // The estimate never decreases when messages are delivered, so the mailbox may have
+            // room even if the estimate is at the limit. Normally, the mailbox is therefore
+            // recounted at once. But if the last count found the mailbox full, the next count waits
+            // for `RECOUNT_INTERVAL_MS`.
             let is_old = |at_ms| now_ms.saturating_sub(at_ms) >= RECOUNT_INTERVAL_MS;
             let may_count = !mailbox.was_full || mailbox.counted_at_ms.is_none_or(is_old);
             match mailbox

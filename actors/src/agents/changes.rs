@@ -82,8 +82,8 @@ impl AgentUpdater {
 
         for _ in 0..CHANGE_ATTEMPTS_MAX {
             let current = self.context.store.agent(id).await?;
-            // The timestamp must strictly increase, so that compare-and-set can distinguish two
-            // changes within one millisecond.
+            // The store detects concurrent updates by comparing `updated_at`. Every update must
+            // therefore increase this timestamp, even if two updates happen within one millisecond.
             let updated_at = self
                 .context
                 .environment
@@ -127,8 +127,9 @@ impl AgentUpdater {
             metadata: &'a Json,
         }
 
-        // The update is sent through presence, which applies blocks and visibility. Presence knows
-        // who may see an agent only while that agent is online.
+        // The presence service delivers the update, and hides it from watchers that may not see the
+        // agent. The service knows an agent's visibility only while the agent is online. An offline
+        // agent is therefore announced only if everybody may see it.
         let is_audience_known =
             agent.visible_to == AgentAudience::Everybody || self.notices.is_online(agent.id);
         if agent.status.is_discoverable() && is_audience_known {

@@ -27,9 +27,9 @@ use crate::egress::SubscriberHandle;
 use crate::ports::store::invitations::Invitation;
 use crate::ports::store::{StoreError, StoreResult};
 
-/// The maximum number of pending invitations that an agent is sent when it subscribes. The limit
-/// applies separately to each kind of invitation and to each role that the agent has in it. The
-/// agent can list the rest over REST.
+/// The maximum number of pending invitations that an agent is sent when it subscribes. Invitations
+/// are grouped by their kind (negotiation or payment channel) and by the agent's role, and the
+/// limit applies to each group. The agent can list the rest over REST.
 pub(crate) const INVITATIONS_MAX: usize = 100;
 
 /// Prevents one subscription from receiving an invitation twice. If an invitation is created while

@@ -58,7 +58,7 @@ pub struct AgentNotifications {
     reloads: mpsc::Sender<ReloadRequest>,
 }
 
-/// Each poll reads the revocations of this many past milliseconds. This must be longer than the
+/// How far back each poll of the store looks for revocations. This period must be longer than the
 /// clock skew between nodes, or a poll could miss a revocation.
 const LOOK_BACK_MS: i64 = 30_000;
 /// The page size for revoked credentials and stopped agents.

@@ -375,8 +375,8 @@ impl ConnectionRegistry {
     }
 
     /// Like [`Self::reserve_socket`], but precise enough for small limits. Nodes normally do not
-    /// report low socket counts to each other. This function makes the node report the credential's
-    /// count within a second, however low it is.
+    /// report low socket counts to each other. After this call, the node reports the credential's
+    /// count within a second, even if the count is low.
     #[must_use]
     pub fn reserve_socket_exactly(
         self: &Arc<Self>,

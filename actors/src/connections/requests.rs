@@ -29,9 +29,9 @@ impl ClientConnection for RegisteredRequest {
     }
 
     fn end(&self, code: CloseCode, _reason: &str) {
-        // `Restart` means that the node is about to shut down. In that case, a request that only
-        // waits is cancelled, but a request that does work may finish. Any other code cancels every
-        // request.
+        // `Restart` means that the node is about to shut down. A request that only waits, such as a
+        // long poll, is then cancelled. A request that does work is allowed to finish. Any other
+        // code cancels both kinds of request.
         if code != CloseCode::Restart || self.ends_with_drain {
             self.cancellation.cancel();
         }

@@ -9,8 +9,8 @@ use parking_lot::Mutex;
 
 use crate::ports::environment::Environment;
 
-/// A run normally resets the backlog to zero when it ends. A run that takes longer than this does
-/// not, because more data has expired while it was running.
+/// When a run of a retention job ends, the backlog is normally reset to zero. The backlog is not
+/// reset if the run took longer than this, because more data has expired in the meantime.
 const LONG_RUN_MS: u64 = 60_000;
 
 /// A kind of data that expires.

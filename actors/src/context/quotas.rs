@@ -50,8 +50,8 @@ const COUNT_TIMEOUT_MS: i64 = 600_000;
 struct CachedUsage {
     /// The total in the store, plus the bytes that this node has flushed since it read that total.
     bytes: EstimatedTotal,
-    /// Whether this node's last count found the quota to be full, and nothing has been deleted
-    /// since.
+    /// `true` if this node's last count of the owner's rows found the quota full. Deleting data
+    /// resets the flag.
     is_counted_full: bool,
     /// The bytes that this node has added to the store's total since it last counted the owner's
     /// rows. A write is added to the total before it commits, so some of these bytes may not be
@@ -338,9 +338,11 @@ impl Quotas {
 
         let counted_bytes = self.store.count_bytes(owner).await?;
         // The count may have missed recent writes that are not committed yet. A periodic count
-        // therefore keeps the estimate, if it is at most `recent_bytes` above the counted size. A
-        // count before a rejection uses only the counted size, because the owner may just have
-        // deleted the recent data.
+        // therefore keeps the old estimate, but limits it to between `counted_bytes` and
+        // `counted_bytes + recent_bytes`.
+        //
+        // A count that decides whether to reject a request uses only `counted_bytes`, because the
+        // owner may just have deleted the recently written data.
         let bytes = match reason {
             CountReason::Periodic => usage_before
                 .bytes

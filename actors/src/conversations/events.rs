@@ -79,9 +79,11 @@ impl TopicListener for AnnouncementForwarder {
 }
 
 impl Conversations {
-    /// Follows a conversation. Returns the starting version, which is `after` or else the current
-    /// version, and a stream of all later events. The conversation does not have to exist yet. The
-    /// stream ends when the conversation is deleted or the store fails.
+    /// Subscribes to a conversation's changes. Returns a starting version and a stream of all later
+    /// events. The starting version is `after` if that is given, and the current version otherwise.
+    ///
+    /// The conversation does not have to exist yet. The stream ends when the conversation is
+    /// deleted or the store fails.
     pub async fn follow(
         self: &Arc<Self>,
         id: ConversationId,
@@ -151,7 +153,8 @@ struct ConversationFollower {
     id: ConversationId,
     is_end_user: bool,
     file_format: InlineFileFormat,
-    /// The conversation's version as of the newest event that was sent or is waiting in `missed`.
+    /// The conversation's version that this follower has reached. The follower has either sent the
+    /// changes up to this version, or queued them in `missed`.
     version: u64,
     /// Distinguishes this conversation from a later one with the same name.
     created_at: Option<Timestamp>,
@@ -197,8 +200,9 @@ impl ConversationFollower {
         }
     }
 
-    /// Waits for an announcement. Returns the announced change if it directly follows the
-    /// follower's version. Sets `is_behind` if the follower must read the store instead.
+    /// Waits until a change is announced. If the change has the next version that the follower
+    /// expects, returns the change. If the follower may have missed a change, sets `is_behind` so
+    /// that the follower reads the store.
     async fn next_announced(&mut self) -> StoreResult<Option<TurnChange>> {
         let change = match tokio::time::timeout(STORE_POLL_INTERVAL, self.announcements.recv())
             .await

@@ -112,8 +112,9 @@ impl Conversations {
     /// conversation, returns only that task. The caller must have a role in the task, or be allowed
     /// to replay it.
     ///
-    /// If the task is still open, its output is limited to the parts that would survive a restart
-    /// of its stream.
+    /// An open task may still be retried, and a retry discards the unfinished output of the earlier
+    /// attempt. For an open task, the result therefore includes only the output that a retry would
+    /// keep.
     pub async fn history_of_task(
         &self,
         requester: TaskRequester<'_>,
@@ -320,8 +321,8 @@ impl Conversations {
             .ok_or(StoreError::NotFound)
     }
 
-    /// Converts stored turns (newest first) to views (oldest first). If `own_task` is open, its
-    /// view includes only the parts that would survive a restart of its stream.
+    /// Converts stored turns (newest first) to views (oldest first). If `own_task` is still open,
+    /// its view leaves out the unfinished output that a retry of the task would discard.
     async fn turn_views(
         &self,
         requester: TaskRequester<'_>,
@@ -342,8 +343,8 @@ impl Conversations {
             };
             let view = self.turn_view(visible_turn, is_own).await?;
 
-            // Check the page size again. The store did not know the output size of the turns that
-            // had not been folded yet.
+            // Check the page size again. Some turns had their output only as raw chunks, so the
+            // store could not include that output when it limited the page size.
             bytes += view.bytes();
             if bytes > self.context.limits.history_page_bytes_max && !page.items.is_empty() {
                 page.next = Some(*view.id.as_bytes());
@@ -368,8 +369,8 @@ impl Conversations {
         Ok(TurnView::from_task(&turn.task, turn.siblings).with_parts(folded))
     }
 
-    /// Combines all of a task's chunks into complete parts. Also returns `false` if some chunks
-    /// have already been deleted.
+    /// Combines all of a task's chunks into complete parts. The returned flag is `false` if some
+    /// chunks have already been deleted.
     async fn fold_all(&self, task: &Task, fold: PartFolder) -> Result<(PartFolder, bool), Refusal> {
         let (mut fold, has_all_chunks) = self.streams.fold(task, fold).await?;
         // Add the user's corrections (steering messages) that the handler never read, so that they
@@ -414,8 +415,9 @@ impl Conversations {
                     .await?;
                 Ok(folded)
             }
-            // The turn's chunks have just expired. They were folded and stored before they were
-            // deleted.
+            // The turn's chunks have just expired. Before the server deletes chunks, it combines
+            // them into complete parts and stores those parts with the turn. Read the stored parts
+            // instead.
             (true, Some(conversation)) => Ok(self
                 .stored_turn(conversation, task.id, true)
                 .await?

@@ -117,8 +117,9 @@ impl Conversations {
         Ok(patched)
     }
 
-    /// Cancels the open turns that the user can see, and returns their ids. The user cannot see a
-    /// turn that the backend started while that turn is still queued behind another one.
+    /// Cancels the open turns that the user can see, and returns their ids. The app's backend can
+    /// also start turns. Such a turn is hidden from the user while it waits behind another turn, so
+    /// it is not cancelled.
     pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let conversation = self.get(id).await?;
         self.cancel_all(

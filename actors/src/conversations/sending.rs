@@ -54,8 +54,9 @@ impl Conversations {
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
-    /// Adds a turn, and returns it with a flag that is `true` if the turn is new. Any turns that it
-    /// interrupts have ended when this returns.
+    /// Adds a turn, and returns it with a flag that is `true` if the turn is new. A new turn can
+    /// interrupt earlier turns. In that case, this function returns only after the interrupted
+    /// turns have ended.
     pub async fn send(
         &self,
         sender: TurnSender<'_>,
@@ -290,7 +291,8 @@ impl Conversations {
             request.validate(sender.end_user().is_none(), &self.context.limits)?;
         let is_instruction = request.instruction.is_some();
         if is_instruction {
-            // An older node would show the backend's instruction to the end user.
+            // An instruction is a turn that the app's backend starts, and the end user must not see
+            // its text. An older node would show the text, so all nodes must have been upgraded.
             self.context.upgrades.require(Feature::StepRecords).await?;
         }
 
@@ -375,9 +377,9 @@ impl Conversations {
         Ok((turn, admitted.ok().flatten()))
     }
 
-    /// Loads the turn that the request regenerates or edits. A REST request does not name that
-    /// turn, but the turn before it (`previous_task_id`). In that case, this loads the turn that
-    /// follows the named one.
+    /// Loads the turn that the request regenerates or edits. A REST request identifies that turn
+    /// indirectly, by naming its predecessor in `previous_task_id`. For such a request, this
+    /// function loads the turn that follows `previous_task_id`.
     async fn replaced_turn(
         &self,
         id: ConversationId,

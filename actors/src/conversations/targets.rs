@@ -32,8 +32,8 @@ impl TurnSender<'_> {
         user.check_target(&task).map(|()| task)
     }
 
-    /// Returns the query for the capabilities that are available to the sender, or `None` if no
-    /// worker could take the sender's queued tasks.
+    /// Builds a store query that finds the capabilities to which this sender can send tasks.
+    /// Returns `None` if no worker could run a queued task from this sender.
     pub(super) fn capability_search(self) -> Option<CapabilitySearch> {
         let task_request = match self {
             Self::Agent(_) => TaskRequest::default(),

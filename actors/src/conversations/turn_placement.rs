@@ -69,9 +69,9 @@ impl Conversations {
 
     /// Returns whether a new message must wait for the running turn instead of interrupting it.
     ///
-    /// A new message normally interrupts the running turn, because the user may already have tried
-    /// to stop that turn. A chat page's stop button only closes the connection, and leaves the turn
-    /// running.
+    /// A new message normally interrupts the running turn. The reason is that a chat page's stop
+    /// button only closes the connection, and leaves the turn running. The user may therefore
+    /// believe that the turn has already stopped.
     ///
     /// There are two exceptions. The message waits if the running turn involves the app's staff, or
     /// if the chat page has not seen the newest turn.

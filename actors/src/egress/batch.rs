@@ -63,7 +63,7 @@ pub(super) fn is_open() -> bool {
     WRITES.with_borrow(Option::is_some)
 }
 
-/// Adds a write to the open batch. The sink must not be locked.
+/// Adds a write to this thread's current batch. The caller must not hold the sink's lock.
 pub(super) fn add(sink: Arc<Sink>, frames: Bytes) {
     let full_batch = WRITES.with_borrow_mut(|writes| {
         let writes = writes.get_or_insert_default();

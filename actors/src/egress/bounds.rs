@@ -3,9 +3,9 @@
 
 use muster_protocol::limits::{Limits, OUTBOUND_RESERVE_BYTES};
 
-/// A frame above this size counts against a separate, larger limit. Such frames usually carry a
-/// task's input or result. Under the normal limit, one of them would fill the queue and block later
-/// frames until the client had read it.
+/// The size above which a frame counts as large. Large frames usually carry a task's input or
+/// result, and have their own, higher queue limit. Under the normal limit, one large frame would
+/// fill the queue and block later frames until the client had read it.
 pub(super) const LARGE_FRAME_BYTES: usize = 512 * 1024;
 /// The limit for large frames, as a multiple of `limits.outbound_queue_bytes_max`.
 const LARGE_FRAME_LIMIT_FACTOR: usize = 32;

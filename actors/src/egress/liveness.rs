@@ -19,9 +19,9 @@ type LivenessCallback = Box<dyn FnOnce() + Send>;
 const PENDING_CALLBACKS_MAX: usize = 1_024;
 /// A connection is pinged after it has been silent for the idle timeout divided by this number.
 const PING_INTERVAL_DIVISOR: u64 = 3;
-/// The maximum number of unanswered pings. Some clients disconnect if they receive many pings at
-/// once. At the limit, no ping is sent until a pong arrives. A single ping is then sent for all
-/// callbacks that were added in the meantime.
+/// The maximum number of unanswered pings. The limit exists because some clients disconnect if they
+/// receive many pings at once. At the limit, new callbacks are queued without a ping of their own.
+/// When a pong arrives, one ping is sent for all of those callbacks.
 const PINGS_MAX: usize = 8;
 
 /// A peer's last activity and pending read confirmations.
@@ -50,8 +50,9 @@ struct PendingConfirmations {
 }
 
 impl PendingConfirmations {
-    /// Sends a ping, unless too many pings are unanswered. The ping carries the number of the
-    /// newest callback, so its pong releases all callbacks that are waiting now.
+    /// Sends a ping, unless too many pings are unanswered. The ping's payload is the number of the
+    /// newest callback. When the matching pong arrives, that callback and all older callbacks can
+    /// run.
     fn ping(&mut self, sink: &Arc<Sink>) {
         if self.pings.len() < PINGS_MAX
             && let Some((number, _)) = self.read_callbacks.back()

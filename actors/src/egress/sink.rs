@@ -224,8 +224,8 @@ impl Sink {
         self.inner.lock().corked = true;
     }
 
-    /// Stops queueing all writes, as started by [`Self::cork`]. Returns whether there is queued
-    /// data that the caller must flush.
+    /// Undoes [`Self::cork`], so that writes can go directly to the socket again. Returns whether
+    /// there is queued data that the caller must flush.
     pub fn uncork(&self) -> bool {
         let mut inner = self.inner.lock();
         inner.corked = false;
@@ -288,9 +288,10 @@ impl Sink {
     fn admit(&self, inner: &mut SinkInner, class: WriteClass) -> Result<(), WriteOutcome> {
         let (queued_bytes, queue_max) = match class {
             WriteClass::Stream => (inner.queued_bytes(), self.limits.stream_max),
-            // Reject a snapshot while an earlier snapshot is still queued, unless the queue is
-            // nearly empty. A rejected writer can wait with `when_drained`. That method uses the
-            // same threshold for "nearly empty", so the writer's retry is accepted.
+            // A snapshot is a large write, such as a presence list. Reject a snapshot if an earlier
+            // one is still queued and the queue is too full (`has_capacity`). The rejected writer
+            // can wait with `when_drained`, which also uses `has_capacity`, so the writer's retry
+            // will be accepted.
             WriteClass::Snapshot
                 if inner.backlog() < inner.queued_bytes() && !self.has_capacity(inner) =>
             {

@@ -67,7 +67,8 @@ pub struct SubscriberHandle {
 #[derive(Default)]
 struct EarlyFrames {
     frames: Vec<Bytes>,
-    /// Notifies a newer join of the same topic, which is waiting for this join's reply to be sent.
+    /// If the client joins the same topic again, the newer join waits until this join's reply has
+    /// been sent. This channel ends that wait.
     reply_notifier: Option<oneshot::Sender<()>>,
     /// The `join_ref` of the older join that this join replaces. The older join's `phx_close` is
     /// sent after this join's reply.
@@ -227,8 +228,10 @@ impl SubscriberHandle {
         })
     }
 
-    /// Returns the join reply, followed by the buffered frames if the status is ok. Dropping the
-    /// buffer also wakes any newer join that is waiting to replace this one.
+    /// Returns the frames that answer the join request. The first frame is the reply. If the status
+    /// is ok, the frames that were buffered during the join follow it.
+    ///
+    /// This also drops the buffer, which wakes any newer join that is waiting to replace this join.
     fn join_reply_frames(
         &self,
         reference: &Ref,

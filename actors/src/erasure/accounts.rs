@@ -84,8 +84,9 @@ impl Erasure {
             self.delete_apps(*user).await?;
         }
 
-        // Find the account's classes of hosted agents. For a user, one query is enough, because the
-        // classes that the user's agents created have been transferred to the user.
+        // Find the classes of hosted agents that the account owns. When a user is erased, the
+        // user's agents need no separate query, because their classes have already been transferred
+        // to the user.
         let classes = store.classes_of(subject.account()).await?;
         let deletions = classes
             .into_iter()
@@ -132,8 +133,9 @@ impl Erasure {
         }
     }
 
-    /// Cancels an open task of an erased account. If the account is only the task's provider and
-    /// other agents may run the task, returns the task to its queue instead.
+    /// Ends an erased account's involvement in an open task. Normally, the task is cancelled. But
+    /// if the account was only running the task for someone else, and other agents may run it too,
+    /// the task returns to its queue.
     async fn end_open_task(&self, task: &Task, accounts: &[AccountId]) -> Result<(), Refusal> {
         if accounts.contains(task.client.as_bytes()) {
             return self.cancel(task.id, "its client was deleted").await;
@@ -159,9 +161,9 @@ impl Erasure {
             .await;
 
         if let Err(refusal) = released {
-            // The account has been disabled, which may already have taken the task away from its
-            // worker. The release then fails, but is no longer needed. Report the error only if the
-            // task has not changed.
+            // The account was disabled at the start of the erasure, so the queue may already have
+            // taken the task away from the account's worker. Releasing the task then fails, which
+            // is harmless. Report the error only if the task has not changed.
             let current = self.core.store.task_without_input(task.id).await?;
             if current.updated_at == task.updated_at {
                 return Err(refusal);

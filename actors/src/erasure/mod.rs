@@ -171,9 +171,9 @@ impl Erasure {
 
     async fn run(&self, subject: &ErasureSubject) -> Result<ErasedCounts, Refusal> {
         let _permit = self.permits.acquire().await;
-        // The server stores its responses to idempotent requests, and they may contain the data to
-        // erase. An index is used to find them. First add the responses that older releases stored
-        // to that index.
+        // The server stores its responses to idempotent requests, and these responses may contain
+        // the data to erase. The erasure finds them through an index. Older releases did not fill
+        // that index, so add the missing responses first.
         self.core.store.index_responses().await?;
         let mut erased = ErasureProgress::default();
         let mut schedules = 0;

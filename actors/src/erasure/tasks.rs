@@ -76,9 +76,9 @@ impl Erasure {
             require_no_open_tasks(&open_turns)?;
         }
 
-        // The server stores its responses to idempotent requests, and they may contain the task. An
-        // index is used to find them. First add the responses that older releases stored to that
-        // index.
+        // The server stores its responses to idempotent requests, and these responses may contain
+        // the task. The erasure finds them through an index. Older releases did not fill that
+        // index, so add the missing responses first.
         self.core.store.index_responses().await?;
         self.erase_tasks(TaskSelection::One(task.id), &mut ErasureProgress::default())
             .await?;

@@ -20,8 +20,8 @@ use crate::ports::store::files::{FileAttachment, FileParty, FileReader, TaskScop
 const STORED_WITHIN_MS: i64 = 600_000;
 
 /// Returns the file permissions that `party` has while it works on `task`. The party may read the
-/// files of the task's conversation, of the task's children, and of any earlier task that this task
-/// retries.
+/// files of the task's conversation and of the task's children. If `task` is a retry of earlier
+/// tasks, the party may also read the files of those tasks.
 #[must_use]
 pub fn reader_for(party: FileParty, task: &Task) -> FileReader {
     let earlier = task
@@ -75,9 +75,9 @@ pub async fn attach(
     }
 }
 
-/// Attaches to a task the files that a worker's output or `file` part refers to. This does nothing
-/// if the task has ended, or if the worker has never worked on the task. In both cases, the
-/// worker's output will be rejected anyway.
+/// Finds the files that a worker's output or `file` part refers to, and attaches them to the task.
+/// Does nothing if the task has ended, or if the worker has never worked on the task. In both
+/// cases, the worker's output will be rejected anyway.
 pub async fn attach_output(
     context: &Context,
     worker: AgentId,
@@ -109,7 +109,7 @@ pub async fn attach_output(
         .await
     };
 
-    // Box the future, because every chunk write awaits this function and would otherwise reserve
-    // memory for it. Few chunks refer to files.
+    // Every chunk write awaits this function, but few chunks refer to files. Boxing this large
+    // future means that only those few writes allocate memory for it.
     Box::pin(attaching).await
 }

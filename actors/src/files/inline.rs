@@ -18,9 +18,12 @@ use muster_protocol::tasks::record::Task;
 use super::Files;
 
 impl Files {
-    /// Replaces a part's file reference with a `data:` URL, if the file arrived inline and fits
-    /// into `remaining_bytes`. Returns whether the part was inlined. A deleted or damaged file
-    /// stays a reference, and downloading the file then reports the error.
+    /// Replaces a part's file reference with a `data:` URL, and returns whether it did so. This
+    /// happens only if the client originally sent the file as a `data:` URL, and if the file fits
+    /// into `remaining_bytes`.
+    ///
+    /// If the file is deleted or damaged, the part keeps its reference. The client gets the error
+    /// when it tries to download the file.
     pub async fn inline_part(
         &self,
         part: &mut StreamPart,

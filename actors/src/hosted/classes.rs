@@ -146,9 +146,12 @@ impl AgentClasses {
         self.context.store.classes_of(owner).await
     }
 
-    /// Assigns a class to a new owner. If `owner` is the id of an agent that belongs to a user, the
-    /// class goes to that user. With `keep_access`, existing instances stay protected by their
-    /// previous access rule, even if the new owner's code declares a more open rule.
+    /// Assigns a class of hosted agents to a new owner. If `owner` is the id of an agent that
+    /// belongs to a user, the class goes to that user.
+    ///
+    /// With `keep_access`, the class's access rule cannot become more open than it was. For
+    /// example, a class that required a credential still requires one, even if the new owner's code
+    /// allows anyone to connect.
     pub async fn assign(
         &self,
         name: SmolStr,

@@ -46,8 +46,9 @@ pub struct HostedClientSocket {
     close_reason: OnceLock<ConnectionClose>,
     registration: OnceLock<ConnectionRegistration>,
     message_bytes_max: usize,
-    /// The latest large frame with the agent's state. It is held back until the connection has sent
-    /// its earlier frames, so that a newer state can replace it.
+    /// A large frame with the agent's latest state, which has not been sent yet. The frame waits
+    /// here until the connection has sent its earlier frames. If the state changes again in the
+    /// meantime, the frame is replaced, so that a slow client skips outdated states.
     unsent_state: Mutex<Option<Bytes>>,
 }
 
@@ -247,9 +248,10 @@ impl ClientConnection for HostedClientSocket {
     fn end_if_idle(&self, now_ms: u64) {
         let timeout_ms = self.limits().socket_idle_timeout_ms;
         if !self.sessions.may_read(&self.session) {
-            // The server has stopped reading from this client, so its silence must not count as
-            // idleness. Record activity half a timeout ago. That prevents the timeout but still
-            // triggers pings, which detect a dead connection.
+            // The server has stopped reading from this client, so the client's silence must not
+            // count as idleness. Pretend that the client was active half a timeout ago. That is
+            // recent enough to avoid the timeout. It is also long enough ago that the server sends
+            // pings, which detect a dead connection.
             self.liveness
                 .record_activity(now_ms.saturating_sub(timeout_ms / 2));
         }

@@ -324,8 +324,8 @@ impl HostedClientSessions {
             return false;
         }
 
-        // The messages that introduce the client to its new owner include all unfinished events.
-        // Clear the unsent events, so that they are not sent twice.
+        // The new owner node is about to receive all of this client's unfinished events, including
+        // the events in `unsent`. Clear `unsent`, so that no event is sent twice.
         if let Some(unsent) = &mut route.unsent {
             unsent.clear();
         }
@@ -355,8 +355,9 @@ impl HostedClientSessions {
         });
     }
 
-    /// Returns whether all of an instance's clients on this node are attached to `node`. A client
-    /// that is not attached to any node is first attached to the instance's current owner.
+    /// Returns whether this node forwards all of the instance's local clients to `node`. If a
+    /// client currently has no route, this first routes the client to the node that owns the
+    /// instance.
     pub fn are_attached_to(&self, key: &InstanceKey, node: &NodeKey) -> bool {
         let sessions: Vec<_> = self.table.read().sessions_of(key).cloned().collect();
         sessions.iter().all(|session| {

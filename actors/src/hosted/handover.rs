@@ -73,8 +73,8 @@ impl InstanceHandovers {
             .retain(|_, unsent| now_ms < unsent.since_ms + UNSENT_DISCONNECT_TTL_MS);
     }
 
-    /// Handles a node that is reachable again. Resends the requests to disconnect clients that the
-    /// node has missed.
+    /// Handles a node that is reachable again. While the node was unreachable, it may have missed
+    /// requests to disconnect some of its clients. This sends those requests again.
     pub fn node_up(&self, node: &NodeKey) {
         let Some(unsent) = self.unsent_disconnects.lock().remove(node) else {
             return;

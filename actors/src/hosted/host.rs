@@ -61,14 +61,15 @@ const UNPROCESSED_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// A host with this many unacknowledged bytes gets no new instances, because starting an instance
 /// sends its whole database.
 const BUSY_BACKLOG_BYTES: usize = 64 * 1024 * 1024;
-/// The session ends if the host's backlog exceeds this limit plus the size of one encoded database.
-/// Events are paused long before that. A host that still reaches the limit is making requests
-/// without reading the responses.
+/// The limit on the bytes that the host has not acknowledged, not counting room for one encoded
+/// database. The session ends if the host exceeds the limit. The node stops sending events long
+/// before that, so only a host that makes requests without reading the responses can get this far.
 const BACKLOG_BYTES_MAX: usize = 2 * BUSY_BACKLOG_BYTES;
-/// An instance may always have a few events in progress, even if its host has reached the host's
-/// limit on events. That reserve is the host's limit divided by this number. Without it, the busy
-/// instances could all be waiting for an instance that cannot receive events, which would be a
-/// deadlock.
+/// A host has a limit on its events in progress. Even at that limit, each instance may still have a
+/// few events in progress. The size of this reserve is the host's limit divided by this number.
+///
+/// The reserve prevents a deadlock. For example, instance A may use up the limit with events that
+/// all wait for a call to instance B. Without a reserve, B could never receive those calls.
 const EVENT_RESERVE_DIVISOR: usize = 100;
 
 /// The credential with which a host has authenticated.
@@ -140,8 +141,8 @@ struct HostSessionState {
     events_in_progress: usize,
     /// The number of unprocessed bytes, summed over all runs.
     unprocessed_bytes: usize,
-    /// The number of unfinished calls to agents that the host has made from code outside any
-    /// instance.
+    /// The number of unfinished calls that the host's process has made to hosted agents. Calls from
+    /// inside an instance's code are not counted here.
     calls_in_progress: usize,
     call_order: CallOrder,
     /// Set while the host is draining. The socket is closed with this code once no instances are
@@ -390,9 +391,9 @@ impl HostSession {
         }
     }
 
-    /// Does the work that a change to the session's state may have made possible. It resumes paused
-    /// instances, writes pending frames, and closes a draining host that has no instances left.
-    /// Call this after every change to the state.
+    /// Reacts to a change in the session's state, and must be called after every such change. This
+    /// resumes paused instances and writes pending frames. If the host is shutting down and has no
+    /// instances left, this also closes the connection.
     fn advance(self: &Arc<Self>, mut guard: MutexGuard<'_, HostSessionState>) {
         let state = &mut *guard;
         let backlog_max =

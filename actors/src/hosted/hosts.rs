@@ -39,9 +39,12 @@ pub(super) struct HostSessions {
 #[derive(Default)]
 struct HostAnnouncement {
     offers: Vec<HostOffer>,
-    /// Whether the next announcement must be sent even if the offers have not changed. This is set
-    /// when a node asks to start an instance on one of these hosts. That node has already added 1
-    /// to its own copy of the host's instance count, and the announcement corrects that copy.
+    /// Whether the next announcement must be sent even if nothing has changed since the last one.
+    ///
+    /// When a node picks a host for an instance, that node adds 1 to its own copy of the host's
+    /// instance count. The copy can end up too high, for example if the instance stops again
+    /// quickly. This flag is therefore set on each request to start an instance, and the
+    /// announcement corrects the copy.
     is_outdated: bool,
 }
 

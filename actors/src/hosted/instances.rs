@@ -49,8 +49,8 @@ struct InstanceEntry {
     state: Mutex<InstanceMemory>,
 }
 
-/// An instance in one of two forms. `instance` is the full form. While it is `None`, `dormant`
-/// holds the compact form of the sleeping instance.
+/// An instance's data in memory. An awake instance is stored in `instance`. To save memory, a
+/// sleeping instance can be stored in the smaller `dormant` instead, and `instance` is then `None`.
 struct InstanceMemory {
     instance: Option<Box<HostedInstance>>,
     dormant: DormantInstance,
@@ -181,9 +181,9 @@ impl InstanceRegistry {
 
     /// Queues an input, and starts the instance's actor if it is not running.
     fn push(self: &Arc<Self>, entry: &Arc<InstanceEntry>, input: InstanceInput) {
-        // The push fails only if the inbox is closed, and the input is then dropped. An input that
-        // expects a response is never dropped in this way. Such an input is pushed under the lock
-        // on `entries`, and the inbox is closed only under the same lock.
+        // The push fails only if the inbox is closed, and the input is then dropped. This cannot
+        // happen to an input whose sender waits for a response. Such an input is pushed while
+        // `entries` is locked, and closing the inbox needs the same lock.
         if entry.inbox.push_always(input).is_err() {
             return;
         }
@@ -332,9 +332,9 @@ impl InstanceActorState {
         };
         let is_sent = self.instances.relay.send(node, relayed);
         if !is_sent && let Some(run_id) = run_id {
-            // The host's node is unreachable, so tell the instance that its host is lost. The
-            // instance cannot rely on the usual report of a lost node, which may have arrived
-            // before the instance chose this host.
+            // The host's node is unreachable, so tell the instance that its host is lost. All
+            // instances are normally notified when a node is lost. But that notification may have
+            // arrived before this instance chose the host, and would then have had no effect.
             self.instances.push(
                 &self.entry,
                 InstanceInput::HostUpdate(run_id, HostUpdate::Lost),

@@ -265,9 +265,9 @@ impl HostedAgents {
             || !self.client_sessions.are_all_routed()
     }
 
-    /// Reports whether `node` can take an instance over from this node. Two things must be true.
-    /// This node must have stopped running the instance, and the instance's clients on this node
-    /// must be routed to `node`.
+    /// Reports whether an instance that is moving from this node to `node` can start there. Two
+    /// things must be true. This node must have stopped running the instance. Also, this node must
+    /// already forward the messages of the instance's clients to `node`.
     fn handover_progress(&self, node: &NodeKey, key: &InstanceKey) -> HandoverProgress {
         let is_running_here = self.instances.contains(key);
         if self.relay.owner(key) != *node {

@@ -79,8 +79,9 @@ impl HostOffers {
                 .any(|offer| offer.accepts_instances && offer.classes.iter().any(is_other))
     }
 
-    /// Returns whether every host of the class has declared it as raw. For a raw class, the agent's
-    /// code handles the frames of the client SDK, which the server would otherwise handle.
+    /// Returns whether every host of the class has declared the class as raw. Normally, the server
+    /// interprets the protocol frames that the client SDK sends. For a raw class, the server leaves
+    /// those frames to the agent's code.
     pub fn is_raw(&self, name: &str) -> bool {
         self.all()
             .iter()
@@ -100,9 +101,10 @@ impl HostOffers {
     }
 
     /// Returns who may connect to a class. The connected hosts may declare different access rules,
-    /// and the strictest one applies. If no host is connected, the last declared rule applies. In
-    /// both cases, the class's `access_min` applies instead if it is stricter. `access_min` is a
-    /// rule that the class has kept from a former owner.
+    /// and the strictest one applies. If no host is connected, the last declared rule applies.
+    ///
+    /// The result is never more open than `class.access_min`. That field preserves the rule of a
+    /// former owner after the class has been transferred.
     #[must_use]
     pub fn access(&self, class: &AgentClass) -> Access {
         let table = self.table.lock();

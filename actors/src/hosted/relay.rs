@@ -22,8 +22,9 @@ use crate::runtime;
 const ID_BITS: u32 = 53;
 /// Poll interval while the link to a node is congested.
 const CONGESTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// The delay before trying the next owner node. Nodes learn of a membership change at slightly
-/// different times, and would otherwise pass a client back and forth in the meantime.
+/// The delay before a client or request is sent to another owner node. Nodes learn of a membership
+/// change at slightly different times, so two nodes may briefly each consider the other to be the
+/// owner. Without a delay, they would pass the client back and forth in a tight loop.
 pub(super) const REROUTE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Handles the messages that are addressed to this node.

@@ -36,8 +36,8 @@ const EXTRA_MESSAGES_MAX: usize = 4;
 /// The host session that carries the tunnels' frames.
 pub(super) trait TunnelCarrier: Send + Sync + 'static {
     fn send(self: &Arc<Self>, frame: &ToHost<'_>);
-    /// Returns whether the host has so much unread output that more could cause its whole session
-    /// to be dropped.
+    /// Returns whether the host is far behind in reading. Sending more could then exceed the host's
+    /// backlog limit, which would end its whole session.
     fn is_overloaded(&self) -> bool;
 }
 

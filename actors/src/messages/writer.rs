@@ -184,8 +184,9 @@ impl MessageWriter {
         };
         let recipients: BTreeSet<AgentId> =
             new_receipts().map(|receipt| receipt.to_agent_id).collect();
-        // The store has created a task for each message whose recipient has a handler for it. Wake
-        // the workers of those handlers' queues (lanes).
+        // A recipient can register a handler for a message type. The store has turned each message
+        // of such a type into a task. Wake the workers of the queues (lanes) that received these
+        // tasks.
         let lanes = new_receipts().filter_map(|receipt| {
             self.addresses
                 .handler_lane(receipt.to_agent_id, &receipt.kind)

@@ -1,4 +1,5 @@
-//! Connects *deals*, meaning price negotiations and team votes, to tasks.
+//! Starts and wakes tasks when a price negotiation or a team vote changes. Negotiations and votes
+//! are together called *deals*.
 //!
 //! A new offer or vote creates a task for each agent that has registered a handler for it. A
 //! response or a result wakes the task that is waiting for the deal. This module only prepares

@@ -347,10 +347,10 @@ impl Negotiations {
                 outcome.negotiation,
                 outcome.agreement.ok_or(ErrorCode::Internal)?,
             )),
-            // The negotiation is already closed. This request may be a retry of the request that
-            // accepted it. A negotiation is accepted only once, so a retry can be recognized by
-            // comparing signatures with the stored agreement. That is why the idempotency key is
-            // not stored.
+            // The negotiation is already closed, so this request may be a retry of the request that
+            // accepted it. To find out, compare the request's signature with the stored agreement.
+            // A negotiation has at most one agreement, so this works without storing the
+            // idempotency key.
             Err(refusal) if refusal.code == ErrorCode::SessionNotOpen && request.key.is_some() => {
                 let negotiation = self.stored(id).await?;
                 let Some(agreement) = negotiation.agreement else {

@@ -488,9 +488,10 @@ impl Payments {
         resolution: DisputeResolution,
         key: Option<RequestHash>,
     ) -> Result<Json, Refusal> {
-        // The channel stores this hash to recognize a retry. The hash is kept even after the
-        // idempotency key has expired, when the operator may reuse the key for a different
-        // resolution. Hashing the balances too keeps that request from being mistaken for a retry.
+        // The channel stores this hash to recognize a retry of the request. The hash outlives the
+        // idempotency key, and the operator may reuse an expired key for a different resolution.
+        // The hash therefore includes the balances, so that a different resolution is not mistaken
+        // for a retry.
         let balances = Json::from_value(&(resolution.balance_a, resolution.balance_b));
         let key = key.map(|key| short_hash(&[&key, balances.as_bytes()]));
         self.sessions

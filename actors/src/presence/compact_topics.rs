@@ -50,9 +50,9 @@ impl CompactTopics {
     /// few entries, and all of them come from other nodes. Returns `true` if the caller can drop
     /// the full topic, because it was stored or is empty.
     pub fn try_store(&mut self, topic: &SmolStr, presence: &TopicPresence) -> bool {
-        // A remote entry's id has two parts: a number for its node, and a track number. A local
-        // entry's id is only the track number. An entry is therefore remote if its id differs from
-        // its track number.
+        // Every entry has a *track number*, which its own node has assigned. For a local entry, the
+        // id equals the track number. For a remote entry, the id also encodes the entry's node, so
+        // the two values differ.
         let is_remote = |meta: &Arc<PresenceMeta>| track_number(meta.id) != meta.id;
         let metas: Vec<_> = presence.metas().take(METAS_MAX + 1).collect();
         if metas.len() > METAS_MAX || !metas.iter().all(|(_, meta)| is_remote(meta)) {

@@ -470,7 +470,8 @@ impl PresenceActorState {
                     topic_state.watchers.remove(subscriber_id);
                     topic_state.awaiting_snapshot.remove(subscriber_id);
                     topic_state.slow_watchers.remove(subscriber_id);
-                    // Marking the topic lets the next flush remove it if it is now unused.
+                    // Mark the topic as changed. The next flush then visits the topic, and removes
+                    // it if it has no members or watchers left.
                     self.dirty_topics.insert(topic);
                 }
             }

@@ -130,8 +130,9 @@ impl Drop for OnlineGuard {
     }
 }
 
-/// Keeps an agent's closed connections in presence until this guard is dropped. It is used while
-/// one join replaces another, so that the agent does not go offline between the two joins.
+/// Keeps an agent online until this guard is dropped, even if the agent's connections close. It is
+/// used when a client joins a topic again. The old join ends before the new join begins, and the
+/// agent must not appear offline in between.
 pub struct OnlineHold {
     online: Arc<OnlineTracker>,
     agent: AgentId,
@@ -403,8 +404,9 @@ impl OnlineTracker {
     /// how long the agent has been offline, in milliseconds. The caller records when these agents
     /// were last seen.
     ///
-    /// Each node returns the agents whose last connection was to that node. The agents of a failed
-    /// node are returned by the one node that runs the cluster's singleton jobs.
+    /// Each node returns only the agents that were last connected to that node. A failed node
+    /// cannot do so. Its agents are returned by the node that is chosen to run the cluster-wide
+    /// periodic jobs.
     #[must_use]
     pub fn take_offline_agents(&self, after_ms: u64) -> HashMap<AgentId, u64> {
         let now_ms = self.environment.monotonic_ms();

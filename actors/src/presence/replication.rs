@@ -101,8 +101,8 @@ impl PresenceActorState {
         service: &Arc<Presence>,
     ) {
         let mut outcome = ReplicationEffects::default();
-        // A message removes entries when clients leave normally. If any other event removes
-        // entries, the other node has restarted or failed.
+        // When clients leave normally, their node sends a message that removes their entries. Any
+        // other kind of event removes entries only if the other node has restarted or failed.
         let is_node_lost = !matches!(event, ReplicationEvent::Message(..));
         match event {
             ReplicationEvent::Up(peer) => {
@@ -146,8 +146,9 @@ impl PresenceActorState {
         self.apply_outcome(outcome, service);
     }
 
-    /// Sends this node's pending changes to all other nodes. Does nothing if changes were sent too
-    /// recently. A waiting flush callback overrides that, so that the callback is not delayed.
+    /// Sends this node's pending changes to all other nodes. Normally, this does nothing if changes
+    /// were sent too recently. But if a callback is waiting for the changes to be sent, they are
+    /// sent right away.
     pub(super) fn replicate_local_changes(&mut self, service: &Arc<Presence>) {
         let now_ms = service.environment.monotonic_ms();
         if now_ms < self.next_push_ms && self.flush_callbacks.is_empty() {
@@ -238,8 +239,9 @@ impl PresenceActorState {
         }
 
         for (peer, message) in outcome.messages {
-            // A failed send can be ignored. Either a reset or a node-down event follows, or the
-            // peer notices the gap from the next digest.
+            // A failed send can be ignored, because the loss is always repaired. Either the cluster
+            // reports that the link was reset or that the other node is down, or that node detects
+            // the missed change from the next checksum (digest).
             let _ = service
                 .cluster
                 .send(&peer, cluster::NodeMessage::Presence(message));

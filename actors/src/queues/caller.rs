@@ -10,9 +10,9 @@ use muster_protocol::tasks::lifecycle::event::{WorkerIdentity, WorkerSocket};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::Task;
 
-/// An output chunk normally renews its worker's claim. To save writes, the renewal is skipped if
-/// the last one was less than this long ago. A claim may therefore expire up to this much too
-/// early.
+/// A claim is a worker's exclusive right to run a task, and each output chunk normally renews it.
+/// To save writes, a chunk does not renew the claim if the last renewal was less than this long
+/// ago. As a result, a claim can expire early by at most this many milliseconds.
 const RENEWAL_INTERVAL_MS: i64 = 250;
 
 /// The caller of an operation on a claim.

@@ -197,9 +197,10 @@ impl TaskCalls {
     async fn check_wait(&self, task_id: TaskId, wait: &WaitRequest) -> Result<(), Refusal> {
         let context = &self.state.context;
 
-        // Call `require` even if this wait has no step records, because the call has a side effect:
-        // it caches whether the cluster supports step records. The dispatcher reads that cached
-        // value before it moves a task's older answers to their own table.
+        // Call `require` even if this wait does not need step records (stored results of steps).
+        // The call also caches whether all nodes support them. The dispatcher cannot query the
+        // store for that, and needs the cached value to decide whether it may move a task's older
+        // answers to a separate table.
         if let Err(refusal) = context.upgrades.require(Feature::StepRecords).await
             && wait.requires_step_record_support()
         {
@@ -210,8 +211,9 @@ impl TaskCalls {
             context.admit_step_records(task_id, writes).await?;
         }
 
-        // Check that the ids belong to children of the task. Skip the check if the task waits for
-        // any one of several things (`until_any`). A wrong id then simply wakes the task at once.
+        // Check that the ids belong to children of the task. The check is skipped if the task waits
+        // for the first of several events (`until_any`). In that case, a wrong id is harmless,
+        // because it only wakes the task immediately.
         if let Some(child_ids) = &wait.children
             && wait.until_any.is_none()
         {

@@ -43,8 +43,9 @@ pub(super) enum DispatcherCommand {
     AddTurn(Box<NewTurn>, Reply<AddedTurn>),
     /// Adds the copies of a realtime message, one for each consumer group, in a single batch.
     AddMessages(Vec<Job>, Reply<()>),
-    /// Asks the next batch to check whether the limits of rules have room again. If they do, the
-    /// jobs that those rules have held back can run.
+    /// Rules can limit tasks, for example how many may start per minute. This command makes the
+    /// next transaction check whether such limits allow more tasks by now. If so, the tasks that
+    /// were held back can run.
     CheckDueCounters(Reply<()>),
     RegisterWorker(u64, Box<WorkerRegistration>),
     /// Sets a worker's slots, filters and lanes.

@@ -21,9 +21,10 @@ use super::worker_table::WorkerTable;
 
 /// The pause before a batch that contains only deferred commands.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);
-/// Once this many commands are deferred, they time out sooner. Each deferred command occupies one
-/// of its owner's slots for pending submissions. This many commands could fill all slots, and block
-/// the owner's new tasks.
+/// A command is deferred when it has to wait for a lock in the store. Once this many commands are
+/// deferred, they get a shorter timeout. The reason is that each owner may have only this many
+/// submissions pending. Deferred commands count towards that limit, and could otherwise block the
+/// owner's new tasks.
 const CROWDED_COMMAND_COUNT: usize = super::submissions::WAITING_PER_OWNER;
 
 #[derive(Default)]

@@ -198,8 +198,9 @@ impl QueueDispatcher {
         // know about.
         let last_batch_failed = std::mem::take(&mut workers.has_unconfirmed_batch);
         if last_batch_failed {
-            // Switch to a new heartbeat row. The unknown claims keep the old row, and are later
-            // recovered like the claims of a dead node.
+            // Each stored claim refers to its node's heartbeat row. Switch to a new row, and stop
+            // updating the old one. Any claims that this node does not know about then look like
+            // the claims of a dead node, and are recovered in the same way.
             workers.replace_holder(new_random_id(&context.environment));
         }
 

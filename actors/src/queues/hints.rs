@@ -108,9 +108,9 @@ impl QueueHints {
         for (lane, position) in message.queued {
             self.state
                 .send(DispatcherCommand::JobQueued(lane, position));
-            // A task that is addressed to one agent is announced with the position `LANE_START`.
-            // Skip those tasks, because only tasks that any agent may claim are offered to the
-            // online agents.
+            // Only tasks that any agent may claim are offered to the online agents. A task that is
+            // addressed to one specific agent must be skipped. Such a task can be recognized by its
+            // position, which is always `LANE_START`.
             if position > LANE_START.0 {
                 self.lanes_to_offer.add(lane);
             }

@@ -39,9 +39,12 @@ pub fn revoked_payload(task_id: TaskId, attempt: u32, reason: ClaimEndReason) ->
     Json::from_value(&json!({ "task_id": task_id, "attempt": attempt, "reason": reason }))
 }
 
-/// Returns the metric label for a new task, if this module must announce the task. That applies to
-/// children, turns, cleanups and scheduled tasks, because only the batch knows whether they were
-/// added. Returns `None` for other tasks, which the submitting code announces.
+/// Decides whether this module must announce a new task. If so, returns the task's label for the
+/// metrics.
+///
+/// This module announces children, turns, cleanups and scheduled tasks, because it is not known
+/// until the transaction commits whether such a task was added. All other tasks are announced by
+/// the code that submits them.
 fn new_task_label(task: &Task) -> Option<&'static str> {
     let is_retry = task
         .queue
@@ -156,10 +159,11 @@ impl BatchNotifier {
     fn notify_effect(&self, job: &Job, task: &Task, effect: &JobEffect) {
         self.listener.task_changed(job, task, effect);
         match effect {
-            // The child has started, so wake its parent to relay the child's output. No budget was
-            // raised: the signal `BudgetRaised` is used only because it wakes a task. The signal
-            // goes into a later batch, because this batch did not lock the parent. If the signal is
-            // lost, the output is only relayed later.
+            // The child has started, so wake its parent, which relays the child's output. The
+            // signal `BudgetRaised` is used only because it wakes a task. No budget has changed.
+            //
+            // This transaction did not lock the parent, so the signal is applied in a later one.
+            // Losing the signal only delays the relayed output.
             JobEffect::Claimed(_) if job.record().is_some_and(|record| record.wakes_parent) => {
                 if let Some(parent) = task.parent() {
                     self.state.send(DispatcherCommand::ApplyEvent(
@@ -169,14 +173,15 @@ impl BatchNotifier {
                     ));
                 }
             }
-            // Ending a task changes its provider's reputation, so have the sweeper publish the new
-            // value. For a task of a hiring, the value has already been published.
+            // Ending a task changes the reputation of the agent that ran it, so ask the periodic
+            // sweep to publish the new value. Tasks that were created by hiring an agent are
+            // skipped, because their new value has already been published.
             JobEffect::Ended(..) if task.hiring.is_none() => {
                 self.state.rated_agents.lock().insert(task.provider);
             }
-            // The task has ended, so subtract it from its owner's count of open tasks. Skip
-            // cleanups, which are never counted, and tasks that name their provider, which may not
-            // have been counted.
+            // The task has ended, so subtract it from its owner's count of open tasks. Two kinds of
+            // task are skipped, because they may never have been added to the count. These are
+            // cleanup tasks, and tasks that were sent to one specific agent.
             JobEffect::Settle
                 if !job.state.policy.has_named_provider && task.cleanup().is_none() =>
             {

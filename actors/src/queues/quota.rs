@@ -16,8 +16,9 @@ use crate::context::Context;
 
 /// Minimum interval between recounts for an owner at its limit.
 const RECOUNT_INTERVAL_MS: u64 = 250;
-/// The jobs are counted again when fewer than this many seem to fit below the limit. A count misses
-/// the tasks that are still being stored, so the estimate is too imprecise that close to the limit.
+/// If the estimate leaves room for fewer than this many jobs, the jobs are counted again in the
+/// store. The estimate is not precise enough so close to the limit, because the last count missed
+/// the tasks that were still being stored.
 const ESTIMATED_CAPACITY_MIN: u64 = 128;
 /// How long a count is used before it expires.
 const COUNT_TTL_MS: u64 = 60_000;
@@ -43,9 +44,9 @@ impl OpenJobQuota {
             .retain(|_, estimate| !estimate.is_expired(now_ms));
     }
 
-    /// Returns true if an owner's jobs must be counted again, because the last count has expired or
-    /// `is_needed` returns true. The count is then marked as begun, and the caller must call
-    /// [`Self::recount`].
+    /// Decides whether an owner's jobs must be counted again. A count is needed if the last count
+    /// has expired, or if `is_needed` returns true. In that case, this records that a count has
+    /// begun and returns true. The caller must then call [`Self::recount`].
     fn begin_count_if(
         &self,
         owner: [u8; 16],

@@ -61,9 +61,10 @@ impl Submission {
         };
         job.state.steering_messages.clone_from(&self.steering);
 
-        // Unread steering messages become a new turn, which needs the limits of the user who sent
-        // them. That user's token is no longer available, and may differ from the token that
-        // submitted this turn. Use the limits that were saved in the task's record.
+        // A user can send corrections (steering messages) to a running turn. If the handler does
+        // not read them, they become a new turn, and that turn needs the limits of the user who
+        // sent them. The user's token is no longer available here, so use the limits that were
+        // saved in the task's record.
         let limits = self
             .task
             .queue
@@ -393,8 +394,8 @@ impl Submissions {
 /// Returns whether the store might reject the task because of a balance, an agreement or another
 /// task's budget.
 fn may_be_refused(task: &Task) -> bool {
-    // A priced child is paid from its ancestors' budget, and a retry may share a limit on payments
-    // with the task that it retries.
+    // Two kinds of task depend on another task's budget. A child with a price is paid from its
+    // ancestors' budget. A retry may share a spending limit with the original task.
     let shares_budget =
         (task.payment.is_priced() && task.parent().is_some()) || retried_payer(task).is_some();
     task.payment.escrow != EscrowState::None || task.agreement().is_some() || shares_budget

@@ -40,15 +40,17 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The minimum time between two sweeps, so that jobs that are due at almost the same time share a
 /// transaction.
 const MIN_SWEEP_PAUSE: Duration = Duration::from_millis(20);
-/// The number of nodes that sweep even when they have no workers. A node may expire claims only
-/// after it has been in contact with the store for a while. With a single sweeping node, no claims
-/// would expire for some time after that node failed.
+/// How many nodes of the cluster check for due work even when they have no workers. One node would
+/// not be enough. If that node failed, its replacement could not expire claims right away, because
+/// a node must first have been in contact with the store for a while.
 const SWEEPING_NODES: usize = 3;
-/// How long a node keeps sweeping after it last had workers or due work. This does not apply to the
-/// nodes that always sweep. The period is long, because stopping and starting has a cost: a node
-/// extends all claim timeouts each time that it starts sweeping.
+/// How long a node keeps checking for due work (sweeping) after it last had workers or due work.
+/// The few nodes that always sweep ignore this setting. The period is long, because a node extends
+/// all claim timeouts each time that it starts sweeping. Frequent stops and starts would delay
+/// those timeouts.
 const KEEP_SWEEPING_MS: u64 = 600_000;
-/// One in this many polls also looks for tasks that name their provider.
+/// On every Nth poll, the node also looks for tasks that were sent to one specific agent. This
+/// constant is N.
 const THOROUGH_EVERY: u64 = 5;
 /// The maximum number of pages of locked jobs that one sweep skips.
 const LOCKED_PAGES_MAX: usize = 40;
@@ -257,8 +259,9 @@ impl Sweeper {
     /// Finds the claims of nodes that have stopped writing their heartbeat, and starts the grace
     /// period in which each claim's worker may reconnect.
     async fn recover_orphaned_claims(&self) -> StoreResult<()> {
-        // On a single node, another heartbeat row with this node's name must be from before a
-        // restart, so its claims are recovered at once.
+        // In a single-node cluster, an older heartbeat row with this node's name can only be left
+        // over from before a restart. The claims that refer to that row are recovered without
+        // waiting for the heartbeat to time out.
         let restarted_node_name = if self.state.context.cluster.is_alone() {
             self.state.context.cluster.me().name.clone()
         } else {

@@ -94,9 +94,11 @@ pub(super) struct LocalClaim {
     /// worker may run at once.
     suspect_limit: Option<u32>,
     /// The highest number of jobs that the worker has run at once during this claim. If the worker
-    /// crashes, this shows whether another job could have caused the crash. The number at the end
-    /// of the claim could be too low, because an earlier batch may already have ended the worker's
-    /// other claims.
+    /// crashes, this shows whether one of its other jobs could have caused the crash.
+    ///
+    /// The worker's current number of jobs cannot be used for that. After a crash, the worker's
+    /// claims may be ended in separate transactions, so the last job would appear to have run
+    /// alone.
     peak_load: WorkerLoad,
 }
 

@@ -162,9 +162,9 @@ impl WorkerHandle {
                 .all(|listed| listed.task_id != *task_id)
         });
 
-        // Release the claims in the name of the agent, without naming this socket. The socket must
-        // be told that the claims have ended, and a socket is not told about the claims that it
-        // ends itself.
+        // Release the claims on behalf of the agent, and not on behalf of this socket. A socket
+        // gets no notification when it releases a claim itself. Here, the socket does need to be
+        // notified that the claims have ended.
         let agent = ClaimCaller::from(self.agent).into();
         let release = WorkerAction::Release {
             delay_ms: Some(0),

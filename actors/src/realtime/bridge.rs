@@ -55,8 +55,8 @@ pub(super) struct BridgedTopic {
 /// Returns the Phoenix topic that a channel maps to, or `None` for an ordinary channel.
 ///
 /// # Errors
-/// Fails if a peer that is not an agent asks for such a channel without explicit permission. The
-/// peer's token must name the exact channel. A wildcard is not enough, because these channels
+/// Fails if the channel maps to a Phoenix topic, the peer is not an agent, and the peer's token
+/// does not name that exact channel. A wildcard in the token is not enough, because these channels
 /// expose the agents and tasks of the app's owner.
 pub(super) fn bridged_topic(
     peer: &dyn PeerHandle,

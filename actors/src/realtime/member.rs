@@ -49,9 +49,10 @@ const FLUSH_BYTES_MAX: usize = 64 * 1024;
 
 /// Fields that few subscribers need. They are boxed to keep the other subscribers small.
 struct MemberExtras {
-    /// The id of the member's connection. Usually, this is also the member's id. The two differ if
-    /// the member is in a group, or if it subscribed with options or escape sequences in the
-    /// channel name.
+    /// The id of the member's connection. Usually, the member uses the same id. A member gets an id
+    /// of its own if it is in a group, or if the channel name that it subscribed with contains
+    /// options or escape sequences. One connection can have several such members in the same
+    /// channel.
     connection_id: u64,
     /// The channel name to use in this subscriber's frames.
     label: Option<SmolStr>,
@@ -65,8 +66,9 @@ struct MemberCatchUp {
     replay: ReplayRange,
     /// Messages published during the replay.
     buffer: Vec<Bytes>,
-    /// The sequence number of the last message in `buffer`. This is `None` if any buffered message
-    /// is missing from the store, because the buffer then cannot be replaced by a replay.
+    /// The sequence number of the last message in `buffer`. It allows the buffer to be discarded,
+    /// and its messages to be read from the store later. That is impossible if a buffered message
+    /// was not stored, and this field is then `None`.
     last_buffered_seq: Option<u64>,
     /// Whether a task is reading the replay from the store.
     is_reading: bool,

@@ -235,10 +235,10 @@ impl Realtime {
             }
             NodeRequest::CountConnections(app) => {
                 runtime::spawn(async move {
-                    // The requesting node reads the app's message count from the store, so write
-                    // that count before replying. The 0 is a number of connections, and leaves the
-                    // stored peak of connections unchanged. The reply carries only this node's
-                    // connection count.
+                    // The reply contains only this node's number of connections. The requesting
+                    // node reads the app's message count from the store, so write that count before
+                    // replying. `write_usage` can also raise the stored peak of connections.
+                    // Passing 0 leaves the peak unchanged.
                     if let Err(error) = self.meters.write_usage(app, 0).await {
                         tracing::warn!(%error, "cannot store the number of realtime messages that an app has used");
                     }

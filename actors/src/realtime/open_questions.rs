@@ -9,8 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) struct OpenQuestionTracker {
     /// Incremented whenever a question was, or may have been, opened.
     version: AtomicU64,
-    /// The store needs no query while `version` is below this number. When a query finds no open
-    /// questions, this is set to that query's `version` plus 1.
+    /// The lowest `version` at which the app may have open questions. If a store query at some
+    /// version finds no open questions, this is set to that version plus 1. No further query is
+    /// then needed until `version` increases.
     first_unchecked_version: AtomicU64,
 }
 

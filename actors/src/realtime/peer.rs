@@ -504,9 +504,10 @@ impl ClientConnection for PeerConnection {
                 socket.write(&frame::going_away(RETRY_AFTER_MS));
                 socket.close(CloseCode::Disconnected, "the node is shutting down");
             }),
-            // The connection is being closed during its registration, because its credential may
-            // have been revoked. That is not certain, so do not report an invalid token. The code
-            // `Disconnected` makes the client reconnect and authenticate again.
+            // The connection is being closed while it is still registering. That happens if its
+            // credential may have been revoked since authentication. The token may well be valid,
+            // so do not report it as invalid. The code `Disconnected` makes the client reconnect
+            // and authenticate again.
             CloseCode::Disconnected if self.registration.get().is_none() => {
                 self.socket.close(code, reason)
             }

@@ -35,8 +35,9 @@ pub(super) struct ChannelPosition {
 /// Decides where a replay of stored messages starts. `position` is the sequence number of the last
 /// message that was delivered live.
 ///
-/// Returns two values. The replay starts after the first value. The second value is set only for a
-/// `since` request, and says whether all requested messages are still stored.
+/// Returns a sequence number and a flag. The replay starts after that sequence number. The flag
+/// says whether all requested messages are still stored, and is `None` unless the client subscribed
+/// with `since`.
 pub(super) fn replay_start(
     from: Option<ReplayStart>,
     position: u64,

@@ -262,9 +262,10 @@ impl ChannelSubscriber<'_> {
         self.bridge.ok_or(Problem::ChannelNotAuthorized)
     }
 
-    /// Subscribes the connection to an ordinary channel. It adds a member to the channel's room,
-    /// waits until the other members know of it, and confirms the request. Once the client has read
-    /// the confirmation, it sends the member list and the history.
+    /// Subscribes the connection to an ordinary channel. First, a new member is added to the
+    /// channel's room (its subscribers on this node). Once the other members know of the new
+    /// member, the request is confirmed. Once the client has read the confirmation, the member list
+    /// and the history are sent.
     async fn join_room(
         &self,
         request: &ChannelSubscribeRequest,
@@ -454,9 +455,9 @@ impl ChannelSubscriber<'_> {
         room.send_backlog(member_id);
     }
 
-    /// Subscribes to a task's stream. The connection's subscription table lists the subscription
-    /// only while the starting position is read from the store. After that, the bridge keeps track
-    /// of it.
+    /// Subscribes to a task's stream. While the starting position is being read from the store, the
+    /// subscription has a temporary entry in the connection's subscription table. After that, the
+    /// subscription is tracked by the bridge, which connects realtime clients to tasks.
     async fn join_stream(
         &self,
         request: &ChannelSubscribeRequest,

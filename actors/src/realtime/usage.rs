@@ -102,9 +102,11 @@ impl AppMeter {
         })
     }
 
-    /// Splits a name such as `jobs?group=a` into the channel and its subscription options. If the
-    /// options are invalid, the result depends on the channel. A channel with history or groups
-    /// reports an error. For any other channel, the whole text is the channel's name.
+    /// Splits a name such as `jobs?group=a` into the channel and its subscription options.
+    ///
+    /// Invalid options are an error only if the channel has history or groups enabled. Other
+    /// channels have no use for options, so the whole text, including the `?`, is then treated as
+    /// the channel's name.
     pub fn parse_channel_name<'a>(
         &self,
         name: &'a str,

@@ -394,9 +394,10 @@ impl Alerts {
         let minutes = i64::try_from(self.settings.stalled_minutes).unwrap_or(WINDOW_MINUTES);
         let since = AnalyticsInterval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
 
-        // This query uses the same cursor and page size as the query above. Only agents with
-        // per-day counters can have per-minute counters, so this page reaches at least as far as
-        // `days`. No agent in `days` is cut off.
+        // Both queries return a page of agents in id order, with the same cursor and page size.
+        // Every agent with per-minute counters also has per-day counters, but not the other way
+        // round. This page therefore reaches at least as far as `days`, and has the recent counters
+        // of every agent in `days`.
         let recent = analytics_store
             .analytics_by_agent(AnalyticsInterval::Minute, since, after, AGENTS_MAX)
             .await?;
@@ -424,7 +425,8 @@ impl Alerts {
             let recent = recent.get(&agent).copied().unwrap_or_default();
             let open = self.count_tasks(agent, TaskStatus::Pending).await?
                 + self.count_in_progress(agent).await?;
-            // Exclude tasks too recent to have been completed.
+            // Do not count recently created tasks, because the agent has not had time to complete
+            // them.
             let open = open.saturating_sub(recent.tasks_created);
             let is_active = self.is_active(AlertSubject::Agent(agent), AlertKind::Stalled);
             let severity = alerts::stalled(open, recent.tasks_completed, &self.settings, is_active);

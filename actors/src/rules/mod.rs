@@ -37,8 +37,9 @@ impl RuleService {
         let stored = self.context.store.rules(owner).await?.remove(&name);
         rule.check_zone(stored.as_ref())?;
 
-        // Skip the write if the rule is unchanged. Programs declare their rules at every start, and
-        // each write of a rule forces every node to repeat a queue transaction.
+        // Skip the write if the rule is unchanged. That is common, because programs declare their
+        // rules at every start. A write is expensive, because every node must then repeat its next
+        // queue transaction with the new rules.
         if stored.as_ref() != Some(&rule) {
             self.change_rule(owner, name.clone(), Some(rule.clone()))
                 .await?;

@@ -264,10 +264,12 @@ impl<K: PermitHolder> FairSemaphore<K> {
         Box::pin(self.wait(entry, amount)).await
     }
 
-    /// Like [`Self::acquire`], but gives up if no request in the holder's wait queue is served for
-    /// `timeout`. The total wait may be longer than `timeout`. A limit on the total wait would
-    /// reject the last requests of a burst on a slow machine, even though the queue is still
-    /// moving.
+    /// Like [`Self::acquire`], but gives up if the holder's wait queue makes no progress for
+    /// `timeout`. The timeout restarts whenever a request in that queue gets its permit, so the
+    /// total wait may be longer.
+    ///
+    /// A limit on the total wait would be worse. On a slow machine, it would reject the last
+    /// requests of a burst even though the queue is still moving.
     pub async fn acquire_unless_stalled(
         &self,
         holder: K,

@@ -287,8 +287,9 @@ impl<T> BatchReceiver<T> {
         }
     }
 
-    /// Returns the highest urgency among the pending writes. An empty or full batch counts as
-    /// urgent, because a delay would not improve it.
+    /// Returns the highest urgency among the pending writes. The result is also urgent if there are
+    /// no writes, or if they already fill a batch. In both cases, there is no reason to wait for
+    /// more writes.
     fn urgency(&self) -> CommitUrgency {
         let mut rows = 0;
         let mut highest = CommitUrgency::Unawaited;

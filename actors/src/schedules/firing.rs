@@ -39,8 +39,9 @@ const SWEEP_MS_MAX: u64 = 1_000;
 /// The maximum number of attempts to start a manual run. An attempt fails if another request
 /// changes the schedule at the same time.
 const MANUAL_RUN_TRIES: usize = 20;
-/// The maximum number of attempts to start an overdue run before its schedule is declared again.
-/// The number is low, because every attempt fails while the owner's queues are nearly full.
+/// When a client updates a schedule that has an overdue run, the server first tries to start that
+/// run. This is the maximum number of attempts. It is low, because every attempt fails while the
+/// owner's queues are nearly full.
 const OVERDUE_RUN_TRIES: usize = 4;
 const PAUSE_BETWEEN_TRIES: Duration = Duration::from_millis(25);
 
@@ -98,12 +99,12 @@ impl Schedules {
         Ok(())
     }
 
-    /// Starts the run of a debounced schedule if the run may not be postponed any longer. Call this
-    /// before the schedule is declared again.
+    /// Starts the pending run of a debounced schedule if the run has reached its latest allowed
+    /// time. A schedule is debounced if each update (declaration) postpones its run. Call this
+    /// before applying such an update.
     ///
-    /// The periodic sweep cannot be relied on for this. Each declaration changes the schedule's
-    /// version, which makes the sweep's update fail. With frequent declarations, the sweep might
-    /// never succeed.
+    /// The periodic sweep normally starts due runs, but it fails if the schedule is updated at the
+    /// same time. With frequent updates, the sweep might never succeed.
     pub(super) async fn fire_overdue(&self, id: ScheduleId) -> Result<(), Refusal> {
         for _ in 0..OVERDUE_RUN_TRIES {
             let Some(stored) = if_found(self.store().schedule(id).await)? else {

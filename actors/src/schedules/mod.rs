@@ -57,9 +57,9 @@ pub struct Schedules {
     pub(crate) access: Arc<TaskAccess>,
     pub(crate) admission: Arc<TaskAdmission>,
     pub(crate) factory: Arc<TaskFactory>,
-    /// The position at which the last sweep stopped. The lock also keeps sweeps from running
-    /// concurrently. Two concurrent sweeps could overfill an owner's queues, because each would see
-    /// the same spare capacity.
+    /// The position at which the last scan for due schedules stopped. The lock also keeps scans
+    /// from running concurrently. Two concurrent scans would both see the same free space in an
+    /// owner's queues, and could together start too many tasks.
     pub(crate) sweep_cursor: Mutex<Option<DueCursor>>,
 }
 
@@ -67,8 +67,8 @@ pub struct Schedules {
 pub struct Declarer<'a> {
     pub client: &'a Agent,
     pub owner: ConversationOwner,
-    /// If a worker declares the schedule on behalf of its task's client: the id of that task, and
-    /// the tags that the schedule's runs inherit.
+    /// Set if a worker creates the schedule on behalf of its task's client. It holds the id of the
+    /// worker's task, and the tags that the schedule's runs inherit.
     pub declaring_task: Option<(TaskId, Tags)>,
 }
 

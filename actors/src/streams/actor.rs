@@ -98,8 +98,9 @@ pub(super) struct State {
     task: Task,
     /// Whether `task` is stale, because the task has changed and could not be reloaded.
     is_outdated: bool,
-    /// The latest attempt whose worker has asked to continue the earlier output instead of
-    /// restarting the stream. 0 if no worker has asked for that.
+    /// When a task is retried, the worker can ask to continue the earlier attempt's output instead
+    /// of discarding it. This is the number of the latest attempt that asked for this, or 0 if none
+    /// has.
     resuming: u32,
     /// The task's outcome, once the task has ended.
     ending: Option<TaskOutcome>,
@@ -300,8 +301,9 @@ impl State {
                 continue;
             };
 
-            // First append any missing server parts, and load the facts about older chunks that the
-            // command needs.
+            // Before the command runs, append any pending entries that the server itself writes to
+            // the stream, such as the task's questions. Also load the totals over older chunks, if
+            // the command needs them.
             if self.must_prepare(&command) {
                 Box::pin(self.prepare()).await;
             }
@@ -373,8 +375,9 @@ impl State {
                 epoch,
                 result,
             } => {
-                // `Fenced` means that the store no longer accepts this node's writes. The queue may
-                // have ended the task, so reload it.
+                // `Fenced` means that the store no longer accepts this node's writes to the stream.
+                // For a queued task, the cause may be that the work queue has ended the task.
+                // Reload the task to find out.
                 if result == Err(StoreError::Fenced) && self.task.queue.is_some() {
                     self.reload_task().await;
                 }
@@ -538,8 +541,9 @@ impl State {
             None => self.registry.settings.idle_unload_ms,
         };
 
-        // These two calls affect only a follower. The first stops receiving chunks if no reader is
-        // left. The second repeats the request to follow the owner.
+        // These two calls matter only if another node owns the stream. `mind_readers` stops
+        // receiving chunks from that node if no local reader is left. `remind_owner` renews this
+        // node's subscription to the stream.
         self.mind_readers(myself);
         self.remind_owner(myself);
         if idle_ms < keep_ms || !self.end_if_unused(myself) {

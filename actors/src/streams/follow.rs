@@ -86,9 +86,10 @@ impl StreamService {
                 .await?
                 .ok_or(ErrorCode::NotFound)?;
             if identity.may_read_stream(&parties) {
-                // The reader's access is checked again later, but only against this task and not
-                // its ancestors. A reader that has access through an ancestor would fail that
-                // check. Such a reader gets `GRANTED`, which always passes.
+                // The returned identity is checked again on later reads, but only against this
+                // task. A reader that has access through an ancestor task would fail those checks.
+                // Such a reader therefore gets the special identity `GRANTED`, which passes every
+                // check.
                 return Ok(if task_or_ancestor == task {
                     identity
                 } else {

@@ -519,10 +519,11 @@ impl StreamService {
         opened
     }
 
-    /// Loads a stream and starts its actor. If this node has just created the task, the stream is
-    /// known to be empty, and the store is not read. For any other task, a node that runs alone
-    /// takes ownership of the stream immediately. A node in a cluster only reads the stream, and
-    /// the actor then finds the owner.
+    /// Loads a stream and starts its actor.
+    ///
+    /// If this node has just created the task, the stream is known to be empty, and the store is
+    /// not read. Otherwise, a single node loads the stream and takes ownership of it in one step. A
+    /// node in a cluster only reads the stream, and the actor later finds out which node owns it.
     async fn start(&self, task: TaskId) -> Result<Arc<StreamHandle>, Refusal> {
         let registry = &self.registry;
         let is_alone = registry.context.cluster.is_alone();

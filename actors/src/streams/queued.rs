@@ -177,10 +177,10 @@ impl StreamService {
         claim: ChunkClaim,
     ) -> Result<(), Refusal> {
         let registry = &self.registry;
-        // If the stream is not loaded on this node, another node may own it. The flush needs to
-        // reach that owner in only two cases. The first is that `claim.resume` is false, so an
-        // earlier attempt's unfinished output may have to be discarded. The second is that chunks
-        // are acknowledged before they are stored (`Acknowledge::Memory`).
+        // If the stream is not loaded on this node, another node may own it. Usually, that node has
+        // nothing to flush, and need not be contacted. There are two exceptions. If `claim.resume`
+        // is false, the owner may have to discard an earlier attempt's unfinished output. With
+        // `Acknowledge::Memory`, the owner may have acknowledged chunks that it has not stored yet.
         let handle = match self.live_handle(task) {
             Some(handle) if handle.is_flushed() && claim.resume => return Ok(()),
             Some(handle) => handle,

@@ -39,10 +39,11 @@ pub struct ReaderOptions {
     /// Whether the reader understands typed parts. Such a reader retains the text that survives a
     /// restart of the stream. Other readers discard everything, and are sent that text again.
     pub reads_parts: bool,
-    /// The stream's generation at the time when the reader got the position `after`. The generation
-    /// changes after a database restore, which invalidates older positions. This is `Some(0)` if
-    /// the client sent no generation. It is `None` if the server has just chosen the position
-    /// itself.
+    /// The stream's generation that the position `after` belongs to. The generation changes after a
+    /// database restore, which invalidates older positions.
+    ///
+    /// This is `Some(0)` if the client sent no generation. It is `None` if the server chose the
+    /// position itself, so that no check is needed.
     pub generation: Option<u64>,
 }
 

@@ -369,8 +369,9 @@ impl StreamRegistry {
                     .map(|chunk| (chunk.seq, chunk.body))
                     .collect();
 
-                // This reader discards all its text when a new attempt restarts the stream, so it
-                // needs the surviving text again.
+                // When a new attempt restarts the stream, part of the earlier text may be kept. A
+                // reader without `reads_parts` discards all of its text at a restart, so send it
+                // the kept text again.
                 if !reads_parts {
                     self.insert_surviving_text(handle.task, &mut chunks).await?;
                 }

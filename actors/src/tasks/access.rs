@@ -100,9 +100,11 @@ impl TaskRequester<'_> {
 pub enum TaskRole {
     Client,
     Provider,
-    /// The caller submitted the root task, and the clients of the root task and of this task have
-    /// the same owner. The caller may read, answer, notify and cancel this task, and change its
-    /// budget. The caller may not do anything that could spend the money of this task's client.
+    /// The caller submitted the root (top-level ancestor) of this task. The role applies only if
+    /// one user owns both the agent that submitted the root and the agent that submitted this task.
+    ///
+    /// The caller may read, answer, notify and cancel this task, and change its budget. The caller
+    /// may not do anything that could spend the money of this task's client.
     RootClient,
 }
 
@@ -313,8 +315,8 @@ impl TaskAccess {
         }
     }
 
-    /// Loads a task for its client. The end user who owns the task's root also has access, if
-    /// `is_allowed(task, root)` returns true.
+    /// Loads a task if the caller is its client. An end user can also load a descendant of their
+    /// own top-level (root) task, but only if `is_allowed(task, root)` returns true.
     pub(crate) async fn load_as_client_or_root_end_user(
         &self,
         requester: TaskRequester<'_>,

@@ -191,9 +191,11 @@ impl TaskAdmission {
         })
     }
 
-    /// Loads a negotiated agreement, and checks that this client may buy work under it. The client
-    /// may be any agent that has the same owner as the buyer. This is allowed because the task that
-    /// negotiated the agreement can move from one of the owner's agents to another.
+    /// Loads a negotiated agreement, and checks that this client may buy work under it.
+    ///
+    /// The client does not have to be the agent that negotiated the agreement. Any agent of the
+    /// same owner may use it. The reason is that a task may negotiate an agreement, and later
+    /// continue on another of the owner's agents.
     pub(crate) async fn load_agreement(
         &self,
         client: &Agent,

@@ -181,8 +181,9 @@ impl Assignments {
             return Ok(None);
         }
 
-        // After a worker has registered the cleanup, the task may have moved to a worker of another
-        // owner. The cleanup must not see that other worker's result.
+        // The cleanup belongs to the worker that registered it. The original task may later have
+        // moved to a worker with a different owner. In that case, the cleanup must not see the
+        // task's result.
         let has_same_owner =
             cleanup.client_owner.is_some() && cleanup.client_owner == original.client_owner;
         let may_see = has_same_owner

@@ -344,10 +344,10 @@ impl ChildTasks {
                             return Err(cannot_resume_error(previous.id, reason));
                         }
 
-                        // The previous child may have undone some of its steps, so it can be
-                        // continued only if a client says where to restart (`from`). This is an
-                        // automatic attempt of the same parent, and there is no client to ask.
-                        // Start the new child from the beginning.
+                        // The previous child may have undone some of its steps. It can therefore be
+                        // continued only if a client chooses the step to restart from (`from`).
+                        // Here, the parent is being run again automatically, so no client has made
+                        // that choice. Start the new child from the beginning.
                         child.deduct_charges_of(&previous);
                         (child.into(), 0)
                     }
@@ -379,9 +379,10 @@ impl ChildTasks {
         };
 
         let newest = self.load_child(newest).await?;
-        // A client has retried the child. Use that retry only if its parent is the child's own
-        // parent, or an earlier task in `parent`'s chain of retries. Any other retry belongs to a
-        // separate chain, which a client started by retrying with `from`.
+        // A client has retried the child, and `newest` is the latest retry. Use that retry only if
+        // it belongs to the same line of work. That is the case if the retry has the same parent as
+        // the child, or if its parent is a task that `parent` is a retry of. Any other retry is
+        // part of a separate run, which a client started from a chosen step (`from`).
         let is_same_lineage = newest.parent() == child.parent()
             || parent
                 .predecessors()
@@ -408,16 +409,18 @@ impl ChildTasks {
             else {
                 continue;
             };
-            // `continues` lists the earlier tasks that were retried without a restart point
-            // (`from`). All children of those tasks may be continued.
+            // `continues` lists the earlier runs of this parent that were retried as a whole, and
+            // not from a chosen step. A child of such a run may always be continued.
             if record.continues.contains(&earlier) {
                 return Ok(Some(child));
             }
 
-            // The earlier parent was retried from a chosen step (`from`), so the children of later
-            // steps must start again. There is one exception: the earlier parent may have ended
-            // before it could record a child. Continue the child if no step record mentions it and
-            // the new request is identical.
+            // A client retried the earlier parent from a chosen step (`from`), so the children of
+            // that step and later steps must normally start again.
+            //
+            // There is one exception. The earlier parent may have ended after creating a child, but
+            // before writing the child's step record. So continue the child if no step record
+            // mentions it and the new request is identical.
             let has_same_target = match spec.request.capability.as_str() {
                 "" => spec
                     .request

@@ -125,9 +125,9 @@ impl TaskCompletion {
         }
     }
 
-    /// Tells the queue that a task has ended through its stream. Such a task is normally not in the
-    /// queue. However, a worker pool may claim the task just as it ends, and the claim adds the
-    /// task to the queue.
+    /// Tells the work queue that a task has ended. This is for a task that was sent directly to an
+    /// agent, which normally has no entry in the queue. But one of the agent's workers may claim
+    /// the task just as it ends. That claim creates a queue entry, which must be ended too.
     async fn sync_queue_after_stream_end(&self, task: TaskId) {
         self.queues
             .calls

@@ -88,11 +88,12 @@ impl TaskContinuation {
         ))
     }
 
-    /// Rejects a retry if its chain of retries has become too long.
+    /// Checks that a task has not been retried too many times in a row.
     ///
-    /// A task remembers only a limited number of the earlier tasks in its chain, so a further retry
-    /// forgets the oldest one. That is a problem only if the oldest task has children, which would
-    /// run again, or steering messages, which would be lost.
+    /// A retry remembers only a limited number of the earlier tasks that led to it. Beyond that
+    /// number, the oldest task is forgotten. This is usually harmless. The retry is rejected only
+    /// if the oldest task has children, which would run again, or corrections from a user (steering
+    /// messages), which would be lost.
     async fn check_retry_chain_length(&self, retry: &Task, previous: &Task) -> Result<(), Refusal> {
         const MAX: usize = QueueRecord::PREDECESSORS_MAX;
 

@@ -200,9 +200,10 @@ impl BatchListener for EffectPublisher {
             }
         };
 
-        // Send `task.created` again if the task is addressed to a specific agent. That agent may
-        // have processes that do not claim tasks from the queue. They have no other way to learn
-        // that the task is available again.
+        // If the task is addressed to a specific agent, send that agent `task.created` again. Some
+        // of the agent's processes may only listen for this event instead of claiming tasks from
+        // the queue. Without the event, those processes would not learn that the task is available
+        // again.
         let resend_to_provider = || {
             if policy.has_named_provider && task.status == TaskStatus::Pending {
                 self.send_to_provider(task);

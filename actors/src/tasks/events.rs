@@ -48,9 +48,10 @@ const BATCH_TASKS_MAX: usize = 100;
 /// The maximum total size of the copies of an event that one transaction stores.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
 const BATCHES_PER_REQUEST: usize = 10;
-/// The maximum number of times that an event is forwarded from a task to its retry. The store
-/// always reports the newest retry, so one forward is normally enough. More are needed only if that
-/// retry is itself being retried at the same moment.
+/// If an event is sent to a task that has been retried, the event is forwarded to the retry. This
+/// is the maximum number of forwards for one event. One is normally enough, because the store
+/// reports the newest retry. More are needed only if that retry is itself being retried at the same
+/// moment.
 const FORWARDS_MAX: usize = 4;
 const PREVIEWS_MAX: usize = 100;
 
@@ -210,8 +211,8 @@ impl TaskEvents {
             .await?;
 
         let is_worker = matches!(inspector, TaskInspector::Agent(agent) if agent == task.provider && agent != NOBODY);
-        // The store returns a placeholder for data that is corrupt. The task cannot run without
-        // that data.
+        // If an event's stored headers are corrupt, the store returns a placeholder instead. A
+        // worker cannot run the task correctly with a placeholder, so check for one.
         if is_worker
             && events
                 .iter()

@@ -78,8 +78,9 @@ impl Handoffs {
         let mut parent = None;
         for (field, id) in request.referenced_tasks() {
             let task = self.load_own_task(message.from, field, id).await?;
-            // The new task becomes a real child only if the sender is the parent's provider, and
-            // the parent has not completed or failed. Otherwise, `parent_task_id` is only a label.
+            // The handoff can name a parent task. The new task becomes a real child only if the
+            // sender is the agent that runs the parent, and the parent has not completed or failed.
+            // Otherwise, `parent_task_id` is only a label.
             //
             // There is one exception. If the handoff has a price and the parent has a budget, the
             // task becomes a child even if the parent has ended. The sender could otherwise avoid
@@ -104,9 +105,9 @@ impl Handoffs {
             .build_for_handoff(&sender, task_request)
             .await?;
 
-        // If the message is a duplicate, no new task will be stored. In that case, skip the checks
-        // on the parent and its budget. They might fail now, and the sender must get the original
-        // receipt.
+        // Skip the checks on the parent and its budget if the message is a duplicate. A duplicate
+        // creates no task, and its sender must get the original receipt even if those checks would
+        // fail now.
         if let Some(parent) = parent
             && self.context.upgrades.allows(Feature::PaidWork).await?
             && !self.is_duplicate(new_message).await?

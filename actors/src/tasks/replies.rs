@@ -120,9 +120,11 @@ impl TaskReplies {
         })
     }
 
-    /// Returns whether the caller answers these questions as an owner or only as a client. A
-    /// question may have been forwarded from a descendant task that belongs to another owner. In
-    /// that case, the caller counts only as a client.
+    /// Returns the role in which the caller answers these questions. The role `Owner` may answer
+    /// any question, and `Client` only those that are meant for end users.
+    ///
+    /// A question may have been forwarded from a descendant task that belongs to a different user.
+    /// In that case, the caller gets only the role `Client`.
     async fn respondent_for(
         &self,
         requester: TaskRequester<'_>,
@@ -211,7 +213,8 @@ impl TaskReplies {
         let (task, roles) = self.access.load_with_roles(requester, id).await?;
         let waits = task.queue.as_ref().map(|record| &record.waits);
         if let TaskRequester::EndUser(user) = requester {
-            // If the handler does not read a steering message, the message becomes a new turn for
+            // A message that does not answer a question is a correction (steering message) for the
+            // running handler. If the handler never reads it, the message starts a new turn with
             // the same capability or agent. The end user must therefore be allowed to use that
             // capability or agent.
             let is_answer = waits.is_some_and(|waits| {

@@ -54,9 +54,10 @@ impl TaskRetries {
     /// Submits a task again with the same content and options. The retry of a conversation turn
     /// becomes a new branch of the conversation.
     ///
-    /// Without `from` (a step to restart at), a task gets at most one retry, because a second retry
-    /// would repeat the steps of the first. A repeated request returns the existing retry. If the
-    /// existing retry has failed too, the request retries that retry.
+    /// A request can name a step to restart at (`from`). Without `from`, a task gets at most one
+    /// retry, because a second retry would repeat the work of the first. A repeated request
+    /// therefore returns the existing retry. If the existing retry has failed too, it is retried in
+    /// turn.
     ///
     /// # Errors
     /// Fails if the task is neither failed nor cancelled, if `from` does not match the task's
@@ -268,8 +269,8 @@ impl TaskRetries {
             return Ok(None);
         };
 
-        // A rule's spending limit causes the same error, so check that this budget really is used
-        // up.
+        // The same error is also used when a task reaches a spending limit that its owner has set
+        // in a rule. Check that the cause really was this budget.
         let used = self
             .context
             .store

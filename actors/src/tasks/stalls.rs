@@ -32,8 +32,9 @@ const PAGES_PER_CHECK_MAX: usize = 10;
 /// The maximum number of suspected stalls that are tracked at once. Further tasks are picked up
 /// once some of these have been resolved.
 const WATCHED_MAX: usize = 100_000;
-/// An offline provider may still be sending chunks over REST. A stall is therefore confirmed only
-/// after no chunk has arrived for `provider_absent_ms / CONFIRMATION_DIVISOR`.
+/// A provider without a connection may still be sending chunks over REST. Its task therefore counts
+/// as stalled only after no chunk has arrived for a while. That period is `provider_absent_ms`
+/// divided by this number.
 const CONFIRMATION_DIVISOR: u64 = 10;
 
 /// Detects stalled tasks, and keeps the state of the detection between checks.

@@ -29,9 +29,10 @@ pub struct StepQueries {
 }
 
 impl StepQueries {
-    /// Returns the selected steps, and the task's total number of steps. A step's error is treated
-    /// like a step result if the handler recovered from it. Only callers who may see step results
-    /// get such an error.
+    /// Returns the selected steps, and the task's total number of steps.
+    ///
+    /// If a step failed but the handler recovered, the step's error is as private as a step's
+    /// result. The error is then left out unless the caller may see step results.
     pub async fn list(
         &self,
         task: &Task,

@@ -22,8 +22,9 @@ use crate::hosted::host_socket::HostSocket;
 use crate::runtime::span;
 
 impl HostSession {
-    /// Handles a frame from the host. A frame from a socket that has been replaced is ignored and
-    /// not counted, so the host resends it on the new socket.
+    /// Handles a frame from the host. If the host has already reconnected, a late frame from its
+    /// old socket is ignored. The frame is not counted as received, so the host resends it on the
+    /// new socket.
     pub fn handle_frame(
         self: &Arc<Self>,
         socket: &HostSocket,

@@ -40,8 +40,8 @@ const TASKS_PER_READ: usize = 100;
 
 static READ_FAILURES: FailureLog = FailureLog::new("tasks of hosted agents");
 
-/// Returns whether a task is addressed to its agent and may run now. Other tasks reach the agent
-/// through a claim on a queue.
+/// Returns whether a task was sent to one specific agent and may run now. If not, the agent can get
+/// the task only by claiming it from a queue.
 fn is_assigned(task: &Task) -> bool {
     // A task that does not use a queue may always run. A queued task may run only if it was created
     // for this specific agent, is not blocked, and is not delayed.
@@ -107,9 +107,9 @@ impl AssignedTaskRunner {
         self.run_task(task_id).await;
         self.stand_in.services.running_tasks.remove(task_id);
 
-        // A task may suspend itself and be woken again while it is still listed in `running_tasks`.
-        // The scan for open tasks skips listed tasks. If the task has woken, trigger another scan
-        // so that the task runs again.
+        // A task may suspend itself, and then be woken before it has been removed from
+        // `running_tasks`. The scan for open tasks skips everything in `running_tasks`, so the
+        // wake-up would be missed. Check for this case, and trigger another scan.
         let has_woken = self
             .load_open_task(task_id)
             .await
@@ -175,10 +175,10 @@ impl AssignedTaskRunner {
         }
     }
 
-    /// Returns whether every host of the agent can run the task. A host with an older library
-    /// ignores the saved results of steps, and would run finished steps again. For other tasks, the
-    /// queue makes this check. Assigned tasks do not pass through a queue, so they are checked
-    /// here.
+    /// Returns whether every host (process that runs the agent's code) can run the task. A host
+    /// with an older library ignores the saved results of steps, and would run finished steps
+    /// again. The queue normally prevents that, but a task that was sent directly to the agent does
+    /// not pass through a queue.
     async fn can_hosts_run(&self, task: &Task, is_retry: bool) -> bool {
         let filter = self.stand_in.work_filter();
         if !filter.may_continue(task) {
@@ -196,15 +196,17 @@ impl AssignedTaskRunner {
 
     /// Runs a task until it ends, is cancelled or moves to another node.
     ///
-    /// If the host is lost during an attempt, the task becomes a *suspect*, because it may have
-    /// crashed the host. Each retry runs with fewer other tasks, until the task runs without other
-    /// suspects. If it is interrupted `ATTEMPTS_MAX` times even then, it fails.
+    /// If the host is lost during an attempt, this task may have crashed the host, so it becomes a
+    /// *suspect*. To find out, each retry runs alongside fewer other suspects. Once the task is the
+    /// only suspect, further crashes are blamed on it. The task fails after `ATTEMPTS_MAX` such
+    /// crashes.
     async fn run_task(&self, task_id: TaskId) {
         let stand_in = &*self.stand_in;
         let StandIn { services, key, .. } = stand_in;
         let running_tasks = &services.running_tasks;
         let mut task_cancelled = stand_in.task_cancelled.subscribe();
-        // How often the host was lost while no other task could have caused the loss.
+        // The number of host crashes that are blamed on this task, because no other task could have
+        // caused them.
         let mut interruptions = 0;
         // Set after an interruption, to limit how many other tasks run alongside the retry.
         let mut suspect_limit = None;
@@ -282,8 +284,9 @@ impl AssignedTaskRunner {
                     .await;
             }
 
-            // Keep the task marked as a suspect during the pause. Other tasks that were interrupted
-            // by the same crash are counting the suspects now, and must include this task.
+            // The task is a suspect, which means that it may have crashed the host. Keep that mark
+            // during the pause. Other tasks that the same crash interrupted are now counting the
+            // suspects, and their counts must include this task.
             tokio::time::sleep(RETRY_DELAY).await;
             running_tasks.try_set_suspect_limit(task_id, key, None);
         }

@@ -22,8 +22,8 @@ pub(super) struct RunningTasks(Mutex<HashMap<TaskId, RunningHostedTask>>);
 struct RunningHostedTask {
     /// The instance that runs the task.
     key: InstanceKey,
-    /// Set while the task is being retried because it may have crashed its host. The value is how
-    /// many such suspect tasks may run at once.
+    /// `Some` if the task may have crashed its host and is now being retried. Such a task is called
+    /// a suspect. The value is the maximum number of suspects that may run at once.
     suspect_limit: Option<u32>,
 }
 
@@ -65,9 +65,9 @@ impl RunningTasks {
         load_of(&self.0.lock(), key)
     }
 
-    /// Marks a task as a running suspect, or clears the mark if `limit` is `None`. `limit` is how
-    /// many suspects may run at once. Returns `false`, and changes nothing, if the instance is
-    /// already running too many suspects.
+    /// Marks a task as a suspect, which is a task that is being retried because it may have crashed
+    /// its host. `limit` is how many suspects may run at once, and `None` clears the mark. Returns
+    /// `false`, and changes nothing, if the instance is already running too many suspects.
     pub fn try_set_suspect_limit(
         &self,
         task_id: TaskId,

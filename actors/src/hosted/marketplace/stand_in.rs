@@ -36,8 +36,8 @@ use crate::hosted::requests::InstanceRequests;
 use crate::services::Core;
 use crate::streams::ack::ChunkAck;
 
-/// The maximum number of attempts for a task or an event whose host is lost during each attempt.
-/// The limit exists because the task or event may itself be crashing the host.
+/// How many times a task or an event is tried if its host is lost during every attempt. The limit
+/// exists because the task or event may itself be crashing the host.
 pub(super) const ATTEMPTS_MAX: u32 = 3;
 /// How many of a task's chunks may be waiting for the store.
 const CHUNKS_IN_FLIGHT_MAX: usize = 64;
@@ -77,8 +77,9 @@ pub(super) struct StandIn {
 
 impl StandIn {
     pub fn new(services: Arc<StandInServices>, offer: &HostOffer, key: InstanceKey) -> Self {
-        // The principal needs no expiry. The host's connection ends with its credential, and the
-        // stand-in ends with the host.
+        // The principal needs no expiry time. When the credential expires, the host is
+        // disconnected, and that also ends this stand-in (the proxy that acts for the host's
+        // agent).
         let principal = Principal {
             credential: offer.credential,
             kind: CredentialKind::AgentKey,

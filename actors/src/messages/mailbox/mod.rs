@@ -94,7 +94,7 @@ struct MailboxConnection {
 
 /// The actor's next action.
 enum MailboxAction {
-    /// Push these in-flight messages to connections that are behind.
+    /// Push these unacknowledged messages to the connections that have missed them.
     CatchUp(Vec<u64>),
     Step(MailboxStep),
     /// Wait for these connections to drain.
@@ -360,8 +360,9 @@ impl MailboxState {
         }
 
         self.record_activity();
-        // Check for full connections before the store records a push. An at-most-once message would
-        // be lost if its only push went to a full connection.
+        // Check whether any connection's send queue is full before a push is recorded in the store.
+        // An at-most-once message is pushed only once, so it would be lost if a full queue rejected
+        // that push.
         let mut full_connections = Vec::new();
         for connection in self
             .connections
@@ -438,8 +439,8 @@ impl MailboxEntry {
         full_connections
     }
 
-    /// Pushes in-flight messages to the connections that are behind. Returns the connections whose
-    /// send queues are full.
+    /// Pushes unacknowledged messages to the connections that have missed them. Returns the
+    /// connections whose send queues are full.
     fn catch_up(
         &self,
         state: &mut MailboxState,
@@ -453,8 +454,9 @@ impl MailboxEntry {
         };
 
         // To limit the size of a read, the store may return only the first few of the requested
-        // messages. Advance to the last returned message, and let the next read continue from
-        // there. An earlier message that was not returned has been settled, so it needs no push.
+        // messages. The connection therefore advances only to the last returned message, and the
+        // next read continues from there. A gap before that message is harmless. The missing
+        // messages are already acknowledged, rejected or expired.
         let last = messages.last().map_or(*last_requested, |mail| mail.seq);
         let in_flight: Vec<&QueuedMessage> = messages
             .iter()

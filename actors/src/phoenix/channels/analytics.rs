@@ -31,8 +31,8 @@ pub struct AnalyticsChannel {
     alerts: Option<Subscription>,
 }
 
-/// Returns the user that the permission check for this join needs. If the topic has the statistics
-/// of one agent, this is that agent's owner. Otherwise, it is the owner of the agent that is
+/// Looks up the user whose id is needed to authorize this join. If the topic has the statistics of
+/// one agent, returns that agent's owner. For other topics, returns the owner of the agent that is
 /// joining.
 async fn owner(socket: &PhoenixSocket, scope: AnalyticsScope) -> Result<Option<UserId>, Refusal> {
     let agent = match scope {

@@ -203,9 +203,10 @@ fn require_may_connect(agent: &Agent) -> Result<(), Refusal> {
 
 /// Records that an agent has one more connection, which keeps the agent online.
 ///
-/// `agent` may be out of date if the record changed after the caller read it. To detect that, the
-/// caller gets [`crate::presence::online::Online::change_count`] before its read, and passes the
-/// value as `changes_before_read`. If the count is different now, the agent is read again.
+/// The agent's record may have changed after the caller read it. To detect that, the caller calls
+/// [`crate::presence::online::Online::change_count`] before reading the record, and passes the
+/// result as `changes_before_read`. If the count is different now, this function reads the record
+/// again.
 async fn mark_online(
     core: &Core,
     agent: Arc<Agent>,

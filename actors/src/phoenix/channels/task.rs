@@ -41,8 +41,8 @@ pub struct TaskChannel {
     /// chunk's sequence number and the first half of the pair. The next chunk completes the
     /// character.
     unpaired_surrogates: VecDeque<(u64, HighSurrogate)>,
-    /// The queue is told once per attempt that the task has started to produce output. This is the
-    /// number of the last attempt for which that was done.
+    /// The last attempt for which the queue was told that the task has started to produce output.
+    /// This ensures that the queue is told only once per attempt.
     output_attempt: u32,
 }
 

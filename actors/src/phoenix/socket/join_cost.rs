@@ -29,8 +29,8 @@ use crate::ports::store::StoreError;
 pub(super) enum JoinCost {
     /// Already charged, or free.
     Paid,
-    /// The agent was subscribed to the topic on a connection that has closed. The join is free
-    /// unless it is rejected.
+    /// The agent is joining the topic again after a reconnect. The join does not count against the
+    /// rate limit, unless the server rejects the join.
     Rejoin,
     /// The topic belongs to a task. The join is free if the task is open and the agent is its
     /// client or provider.
@@ -89,11 +89,13 @@ impl JoinHistory {
             && join.retries <= FREE_RETRIES_MAX
     }
 
-    /// Removes a topic from the history after its first join was rate-limited. Only a topic's first
-    /// join can be free, so this lets the retry be free.
+    /// Removes a topic from the history, so that the next join of the topic counts as its first.
+    /// This is called when a first join was rate-limited. Only a topic's first join can be exempt
+    /// from the rate limit, and the retry should get that chance again.
     ///
-    /// For example, an agent reconnects before its old connection has closed. Rejoining a topic is
-    /// not free until the old connection closes, so the first try may be rate-limited.
+    /// For example, an agent reconnects before its old connection has closed. Rejoining a topic
+    /// becomes exempt only once the old connection has closed. The first try may therefore be
+    /// rate-limited, while the retry is exempt.
     fn forget_join(&mut self, topic_hash: u64) {
         self.topics.remove(&topic_hash);
     }
@@ -106,7 +108,8 @@ impl PhoenixSocket {
         })
     }
 
-    /// Classifies a join, and charges it now unless it may be free.
+    /// Decides how a join counts against the agent's rate limit. If the join cannot be exempt, this
+    /// takes a token from the rate limit right away.
     ///
     /// # Errors
     /// Fails with `rate_limited` if the join needs a token and none is left.
@@ -168,9 +171,10 @@ impl PhoenixSocket {
             .inspect_err(|_| self.join_history().forget_join(hash(&task_topic(*task))))
     }
 
-    /// Updates the rate limit once a join has been accepted or rejected. A rejoin after a reconnect
-    /// is free only if it is accepted, so a rejected rejoin takes a token now. Every rejection is
-    /// also recorded, so that retries of the rejected join are free.
+    /// Updates the rate limit once a join has been accepted or rejected. Joining a topic again
+    /// after a reconnect costs no token, but only if the join is accepted. If such a join was
+    /// rejected, it takes a token now. Every rejection is also recorded, so that retries of the
+    /// rejected join cost no further tokens.
     pub(super) fn record_join_outcome(&self, cost: &JoinCost, topic: &str, was_accepted: bool) {
         let (Mount::Main, Some(agent)) = (self.mount, self.principal.agent) else {
             return;

@@ -329,8 +329,8 @@ impl PhoenixSocket {
             permit,
         };
 
-        // If the join has just ended, the push is dropped without a reply. That is also how pushes
-        // for an earlier join of the topic are treated.
+        // If the join has just ended, the message is dropped without a reply. This is consistent
+        // with any other message that belongs to an ended join.
         let _ = join.send(&socket, push);
     }
 
@@ -397,8 +397,8 @@ impl PhoenixSocket {
         let join = JoinActor::new(subscriber, self.core.metrics.clone());
         session.insert(name, message.join_ref.clone(), join.clone());
 
-        // Release the lock only now that the join is in `session`. A join that fails removes itself
-        // from `session`, so it must be inserted before it starts.
+        // A join that fails removes itself from `session`, so the join must be in `session` before
+        // it starts. It has been inserted by now, so the lock can be released.
         drop(session);
         let mut replaced_join = None;
         let mut online_hold = None;

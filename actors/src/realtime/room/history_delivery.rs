@@ -152,9 +152,9 @@ impl Room {
 
             for (seq, message) in page {
                 deliverable.extend(order.skip_to(seq - 1, now_ms));
-                // Pass 0 as the message's timestamp. With the real timestamp, the reorder buffer
-                // could mistake an old sequence number for a sign that the channel's numbering has
-                // restarted.
+                // Pass 0 as the message's timestamp. If a message has a new timestamp but an old
+                // sequence number, the reorder buffer concludes that the channel's numbering has
+                // restarted. A timestamp of 0 keeps a stored message from triggering that check.
                 deliverable.extend(order.receive(seq, 0, message, now_ms));
             }
             self.deliver(members, &deliverable);

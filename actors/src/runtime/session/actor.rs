@@ -81,9 +81,10 @@ impl<R: SessionRules> SessionActorState<R> {
         let registry = self.registration.registry.clone();
         let rules = &registry.rules;
 
-        // The cached record may be stale. For a command that changes the record, the
-        // compare-and-set write detects that. A command that changes nothing makes no write. Such a
-        // command is therefore evaluated again, on a record that is freshly read from the store.
+        // The cached record may be stale, because another node may have changed it. If the command
+        // changes the record, the store detects this and rejects the write. If the command changes
+        // nothing, there is no write that could fail. In that case, the record is read from the
+        // store, and the command is evaluated again.
         let mut is_fresh = false;
         for _ in 0..ATTEMPTS_MAX {
             let record = match self.record.take() {

@@ -29,8 +29,9 @@ use crate::streams::command::StreamCommand;
 
 /// The placeholder seq for an idempotency key whose lookup in the store failed.
 const LOOKUP_FAILED: u64 = u64::MAX;
-/// If chunks arrive at least this far apart, the producer is assumed to be waiting for a model, and
-/// not for acknowledgements. Its commits are then less urgent.
+/// If chunks arrive at least this far apart, the worker is assumed to be limited by the speed of
+/// its model. A faster acknowledgement would not speed such a worker up, so its chunks are
+/// committed with less urgency.
 const PACED_GAP_MS: u64 = 8;
 
 impl State {
@@ -266,9 +267,9 @@ impl State {
         self.appended_at_ms = Some(self.active_at_ms);
 
         let first_seq = append.chunks.first().map_or(0, |chunk| chunk.seq);
-        // Take the acknowledgements for producers on this node, which the commit's callback sends.
-        // The actor sends those for other nodes later, because another node must receive the chunks
-        // before their acknowledgements.
+        // Split off the acknowledgements for workers that are connected to this node. The commit's
+        // callback sends those directly. Acknowledgements for other nodes stay with the actor,
+        // because the actor must send the chunks to those nodes first.
         let local_acks = self
             .acks
             .extract_if(.., |(seq, ack)| *seq >= first_seq && !ack.is_for_peer())

@@ -63,9 +63,11 @@ impl State {
         let (StreamCommand::Emit { by, chunk, .. }, Role::Owner(_)) = (command, &self.role) else {
             return false;
         };
-        // `CATCH_UP` is the server's own request to update the stream, and always reloads the task.
-        // Any other chunk reloads the task if its claim looks invalid. The exception is a flush
-        // with `resume` set, because such a flush never restarts the stream.
+        // Reload the task in two cases. The first is `CATCH_UP`, the server's own request to update
+        // the stream. The second is a chunk whose claim looks invalid according to the cached task.
+        //
+        // A flush request (`is_last`) with `resume` set needs no reload. It never discards any
+        // output, so its claim does not matter.
         chunk.claim.is_some_and(|claim| {
             claim == ChunkClaim::CATCH_UP
                 || !(claim.is_last && claim.resume) && self.check_claim(*by, claim).is_err()
@@ -81,9 +83,10 @@ impl State {
             let now = self.registry.context.environment.now();
             let summary = self.log.summary();
 
-            // Do not restart the stream if the worker may be continuing the earlier output. A
-            // worker says so by setting `resume` on its chunks. An actor that started after the
-            // last chunk has not seen that flag, so it assumes that the flag was set.
+            // Do not discard the earlier attempt's output if the worker may be continuing it. A
+            // worker says so by setting `resume` on its chunks. If this actor started after the
+            // last chunk was written, it cannot know whether the flag was set. It then keeps the
+            // output to be safe.
             let may_resume = self.resuming >= self.log.attempt() || self.appended_at_ms.is_none();
             let has_written_nothing = claim.attempt > self.log.attempt();
             // Any chunks after `keep_seq` are unfinished output of an earlier attempt. To discard

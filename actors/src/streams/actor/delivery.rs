@@ -32,9 +32,11 @@ use crate::streams::command::StreamReadResult;
 use crate::streams::reader::{PendingStreamJoin, ReaderMode};
 
 impl State {
-    /// Returns whether readers may see only committed chunks. In a cluster, this is needed because
-    /// a replaced owner could deliver a chunk that is never stored. The new owner would reuse that
-    /// chunk's seq, and the reader would miss the new chunk.
+    /// Returns whether chunks must be committed to the store before readers may see them.
+    ///
+    /// This is required in a cluster, because another node can take over the stream at any time.
+    /// The old node could otherwise deliver a chunk that is never stored. The new node would give
+    /// the same sequence number to a different chunk, and the reader would skip that chunk.
     pub(super) fn delivers_only_committed(&self) -> bool {
         // A queued task also delivers only committed chunks, even on a single node. The queue may
         // end such a task before its chunks are committed.
@@ -139,9 +141,10 @@ impl State {
     }
 
     pub(super) fn attach(&mut self, pending_join: PendingStreamJoin, after: Option<u64>) {
-        // A database restore invalidates the positions of readers. A socket's join request does not
-        // say whether its position is from before or after the restore. If the task was affected by
-        // a restore, every reader that rejoins therefore starts from the beginning.
+        // A database restore invalidates the stream positions that readers have saved. A socket's
+        // join request does not say whether its position is from before or after the restore. To be
+        // safe, if this task has been through a restore, a reader that resumes always starts from
+        // the beginning.
         let starts_over = must_start_over(after, 0, self.task.stream_generation());
         let (cursor, truncated) = self.initial_cursor(if starts_over { Some(0) } else { after });
         #[derive(Serialize)]
@@ -243,8 +246,9 @@ impl State {
             let is_partial_restart =
                 |chunk: &&Chunk| ChunkHeader::parse(&chunk.body).keep_seq().is_some();
             let read = match self.log.read(reader.cursor, self.shown_seq, bytes_max) {
-                // This reader discards all its text at a restart, so it needs the surviving text
-                // again. That text may no longer be in memory, so read from the store.
+                // These chunks contain a restart, in which a new attempt discards part of the
+                // earlier output. This reader can only discard all of its text, so the kept part
+                // must be sent again. That text may no longer be in memory, so read from the store.
                 LogRead::Chunks(chunks)
                     if !reader.reads_parts && chunks.iter().any(is_partial_restart) =>
                 {
@@ -394,8 +398,8 @@ impl State {
             }
             LogRead::End => result.outcome = self.ending.clone(),
             LogRead::Stored { upto } => {
-                // `read_stored` removes the task's outcome again if the read does not reach the
-                // last chunk.
+                // Set the outcome in case the read reaches the stream's last chunk. If it does not,
+                // `read_stored` clears the outcome again.
                 result.outcome = self.ending.clone();
                 self.registry.clone().read_stored(
                     self.task.id,

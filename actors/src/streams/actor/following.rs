@@ -152,8 +152,9 @@ impl State {
             return;
         };
         if following.phase == Phase::Claiming {
-            // Do not start a second claim while one is in flight. If the first claim committed
-            // last, it would invalidate the second, and the store would reject this node's writes.
+            // This node is already trying to take ownership in the store, so do not start a second
+            // attempt. The two writes could commit in the wrong order. The older attempt would then
+            // invalidate the newer one, and the store would reject this node's chunks.
             return;
         }
 

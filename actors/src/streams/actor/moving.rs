@@ -95,8 +95,9 @@ impl State {
         let name = node.to_smolstr();
         let may_move = self.registry.settings.owner == StreamOwner::Producer
             && self.ending.is_none()
-            // Do not move while a new attempt has asked to continue the earlier output, but has not
-            // written a chunk yet. Only this actor knows of that request, so a move would lose it.
+            // A new attempt of the task may have asked to continue the earlier output. Until that
+            // attempt writes a chunk, the request exists only in this actor's memory. Moving the
+            // stream to another node would lose the request, so wait.
             && self.resuming <= self.log.attempt()
             && owner_with_producer(self.task.id, Some(&name), &self.registry.members.borrow().nodes) == Some(&node);
 
@@ -163,10 +164,11 @@ impl State {
         });
     }
 
-    /// Applies the result of [`Self::read_producer_node`]. `stored` is the producer node according
-    /// to the store, and `known` is the one that this node had in memory when the read began. If
-    /// the value in memory has changed during the read, it is kept, because it may be newer than
-    /// `stored`.
+    /// Applies the result of [`Self::read_producer_node`]. `stored` is the node that should own the
+    /// stream, according to the store. `known` is the value that was in memory when the read began.
+    ///
+    /// If the value in memory no longer equals `known`, it changed during the read and may be newer
+    /// than `stored`. In that case, `stored` is ignored.
     pub(super) fn producer_read(
         &mut self,
         myself: &ActorRef<Wake>,

@@ -254,8 +254,8 @@ impl Actor for StreamActor {
         Ok(())
     }
 
-    /// Finishes any inline pass that is still waiting. Such a pass may have stopped the actor
-    /// before it was done.
+    /// Finishes any command processing that another thread began and left for this actor. That
+    /// processing may itself have stopped the actor, and still have work left to do.
     async fn post_stop(&self, _myself: ActorRef<Wake>, guard: &mut StreamGuard) -> ActorResult {
         drop(guard.take().await);
         Ok(())

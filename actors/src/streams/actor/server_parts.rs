@@ -32,12 +32,13 @@ impl State {
             && !self.is_leaving()
     }
 
-    /// Returns whether [`Self::prepare`] must run before this chunk can be appended. That is the
-    /// case if server parts are missing, or if the chunk needs the log's summary and the summary is
-    /// incomplete.
+    /// Returns whether [`Self::prepare`] must run before this chunk can be appended. There are two
+    /// possible reasons. Entries that the server itself writes, such as the task's questions, may
+    /// still have to be appended. Or the chunk may need the stream's summary (totals over all its
+    /// chunks), which has not been loaded yet.
     ///
-    /// A new attempt needs the summary to know which output survives a restart. A conversation turn
-    /// needs it to enforce the limit on its size.
+    /// The summary is needed by a new attempt, to know which earlier output to keep. It is also
+    /// needed by a conversation turn, to enforce the limit on the size of its output.
     pub(super) fn needs_preparation_for(&self, chunk: &NewChunk) -> bool {
         let needs_summary = || {
             self.task.conversation_if_turn().is_some()

@@ -35,8 +35,9 @@ impl State {
                 result: result.clone(),
             };
 
-            // Queue the commit's result before reading `awaits_store` below. The actor may set that
-            // flag just after it is read here. The actor then finds the result in its inbox, so it
+            // The order matters here. `awaits_store` tells this callback to wake the actor, and the
+            // actor may set that flag just after the callback has read it. Queue the commit's
+            // result before reading the flag. The actor then finds the result in its inbox, and
             // does not wait forever.
             let queued = if has_failed {
                 handle.inbox.push_always(stored)

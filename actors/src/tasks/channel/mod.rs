@@ -168,9 +168,10 @@ struct TaskChannelsState {
 }
 
 impl TaskChannelsState {
-    /// Records in the store that an agent has received part of a stream. Until this is recorded,
-    /// each new subscription of the agent gets the stream's stored chunks automatically.
-    /// Afterwards, a subscription must ask for them.
+    /// Records in the store that an agent has received part of a stream. This affects the agent's
+    /// later subscriptions. Before the delivery is recorded, a new subscription gets the stream's
+    /// stored chunks automatically. Afterwards, a new subscription gets them only if it asks for a
+    /// replay.
     fn record_delivery(self: Arc<Self>, task: TaskId, agent: AgentId, direction: ChannelDirection) {
         if !self
             .deliveries_being_recorded
@@ -316,9 +317,10 @@ impl TaskChannels {
             _subscription: subscription,
         };
 
-        // The store read below can miss a delivery that is still being recorded, so look for such
-        // deliveries in memory. Look before the read. In the opposite order, a recording could
-        // finish between the two steps, and neither step would find it.
+        // The store records whether this agent has received anything from each stream. That write
+        // may still be in progress, so also check the in-memory list of pending writes. Check the
+        // list before reading the store. In the opposite order, the write could finish between the
+        // two checks, and both would miss it.
         let is_being_recorded = ChannelDirection::ALL.map(|direction| {
             shared
                 .deliveries_being_recorded

@@ -200,8 +200,9 @@ impl NotificationFeed {
 
         self.notifications
             .register_subscription(self.reader, cursor, is_stored);
-        // A task change can commit some time after its timestamp. The query is therefore known to
-        // be complete only up to this earlier time.
+        // A task change can be committed up to `LISTED_MS` after its timestamp. The query may
+        // therefore have missed very recent changes. Its result is certain to be complete only up
+        // to `settled_until`.
         let settled_until = read_at.plus_ms(-LISTED_MS);
         self.state.lock().phase = ReplayPhase::Replaying;
 
@@ -248,9 +249,10 @@ impl NotificationFeed {
     /// Replays one missed change if it still applies, and returns whether the subscription is still
     /// open.
     ///
-    /// The reader's cursor normally records a time, and everything before that time counts as
-    /// received. That is unsafe if `is_recent` is true, because older changes may not be committed
-    /// yet. The cursor then records only this one change.
+    /// The reader's cursor normally records a time, and all changes before that time count as
+    /// received. If `is_recent` is true, the cursor lists this one change instead. The reason is
+    /// that a change with an earlier timestamp may not be committed yet, and must not count as
+    /// received.
     async fn replay_change(&self, change: &RecentTaskChange, is_recent: bool) -> bool {
         let store = &self.notifications.context.store;
         let Some(task) = self

@@ -56,10 +56,10 @@ pub(super) struct WorkerJoinState {
     /// A subscription that carries no events and serves only as a marker. Every node can see that
     /// the subscription exists, and so knows that this agent has connected workers.
     pool_marker: Option<Subscription>,
-    /// Subscriptions that serve only to tell other nodes something about this worker, keyed by
-    /// topic. One kind names a handler version whose tasks the worker can continue. The other kind
-    /// names a capability for which the worker is *sticky*, meaning that it wants its earlier tasks
-    /// back.
+    /// Subscriptions that carry no events, keyed by topic. Every node can see which topics have
+    /// subscribers, so these subscriptions tell the other nodes two facts about this worker. The
+    /// first is which handler versions the worker can run. The second is for which capabilities the
+    /// worker is *sticky*, meaning that it wants to get its own tasks back when they resume.
     markers: HashMap<String, Subscription>,
     sink: Arc<Sink>,
     message_bytes_max: usize,
@@ -384,8 +384,9 @@ impl AgentChannel {
             }
         }
 
-        // Keep the markers that are still needed instead of recreating them. If a marker
-        // disappeared even briefly, another worker could take this worker's sticky tasks.
+        // Keep the subscriptions (markers) that are still needed instead of recreating them. Other
+        // nodes use the markers to see that this worker is connected. If a marker disappeared even
+        // briefly, they could give the tasks that are reserved for this worker to another worker.
         markers.retain(|topic, _| topics.contains(topic));
         for topic in topics {
             if let Entry::Vacant(marker) = markers.entry(topic) {
