@@ -1,9 +1,8 @@
 """The command `muster-agents check`, which tests whether new code can replay the waiting (parked) tasks.
 
 The command runs the worker's program, but replaces the call that would start serving tasks with the check.
-
-The check replays each task as a dry run. A task's *verdict* says whether its replay matches the recorded
-steps. A *capability* is the name of a kind of task that an agent can run.
+The check replays each task as a dry run. It then prints a verdict, which says whether the replay matches the
+task's recorded steps.
 """
 
 import argparse

@@ -9,6 +9,6 @@ from .testing import TestServer
 
 @pytest.fixture
 def muster() -> Iterator[TestServer]:
-    """A node for this test."""
+    """Provides a Muster server for one test, and stops it when the test ends."""
     with TestServer() as server:
         yield server

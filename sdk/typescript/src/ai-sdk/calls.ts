@@ -1,7 +1,7 @@
-// Tracks which tool calls are still incomplete, or have no result, in the task's stream. It does no I/O.
+// Tracks the tool calls in the task's output stream, so that each call's completion and result are written exactly
+// once. A tool call is incomplete while its arguments are still being streamed or validated.
 //
-// A part is an item in the task's stream. A tool call is incomplete while its arguments are still being streamed or
-// validated. `extra` adds fields to a part that only the AI SDK's clients read.
+// This module only builds the items for the stream (parts), and does no I/O.
 
 import type { ModelMessage, ToolResultPart } from "ai";
 import { asText, type Part } from "../client/values.js";

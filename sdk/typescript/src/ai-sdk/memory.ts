@@ -71,9 +71,11 @@ export async function readMessages(
 }
 
 /**
- * Converts a history to the AI SDK's messages. Consecutive user messages are normally merged. That is harmful if a
- * guardrail rejected the first of them, because it would then reject the merged message in every later turn. In that
- * case, a placeholder answer is inserted between the two messages.
+ * Converts a history to the AI SDK's messages.
+ *
+ * Consecutive user messages are normally merged into one. But if a guardrail rejected the first message, the guardrail
+ * would also reject the merged message, in this turn and all later turns. So after a message that may have been
+ * rejected, a placeholder answer is inserted to keep the messages apart.
  */
 function messagesOf(history: History): ModelMessage[] {
   // `suspect` marks a user message that a guardrail may have rejected.

@@ -1,8 +1,8 @@
 // Asks the client for the input that the AI SDK has stopped to wait for: tool approvals, and the results of client-side
 // tools.
 //
-// A quiet run is a call of `run()` that does not write the model's output to the task's stream. `run.calls` tracks
-// which tool calls already have a result in that stream.
+// Each of these becomes a question of the task. The answers are converted to a tool message, with which the AI SDK
+// continues.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import type { JSONValue, StepResult, ToolContent, ToolSet, TypedToolCall } from "ai";
@@ -19,9 +19,11 @@ type Call = TypedToolCall<ToolSet>;
 type Ask = (question: Fields) => Promise<Fields>;
 
 /**
- * Returns a function that asks questions. Concurrent questions are sent in one request, because Muster's AI SDK
- * endpoint ends its response as soon as a question arrives. The page's `useChat` hook would never see questions that
- * came later. It would then be stuck, because it sends no approval while any tool call is still open.
+ * Returns a function that asks questions. Questions that are asked concurrently are sent in one request.
+ *
+ * They must arrive together, because Muster's AI SDK endpoint ends its response at the first request with questions.
+ * The page's `useChat` hook would never see a later question. The hook sends no approval until every tool call is
+ * answered, so the chat would be stuck.
  */
 function batchedAsker(attempt: Attempt): Ask {
   const unsent: Fields[] = [];

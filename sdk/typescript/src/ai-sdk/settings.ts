@@ -1,9 +1,8 @@
 // Wraps the user's AI SDK settings, so that model requests, tools, approval decisions and callbacks run as recorded
 // steps.
 //
-// `run` is the state of one call of Muster's `run()`. A function named `recorded...` wraps its argument in a step, so
-// that a replay returns the stored result. Steering messages are messages that the user sends while the task is
-// running. They are added to the next model request.
+// Each function named `recorded...` wraps one setting in this way, so that a replay returns the stored result instead
+// of calling the user's code again.
 
 import * as ai from "ai";
 import { type Fields, isFields } from "../client/values.js";

@@ -1,9 +1,8 @@
 // Runs each tool execution as a step, whose result is recorded so that a replay does not run the tool again. Decisions
 // about whether a call needs approval are recorded in the same way.
 //
-// `run.write` adds parts (items such as tool results) to the task's output stream. `extra` adds fields to a part that
-// only the AI SDK's clients read. `outcomeOf` captures a function's result or error as data that a step can store, and
-// `valueOf` returns that result or throws that error again.
+// The step also writes the tool's result to the task's output stream. If the tool throws an ordinary error, the step
+// records the error as its result, so that the model receives the same error in a replay.
 
 import type { Tool, ToolExecutionOptions, ToolSet } from "ai";
 import { asText } from "../client/values.js";

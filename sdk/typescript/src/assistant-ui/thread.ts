@@ -1,9 +1,9 @@
 // The conversation that an assistant-ui page shows. It provides the page's AG-UI agent, and makes the requests that
 // assistant-ui does not make itself.
 //
-// In the AG-UI protocol, a run is one request with its stream of events. A turn is the task that answers one message of
-// a conversation. Editing a message or regenerating an answer starts a new branch of the conversation. The head
-// (`head_task_id`) is the last turn of the current branch.
+// For example, assistant-ui only closes its connection when the user presses stop, so this module tells the server to
+// stop the answer. It also loads the history, and tells the server when the user switches to another branch of the
+// conversation. A "run" is AG-UI's term for one request with its stream of events.
 
 import { HttpAgent } from "@ag-ui/client";
 import type { AgUiAssistantRuntime } from "@assistant-ui/react-ag-ui";

@@ -2,9 +2,8 @@
 // code, using the records in which the server has stored the outcome of each operation. It runs no step, sends nothing,
 // and stops where the records end.
 //
-// To park a task is to release it from its worker while it waits. A scope is the state of a running operation, such as
-// a step or a sleep. `ROOT` is the key of the handler's own scope. `scope.isRestored` is true if the operation has a
-// stored record. A race (`task.race`) runs several functions, called branches, until the first one finishes.
+// The handler stops at each step, sleep or wait that has no finished record. findings.ts then examines where the
+// handler stopped, and which records it did not reach.
 
 import { Api } from "../client/http/api.js";
 import { MusterError } from "../client/errors.js";

@@ -1,10 +1,9 @@
 // Evaluates a replay that `muster-agents check` has stopped. It determines whether the new handler code diverges from
 // the task's records (the stored outcomes of its operations), and what the user should do. It does no I/O.
 //
-// A parked task is a task that waits without a worker. `attempt.stops` holds the operations at which the check stopped
-// the handler, and `attempt.unreached` holds the records that the handler has not reached. An operation `isRestored` if
-// it has a record. Its `path` lists the handler and then the enclosing operations, and `began` is how many operations
-// had ended when it began. `hasFunction` is true for steps and for the branches of `task.race`.
+// The check stops the handler at each operation that would have to run or wait. `attempt.stops` lists those operations,
+// and `attempt.unreached` lists the records that the handler never got to. For example, an unreached record may mean
+// that the new code has removed a step.
 
 import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
 import { type Part, textOf } from "../client/values.js";

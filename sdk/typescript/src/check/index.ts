@@ -1,7 +1,7 @@
 // Checks whether handlers can resume the tasks that are parked (waiting without a worker) on a server.
 //
-// The check replays each task without running its steps. A registration is a handler with its options, and a capability
-// is the kind of task that the handler serves. A finding is the check's result for one task.
+// A parked task resumes by replaying its handler against the recorded steps, so a code change can break it. The check
+// replays each task without running its steps, and reports the result as a `Finding`.
 
 import { pathOf } from "../client/http/api.js";
 import { InvalidRequest, NotFound } from "../client/errors.js";

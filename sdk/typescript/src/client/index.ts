@@ -1,7 +1,6 @@
 // `muster-agents/client`: submits tasks and reads their answers. It needs only `fetch`, and a WebSocket for `watchAgents`.
 //
-// A task's target is a capability (a named kind of task that workers serve), an agent, or a deal (a negotiated price
-// agreement with an agent). A turn is the task that answers one message of a conversation.
+// `Client` is the entry point. It also manages conversations, files, schedules and rules, and finds other agents.
 
 import type { Analytics, AnalyticsOptions, Balance, Team } from "./agents/accounts.js";
 import { Api, type ConnectionOptions, pathOf } from "./http/api.js";

@@ -1,8 +1,7 @@
 // The types of the API's JSON documents, and small helpers for JSON values.
 //
-// A capability is a named kind of task that workers serve. The client of a task is the agent that submitted it, and the
-// provider is the agent that runs it. `external_client` is the id of the end user. A part is one item of a message or
-// of a task's output, such as text or a tool call. A task is parked while it waits without a worker.
+// The field names are those of the REST API. There, the "client" is the agent that submitted a task, the "provider" is
+// the agent that runs the task, and `external_client` is the id of the end user.
 
 import type { Part } from "./tasks/parts.js";
 

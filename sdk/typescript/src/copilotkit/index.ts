@@ -1,8 +1,8 @@
 // `muster-agents/copilotkit`: lets CopilotKit's runtime run, load and stop threads on Muster instead of in its own
 // memory.
 //
-// A thread is a Muster conversation. A turn is the task that answers one message of a conversation. A capability is a
-// named kind of task that workers serve.
+// Each CopilotKit thread is stored as a Muster conversation. Threads therefore survive a restart of the runtime, and
+// any process can serve them.
 
 import { type AbstractAgent, type BaseEvent, HttpAgent, type RunAgentInput } from "@ag-ui/client";
 import { Observable } from "rxjs";

@@ -1,9 +1,8 @@
 // Keeps a `useChat` chat in sync with the server. It reloads the messages at the start, after a lost connection, and
 // when the conversation's events report a change.
 //
-// A turn is the task that answers one message. A turn may wait for the user to answer questions, such as tool
-// approvals. `sendErrors` holds the errors of messages that the server did not accept. `repeat` calls a function again
-// and again, with a delay after errors, until the function returns true.
+// If an answer is still being written, for example because it was started on another device, this module also resumes
+// the answer's stream. The task that writes one answer is called a turn.
 
 import type { ChatStatus, UIMessage } from "ai";
 import { pathOf } from "../client/http/api.js";

@@ -1,7 +1,7 @@
 // The options that connect the AI SDK's `useChat` to Muster's AI SDK endpoint.
 //
-// A capability is a named kind of task that workers serve. A turn is the task that answers one message of a
-// conversation. A task may ask the user questions, such as whether to approve a tool call.
+// They provide a transport that sends the user's messages and reads the answers. They also make `useChat` send the
+// user's replies to a task's questions, such as whether to approve a tool call.
 
 import type { ChatTransport, UIMessage, UIMessageChunk } from "ai";
 import { InvalidRequest } from "../client/errors.js";

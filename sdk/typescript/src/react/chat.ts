@@ -1,9 +1,8 @@
 // Adds the features that `useChat` lacks: loading the history, staying in sync, stopping the worker, and uploading
 // files.
 //
-// A turn is the task that answers one message. To steer a turn is to send it an extra message while it is running.
-// `CatchUp` reloads the chat's messages when the conversation changes on the server. `sendErrors` holds the errors of
-// messages that the server did not accept.
+// `useLiveChat` wraps the result of `useChat`. It also adds `steer`, which sends an extra message to the task that is
+// writing the current answer.
 
 import type { AbstractChat, ChatRequestOptions, FileUIPart, UIMessage } from "ai";
 import { useCallback, useEffect, useMemo, useState } from "react";

@@ -1,7 +1,7 @@
 // Lists the user's conversations, and keeps the list up to date with long polling.
 //
-// `useLive` runs an update loop while the component is mounted. `repeat` calls a function until it returns true, and
-// waits after each error.
+// Each response includes a revision of the list. The next request passes that revision, and the server responds when
+// the list has changed.
 
 import { useCallback, useMemo, useState } from "react";
 import { pathOf } from "../client/http/api.js";

@@ -1,8 +1,8 @@
 // Builds the progress of a task and its descendants from the chunks of their streams.
 //
-// A part is one item of a task's output, such as text or a tool call. A chunk is a streamed fragment of a part. A
-// `task` part reports on a child task, a `wait` part lists open questions, and an `answer` part closes a question. A
-// task is parked while it waits without a worker.
+// Each task has its own stream. A parent's stream announces each child with a `task` part, which is how the descendants
+// are found. The open questions come from the stream too: a `wait` part lists questions, and an `answer` part closes
+// one of them.
 
 import { TaskFailed } from "../client/errors.js";
 import { type Json, type Part, type Question, type TaskStatus, textOf } from "../client/values.js";

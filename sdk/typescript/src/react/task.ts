@@ -1,8 +1,5 @@
 // Implements `useTask`, which shows the live progress of a task and its descendants. The task's own output is streamed.
 // Its descendants are polled in rotation, because a connection for each would exhaust the browser's limit.
-//
-// A `Progress` accumulates the output of one task. `repeat` calls a function until it returns true, and waits after
-// each error.
 
 import { useCallback, useMemo } from "react";
 import { pathOf } from "../client/http/api.js";

@@ -1,7 +1,7 @@
 // Creates agents with separate owners for a test.
 //
-// An owner is the user account to which an agent belongs. `operator` is an API client with administrator rights. A DID
-// (decentralized identifier) is an agent's public address.
+// Each agent gets its own user account, so that tests can cover paid work between different owners. The accounts are
+// created through `operator`, an API client with administrator rights.
 
 import { randomBytes } from "node:crypto";
 import { Api } from "../client/http/api.js";

@@ -1,9 +1,8 @@
 // `muster-agents/testing`: runs handlers in a test, on a real node that lasts as long as that test.
 //
-// A node is a Muster server process, and the operator is its administrator. A task is parked while it waits without a
-// worker. A cleanup is a task that a handler registered with `task.defer`, and that runs after the handler's task has
-// ended. A deal is a price negotiation or a team vote. A part is one item of a task's output, such as text or a tool
-// call. The setting `drills.enabled` turns on the test API that advances the node's clock.
+// A node is a Muster server process. `TestServer` starts one, and drives each task to its end. Whenever all tasks are
+// waiting without a worker (parked), it answers a question, sends an event, or advances the node's clock. The setting
+// `drills.enabled` turns on the test API for that clock.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";

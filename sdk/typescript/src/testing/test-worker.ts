@@ -1,9 +1,8 @@
-// The test kit's worker. It parks (releases) a task as soon as it waits, can replace steps with mocks, and simulates
-// crashes.
+// The test kit's worker. It can replace steps with mocks, and simulate crashes. It also gives a task back to the server
+// (parks it) as soon as the task waits, so that every wait in a test is followed by a replay.
 //
-// A `Consumer` is the worker's connection for one kind of task (a capability). A cleanup is a task that a handler
-// registered with `task.defer`. Events whose names start with `DEAL_PREFIX` report on a price negotiation or a team
-// vote.
+// The worker notes in `TestControls` what each task is waiting for. The test server uses those notes to decide how to
+// make the task continue.
 
 import type { Api } from "../client/http/api.js";
 import type { Fields } from "../client/values.js";

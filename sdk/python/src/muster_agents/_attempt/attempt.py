@@ -1,15 +1,15 @@
-"""One attempt at a task. It lasts while this worker has the task's *claim*, the exclusive right to run it.
+"""Runs one attempt at a task, and sends the attempt's output and step records to the server.
 
-`Attempt` has the state that the handler's operations share, and sends their output and step records. A
-*scope* is the handler or one of its operations, such as a step. To *commit* is to store records and make the
-output so far permanent. To *park* a task is to free its worker during a wait, and to replay the handler
-afterwards. _replay/replay.py makes the decisions, and has an example.
+An attempt is one run of the task's handler. It lasts while this worker has the task's *claim*, the exclusive
+right to run the task. `Attempt` holds the state that the handler's operations share, and does the I/O.
+_replay/replay.py makes the decisions, and has an example.
 
-A *part* is one item in a task's output stream, such as some text or a tool call. A `step` part is the marker
-that a commit writes to the stream. An operation's *order* is its position among the operations that have
-ended, and a replay ends (*leaves*) the operations in that order. The *supervisor* is the loop that watches an
-attempt, and reports to the server when the task ends or must wait. A *budget* is a spending limit that the
-server enforces. A *race* (`task.race`) runs several pieces of code, called *branches*, until one finishes.
+The handler and each of its operations, such as a step, have their own `Scope`. When an operation ends, it
+*commits*: the server stores the operation's record, and makes the output so far permanent. The record
+includes an `order` number, so that a replay can end the operations in the same order.
+
+If the handler has to wait for long, the task is *parked*. The worker drops the task, and a later attempt
+replays the handler from the records.
 """
 
 import asyncio
@@ -57,20 +57,22 @@ T = TypeVar("T")
 
 log = logging.getLogger("muster_agents")
 
-# When an attempt ends, its waiting operations are woken after this delay. The delay lets the handler's
-# cancellation reach the branches of a task group first, so that no branch is interrupted twice.
+# When an attempt ends, the handler is cancelled, and its waiting operations are woken so that they raise too.
+# They are woken only after this delay, so that the cancellation reaches the branches of a task group first.
+# Otherwise a branch could be interrupted twice.
 _WAKE_AFTER_END_SECONDS = 0.005
 # The longest time for which an error is delayed while the steps of other branches finish.
 _OTHER_BRANCHES_SECONDS = 10
-# A step's arguments may match no record because the steps began in a different order. The step then waits
-# this long for other steps with the same name, which would confirm that the order varies. In one attempt, at
-# most `_MATCH_WAITS_MAX` of these waits may time out.
+# In a replay, a step's arguments may match no record. One possible cause is that steps with the same name
+# began in a different order than before. To find out, the step waits this long for the other steps with its
+# name to begin. After `_MATCH_WAITS_MAX` such waits have timed out, the attempt stops waiting.
 _MATCH_WAIT_SECONDS = 1
 _MATCH_WAITS_MAX = 2
 # A step that has run for this long is recorded before it ends, so that people can see it.
 _LONG_STEP_MS = 2_000
-# The server checks the budgets (spending limits) when a task is claimed. For this long after the claim, a new
-# step skips its own budget check, unless an operation has already ended.
+# The server checks the budgets (spending limits) when a worker claims a task. A step that begins within this
+# time after the claim relies on that check, and does not ask again. Once any operation of the task has ended,
+# steps no longer skip the check.
 _CLAIM_BUDGET_CHECK_SECONDS = 0.02
 
 
@@ -141,7 +143,7 @@ class Attempt:
         self.stop = StopState(self.loop)
         self.has_moved: bool = claim.get("moved", False)
         self.middleware: Sequence[Callable[..., Awaitable[Any]]] = ()
-        # The steps whose functions are running. A step is left out if it was begun by a thread that has no
+        # The steps whose functions are running. The set omits steps that were started from a thread without a
         # `current_context`.
         self.running_steps: set[ExecutionContext] = set()
         # Whether the handler has raised an error. After that, its parallel code must not begin new
@@ -302,9 +304,9 @@ class Attempt:
         if self.is_failing and parent is replay.root:
             raise asyncio.CancelledError
 
-        # An operation has a fixed start if it begins right after another operation began or ended. Every
-        # replay then starts it in the same order. A charge or a message (an effect) also counts as having a
-        # fixed start, unless it runs in a parallel branch.
+        # An operation has a "fixed start" if every replay will start it in the same order. This is true if
+        # the operation begins right after another operation began or ended. It is also assumed for an effect
+        # (a charge or a message) that does not run in a parallel branch.
         has_fixed_start = self.fixed_start_window.is_open and not is_started_by_as_completed()
         is_sequential_effect = operation.is_effect and not _is_in_branch()
         scope = replay.enter(parent, operation, has_fixed_start or is_sequential_effect)
@@ -336,9 +338,9 @@ class Attempt:
     def end_aborted(self, scopes: Iterable[Scope]) -> None:
         """Ends operations that have lost a race or whose try is over."""
         for scope in scopes:
-            # If the operation has received an event, return the event to its queue now, without waiting for
-            # the operation to wake up. In a race, this change must be stored together with the winner's
-            # result.
+            # The aborted operation may have taken an event from a queue. Put the event back now, instead of
+            # when the operation wakes up. In a race, the server must store the event's return together with
+            # the winner's result.
             if scope.operation.kind == "event":
                 self.wake(*self.event_queues.withdraw(scope, self.replay.records))
             self.wake(scope)
@@ -362,8 +364,9 @@ class Attempt:
         if not condition():
             self.replay.set_wait(scope, wait)
             if race_operation := scope.race_operation:
-                # During a replay, a request to create a child may return an existing child that has already
-                # ended. The wait may therefore be over whenever such a request is in flight.
+                # A replay asks the server again to create each child task. The response may say that the
+                # child already exists and has ended. So while such a request is in flight, the wait for the
+                # child may already be over.
                 is_call = self._is_replay and race_operation.kind == "call"
                 race_operation.may_be_over = lambda: condition() or (is_call and self.children.is_sending)
             self.changed.notify()
@@ -386,15 +389,16 @@ class Attempt:
         await asyncio.sleep(0)
 
     async def commit(self, scope: Scope, write: Callable[[], list[str]]) -> None:
-        """Calls `write` to change records, and waits until they are stored with a `step` part.
+        """Calls `write` to change step records, and waits until the server has stored them.
 
-        `write` returns the keys of the records that it changed.
+        The records are sent with a `step` part, which is a marker in the task's output stream. The marker
+        makes the output before it permanent. `write` returns the keys of the records that it changed.
         """
         replay = self.replay
         if not replay.may_commit(scope):
-            # Another branch has unfinished output, so this operation must wait for that branch to commit. But
-            # operations end in a fixed order, so that branch may in turn be waiting for this operation to
-            # end. Give up this operation's place in the order to avoid a deadlock.
+            # Another branch has unfinished output, so this operation must wait for that branch to commit. A
+            # replay also makes operations end in their recorded order, so that branch may be waiting for this
+            # operation to end first. To avoid a deadlock, remove this operation from the order.
             replay.set_order(scope, None)
             self._wake_next_to_leave()
 
@@ -571,13 +575,14 @@ class Attempt:
     def _wake_others(self) -> None:
         """Wakes the waiting operations that may now be able to continue.
 
-        Call this after an operation has ended, or has given up its place in the order in which operations
-        end. The operation that is next in that order is woken later, when `fixed_start_window` closes.
+        A replay makes operations end in their recorded order. Call this method after an operation has ended,
+        or has been removed from that order. The next operation in the order is not woken here, but later,
+        when `fixed_start_window` closes.
         """
         self.fixed_start_window.open()
         self._wake_blocked()
-        # A call that copies its child's output can write only while no other operation is open. That may now
-        # be the case, so wake the call.
+        # A call to a child task can copy the child's output into this task's stream, but only while no other
+        # operation is open. The last other operation may just have ended, so wake the call.
         if len(self.relaying) == 1:
             self.wake(*self.relaying)
         self.changed.notify()

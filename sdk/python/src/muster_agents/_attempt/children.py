@@ -1,10 +1,10 @@
-"""Creates child tasks in batches, without exceeding the server's limit on a task's open children.
+"""Creates child tasks in batches, without exceeding the server's limit on a task's unfinished children.
 
-A task that waits for its children may be *parked*, which frees its slot on the worker.
+The server may refuse to create a child, for example because a spending limit (a budget) is used up. The
+server then returns a `Refusal` with the reason.
 
-A *slot* is a worker's capacity to run one task. A *budget* is a spending limit that the server enforces. A
-`Refusal` is the server's reason for not creating a child. The *supervisor* is the loop that watches an
-attempt, and reports to the server when the task ends or must wait.
+This module also detects children that cannot start because their waiting parent occupies the worker. The
+parent can then be *parked*: it leaves the worker, and is replayed later.
 """
 
 import asyncio
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 _BATCH_MAX = 100
 # No more children are added to a batch once the batch has exceeded this size.
 _BATCH_BYTES = 128 * 1024
-# A call may be abandoned after its child task was created, but before the call was recorded. The library then
-# cancels the child with this reason. If a later try repeats the call, the server returns the cancelled child.
-# This reason tells the library to create a new child instead.
+# The library cancels a child task with this reason if the call was abandoned after creating the child, but
+# before recording it. A later try may repeat the call, and the server then returns the cancelled child. When
+# the library sees this reason on that child, it creates a new child.
 _ABANDONED_REASON = "its call was abandoned"
 # How often a running task asks whether its children are able to start. Most waiting tasks are parked before
 # the first request.
@@ -54,10 +54,12 @@ def refusal_error(refusal: Refusal) -> MusterError:
 
 
 def budget_wait_ms(attempt: "Attempt", refusal: Refusal) -> int:
-    """Returns how long to wait before requesting a rejected child again, or 0 if no budget asks for a wait.
+    """Returns how long to wait before requesting a rejected child again. Returns 0 if the server gave no wait
+    time.
 
-    If a budget is spent and does not allow waiting, this fails the whole task. The handler must not be able
-    to catch that error. After a refund, a replay would not get the error, and would take a different path.
+    If a budget (a spending limit) is spent and does not allow waiting, this function fails the whole task, so
+    that the handler cannot catch the error. A caught error would break replays. After a refund, the replay
+    would not get the error, and would take a different path than the first run.
     """
     if refusal.get("reason") == "budget_spent" and "wait_ms" not in refusal:
         attempt.fail_with(refusal_error(refusal))
@@ -182,8 +184,9 @@ class ChildCreator:
         except MusterError:
             return
 
-        # The `for_rule` children are queued behind a concurrency limit, and the `for_worker` children wait
-        # for a free worker. Parking this task helps the second group only if this worker is full.
+        # The children in `for_rule` are waiting for a concurrency limit. The children in `for_worker` are
+        # waiting for a free worker. Parking this task frees a place on this worker, but the `for_worker`
+        # children need that place only if this worker is full.
         self._blocked_ids = {
             *queued["for_rule"],
             *(queued["for_worker"] if attempt.transport.needs_slot() else ()),

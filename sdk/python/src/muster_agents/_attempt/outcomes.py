@@ -1,10 +1,10 @@
-"""Collects an attempt's *outcomes*: the answers to its questions, and the results of its child tasks.
+"""Collects the answers to an attempt's questions and the results of its child tasks. Both are called
+*outcomes*.
 
-Outcomes arrive in the server's events, or attached to step records. This module also counts the notifications
-of steering messages, which are user input for a running task.
+An outcome arrives in an event from the server, or together with the stored record of the question or call.
 
-A *step record* stores the progress of one operation on the server. To *park* a task is to free its worker
-during a wait, and to replay the handler afterwards.
+This module also counts how often the server has announced a steering message, which is user input for a
+running task.
 """
 
 from collections.abc import Callable
@@ -77,9 +77,10 @@ class Outcomes:
         await self.read_records({"records": [], "next": 0}, waiting=True)
 
     def refresh_soon(self) -> None:
-        """Refreshes in the background.
+        """Runs `refresh` in the background.
 
-        Errors are ignored, because the task is eventually parked, and its next claim includes the outcomes.
+        Errors are ignored. If an outcome stays missing, the waiting task eventually leaves this worker (it is
+        parked). The worker that resumes the task then receives all outcomes with the task's records.
         """
 
         async def refresh() -> None:

@@ -1,7 +1,5 @@
-"""Interrupts an attempt's handler, records the reason, and detects when the handler's code has stopped running.
-
-To *park* a task is to free its worker during a wait, and to replay the handler afterwards. A *slot* is a
-worker's capacity to run one task.
+"""Interrupts an attempt's handler, records the reason, and detects when the handler's code has stopped
+running.
 """
 
 import asyncio
@@ -23,8 +21,8 @@ The value "lost" means that the task was taken from this worker, for example bec
 used only if no more specific reason, such as "cancelled", applies.
 """
 
-# How long the worker waits for the `finally` blocks of an interrupted handler. Until then, the handler keeps
-# its slot, and the process does not exit.
+# How long the worker waits for the `finally` blocks of an interrupted handler. During the wait, the handler
+# still counts towards the worker's concurrency limit, and the process does not exit.
 UNWIND_SECONDS = 5
 CLAIM_ENDED_CODES = ("claim_lost", "task_not_active")
 
@@ -77,8 +75,9 @@ class StopState:
                 handler.cancel()
 
         if asyncio.current_task() is handler:
-            # The handler itself has ended the attempt, so it is probably about to raise `CancelledError`.
-            # Postpone `cancel`, which does nothing if that has happened.
+            # The handler itself has ended the attempt, so the handler is probably about to raise
+            # `CancelledError`. Postpone `cancel` to avoid a second interruption. `cancel` does nothing if the
+            # handler has raised by then.
             self._loop.call_soon(cancel)
         else:
             cancel()

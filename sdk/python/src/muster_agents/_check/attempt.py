@@ -165,8 +165,9 @@ class CheckAttempt(Attempt):
     ) -> AsyncIterator[tuple[Scope, Record]]:
         try:
             async with super().operation(operation, within) as (scope, record):
-                # Stop before an unfinished step, sleep or wait for an event. Questions and calls are stopped
-                # later, in `wait`, because they must first be compared with their records.
+                # The dry run stops before an unfinished step, sleep or wait for an event. It does not stop
+                # here for a question or a call, because those must first be compared with their records. They
+                # stop later, in `wait`.
                 needs_stop = has_function(scope) or operation.kind in ("sleep", "event")
                 if needs_stop and not is_finished(record) and not self._may_pass(scope):
                     await self._stop(scope, Wait())

@@ -1,9 +1,10 @@
-"""Checks workers' handlers against a server's parked tasks, which are waiting and will be replayed later.
+"""Checks whether new handler code can resume the tasks that are waiting (parked) on a server.
 
-The check is a dry run of each task's replay, and its result is a `Finding`. A *capability* is the name of a
-kind of task that an agent can run. A `Registration` is a handler with its options. `continues` lists the
-other handler versions whose tasks the handler accepts. `added` has mock results for the steps that the new
-code has added.
+A parked task resumes by replaying its handler against the recorded steps, so a code change can break it. This
+module replays each parked task as a dry run, and reports the result as a `Finding`.
+
+The dry run never runs a step. To get past a step that the new code has added, it uses a mock result from
+`added`.
 """
 
 import asyncio
@@ -88,8 +89,8 @@ class Check:
         finally:
             attempt.close()
 
-        # If a worker claimed the task during the check, the finding may be false. The stream may be newer
-        # than the records, or a read may have failed.
+        # A real worker may have resumed the task during the check. A reported problem may then be false,
+        # because the check may have compared old records with newer output, or failed to read something.
         if finding != OK and (await api.request("GET", path))["attempt"] != claim["attempt"]:
             return RESUMED
         return finding

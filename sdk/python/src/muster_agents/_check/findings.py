@@ -1,13 +1,11 @@
 """Examines a dry run of a task's replay, and reports what would go wrong and how to fix it.
 
-This module does no I/O. attempt.py performs the dry run.
+attempt.py performs the dry run. It runs the new handler code against the task's stored step records, and
+stops at each operation that would have to run or wait. This module then looks for signs that the code no
+longer matches the records (that it *diverges*). For example, the handler may raise an error, never reach one
+of the records, or write different text.
 
-A *record* stores the progress or result of one operation on the server, so that a replay can skip the
-operation. A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A
-scope `is_restored` if it has a record from an earlier attempt. The dry run *stops* at each operation that
-would have to run or wait, and a record is *unreached* if the handler never got to it. A replay *diverges* if
-it does not match the records. To *park* a task is to free its worker during a wait, and to replay the handler
-afterwards. A *part* is one item in a task's output stream, such as some text or a tool call.
+This module does no I/O.
 """
 
 from collections.abc import Iterable

@@ -1,9 +1,8 @@
 """The asyncio client, which submits tasks and reads their results.
 
-A *capability* is the name of a kind of task that an agent can run. A *turn* is one task in a conversation: a
-message and the response to it. A *part* is one item in a task's output stream, such as some text or a tool
-call. A *restart* in that stream means that a new attempt has discarded the unfinished parts of the previous
-attempt.
+`AsyncClient` submits a task and returns an `AsyncTaskHandle`. The handle streams the task's output as
+*parts*, such as a piece of text or a tool call. `AsyncConversation` represents a chat, in which each message
+starts a task that is called a *turn*.
 """
 
 from __future__ import annotations
@@ -237,8 +236,8 @@ class AsyncTaskHandle(Generic[Output]):
 def _new_handle(
     api: Api, task: TaskView, options: Mapping[str, Any], task_type: TaskType | None
 ) -> AsyncTaskHandle:
-    # Report `existed` only if the caller chose the key. With a generated key, it would only mean that the
-    # library retried this same request.
+    # Report `existed` only if the caller chose the idempotency key. If the library generated the key, an
+    # existing task only means that the library sent this request twice.
     return AsyncTaskHandle(api, task["id"], bool(options.get("key") and task.get("existed")), task_type)
 
 

@@ -1,7 +1,4 @@
-"""The client's methods for dealing with other agents.
-
-A *capability* is the name of a kind of task that an agent can run.
-"""
+"""The client's methods for working with other agents, such as finding them and sending them messages."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Turns the presence events of the `agents:discovery` channel into one change for each agent that comes or goes.
+"""Reports when an agent comes online or goes offline.
 
-A *capability* is the name of a kind of task that an agent can run.
+The server's `agents:discovery` channel reports single connections, and an agent can have several. This module
+combines those events into one change per agent.
 """
 
 import asyncio

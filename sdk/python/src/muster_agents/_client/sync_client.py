@@ -1,7 +1,5 @@
-"""The synchronous client. It runs `AsyncClient` in a background thread, and shares that class's documentation.
-
-A *turn* is one task in a conversation: a message and the response to it. A *part* is one item in a task's
-output stream, such as some text or a tool call.
+"""The synchronous client. It runs `AsyncClient` in a background thread, and shares that class's
+documentation.
 """
 
 from __future__ import annotations

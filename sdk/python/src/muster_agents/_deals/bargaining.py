@@ -1,8 +1,10 @@
 """Chooses the next move in a price negotiation.
 
 A buyer has a maximum price, the *limit*. A seller has a minimum price, the *floor*. When a side accepts, the
-agreed price is the mean of both sides' latest offers. Each counteroffer is therefore chosen so that this mean
-respects the limit or the floor, even if the counteroffer itself does not. Amounts are in millionths.
+agreed price is the mean of both sides' latest offers. So the limit and the floor apply to that mean, and not
+to a single offer. For example, if the floor is 10 and the buyer bids 8, the seller must ask for at least 12.
+
+Amounts are in millionths.
 """
 
 from dataclasses import dataclass

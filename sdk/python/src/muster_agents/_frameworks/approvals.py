@@ -22,10 +22,11 @@ current_approver: ContextVar[Respondent] = ContextVar("muster_approver", default
 
 @contextmanager
 def approving(approver: Respondent, *, was_ignored: bool) -> Iterator[None]:
-    """Sets the approver during a run.
+    """Sets who approves tool calls during an AI agent run.
 
-    `was_ignored` means that older releases ignored this option and asked the client. A replay must then also
-    accept a recorded question that was addressed to the client.
+    Pass `was_ignored=True` if older releases of this library ignored the `approver` option for this kind of
+    run, and always asked the client. A task from such a release has recorded questions that are addressed to
+    the client, and its replay must still accept them.
     """
     approver_token = current_approver.set(approver)
     former_token = formerly_asked_client.set(was_ignored and approver != "client")

@@ -116,8 +116,8 @@ def normalized_usage(
     if cache_tokens > input:
         input += cache_tokens
 
-    # Some providers bill reasoning tokens but leave them out of the output count. The total includes them, so
-    # they can be computed from it.
+    # Some providers bill reasoning tokens but leave them out of the output count. The reported total does
+    # include them. So the missing reasoning tokens are the total minus the input and the output.
     if total:
         uncounted_reasoning = max(0, total - input - output)
     elif reasoning > output:

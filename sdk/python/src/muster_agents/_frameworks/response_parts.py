@@ -1,8 +1,8 @@
-"""Builds the stream parts for a model's response, in the format that the server's protocol endpoints read.
+"""Converts a model's response into *parts*, the items of a task's output stream.
 
-A *part* is one item in a task's output stream, such as some text or a tool call. A *protocol endpoint* serves
-that stream to clients in another format, such as OpenAI's API. A `raw` part carries an event that only one
-such format has.
+The server can translate that stream into other formats, such as OpenAI's API. The parts that are built here
+carry the extra data that those translations need. For example, a `raw` part carries an event that exists in
+only one format.
 """
 
 import json
@@ -49,9 +49,10 @@ class Phases:
 
 
 def call_part(id: str, name: str, arguments: str) -> WorkerPart:
-    """Builds a complete tool call.
+    """Builds the stream part for a complete tool call.
 
-    Without `done`, a later call that reuses the id would be read as its continuation.
+    The part sets `done`. Otherwise, if a later tool call reused the id, readers would append the later call's
+    arguments to this call.
     """
     return {"type": "tool_call", "id": id, "name": name, "arguments": arguments, "done": True}
 

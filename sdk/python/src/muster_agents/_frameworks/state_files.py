@@ -1,12 +1,10 @@
-"""Removes file contents from a framework's messages before they are saved, and restores them on loading.
+"""Keeps file contents out of the messages that a framework saves between the turns of a conversation.
 
-A saved message has a placeholder text for each file, and the saved state lists the files. On loading, the
-placeholder remains if the file was deleted or exceeds the history's size limit. Because placeholders are
-plain text, an older release that ignores the list still reads valid messages.
+Before the messages are saved, each file is replaced with a placeholder text. The saved state lists the files'
+permanent URLs (*references*) separately. The next turn loads those files, and puts them back into the
+messages. A placeholder stays if its file was deleted or does not fit within the history's size limit.
 
-A *turn* is one task in a conversation: a message and the response to it. The *state* is what one turn saves
-for the next. A `FilePart` describes an attached file, and its *reference* is a permanent URL that identifies
-the file without its content.
+Placeholders are plain text, so an older release that ignores the list of files still reads valid messages.
 """
 
 import copy
@@ -56,10 +54,10 @@ class StateFiles:
         self._loaded_files: list[_LoadedFile] = []
 
     async def load(self, state: SavedState, *, restores_new: bool = False) -> None:
-        """Loads the files that a saved state lists.
+        """Loads the files that a saved state lists, so that `restored` can replace their placeholders.
 
-        Afterwards, `restored` can replace their placeholders with the files. Set `restores_new` if `restored`
-        will also be given the messages of the turns since that state was saved.
+        By default, `restored` expects only the messages from the saved state. Set `restores_new` if you will
+        also pass it the messages of newer turns.
         """
         new = [part for part in self.attachments.loaded if File.of(part, True).suits_frameworks()]
         earlier = copy.deepcopy(state.get("files", []))

@@ -1,8 +1,10 @@
 """Adds steering messages, which users send while a task is running, to an agent's next model request.
 
-A step writes the messages as its output. They therefore count as read exactly when that step is stored, and a
-replay adds them to the same model request. If the task ends with unread messages, the server starts a new
-conversation turn for them.
+Before the model request, a separate step reads the messages and writes them as its output. The messages count
+as read once the server has stored that step. A replay reuses the step's result, and so adds the same messages
+to the same request.
+
+If the task ends with unread messages, the server starts a new conversation turn for them.
 """
 
 from .._attempt.attempt import Attempt
@@ -26,9 +28,9 @@ def joined_text(parts: list[MessagePart]) -> str:
 
 async def take_steering(attempt: Attempt) -> str:
     """Runs as the steering step. Returns the text of the new messages, which is empty if there are none."""
-    # Take no messages during a replay. This step runs in a replay if steering was enabled after the task
-    # began. The next model request may then already have a recorded response, so the model would never see
-    # the messages.
+    # Take no messages during a replay. A replay normally skips this step, but runs it if steering was enabled
+    # after the task began. In that case, the next model request may already have a recorded response. The
+    # request would not be sent again, so the model would never see the messages.
     if any(scope.is_replaying for scope in attempt.scope().path):
         return ""
     parts = await reserve_messages(attempt)

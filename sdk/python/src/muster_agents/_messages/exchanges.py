@@ -1,14 +1,14 @@
-"""Rearranges a conversation's history into the order that the strictest providers and chat templates require.
+"""Rearranges a conversation's history into the order that the strictest model providers require.
 
 At most one system message comes first. Then the user and the assistant alternate, beginning with the user.
-Before the assistant answers, it may call tools, and each call has a unique id and a result.
+Before the assistant answers, it may call tools, and each call has a unique id and a result. Each message in
+this order becomes an `Exchange`.
 
-A message is *suspect* if it may have made a model fail. Its files and long texts are then shortened, so that
+A message that may have made a model fail is called *suspect*. Its files and long texts are shortened, so that
 later turns do not fail in the same way.
 
-An *exchange* is one message in that order, with its tool calls and their results. A *part* is one item of a
-stored message, such as some text or a tool call. `is_older` selects the formatting of older releases, which a
-replay of their tasks needs.
+The `is_older` flag selects the formatting of older releases. A task that began on such a release needs the
+same messages when it is replayed.
 """
 
 import json
@@ -144,7 +144,8 @@ class _ExchangeBuilder:
         self._is_legacy = is_older
         # Whether the last exchange belongs to the message that is being read.
         self._is_open = False
-        # Whether further text continues the last paragraph of that exchange.
+        # Whether the next text is appended to the last paragraph of the last exchange, instead of starting a
+        # new paragraph.
         self._is_in_text = False
         self._is_suspect = False
         # Maps each tool call id to the exchange that contains the call. Some models reuse ids in every reply,

@@ -1,7 +1,7 @@
-"""Identifies the files in a history, decides which model APIs accept them, and renders them as text for the others.
+"""Decides how each file in a conversation's history is passed to a model.
 
-The *history* is the list of a conversation's messages, and a `FilePart` describes a file in one of them. A
-*reference* is the permanent `muster:file:<id>` URL of a file that the server stores.
+This module detects a file's format, and knows which model APIs accept that format. If an API does not accept
+a file, the file is replaced with its text content or with a placeholder.
 """
 
 import base64

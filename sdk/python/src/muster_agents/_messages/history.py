@@ -1,9 +1,9 @@
-"""A conversation as messages, and as the message lists of model providers.
+"""Turns a stored conversation into a list of messages, and converts that list to the formats of model
+providers.
 
-A *turn* is one task in a conversation: a message and the response to it. A turn's `context` has earlier
-messages that the client sent along. A *part* is one item of a message, such as some text or a tool call. An
-*exchange* is one message of the history in a provider-neutral form, with its tool calls and their results. A
-message is *suspect* if it may have made a model fail, and its long contents are then shortened.
+The server stores a conversation as *turns*. Each turn has a user's message and the response to it. `History`
+flattens the turns into messages. exchanges.py then rearranges the messages into an order that all providers
+accept.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -38,9 +38,9 @@ class History(list[Object]):
         for turn, is_suspect in zip(turns, _are_suspect(turns), strict=True):
             mark = {"suspect": True} if is_suspect else {}
             messages = [(message["role"], _parts_in_context(message)) for message in turn["context"] or []]
-            # The context is the list of earlier messages that the client sent. If an OpenAI request did not
-            # end with a user message, the turn's message is only a copy of the end of the context. The server
-            # then sets `in_context`. Skip the message in that case, so that it does not appear twice.
+            # A turn's context is the list of earlier messages that the client sent. If an OpenAI request does
+            # not end with a user message, the server copies the end of the context into the turn's message,
+            # and sets `in_context`. Skip such a message, so that it does not appear twice.
             if not (messages and object_at(turn, "message", "extra", "openai").get("in_context") is True):
                 messages.append(("user", object_at(turn, "message").get("parts", [])))
             for role, parts in [*messages, ("assistant", turn["parts"])]:
@@ -91,10 +91,10 @@ def without_message(turn: Turn) -> Turn:
 
 
 def _are_suspect(turns: list[Turn]) -> list[bool]:
-    """Returns, for each turn, whether it is suspect: whether it may contain something that a model rejects.
+    """Returns, for each turn, whether it may contain something that a model rejects. Such a turn is
+    *suspect*.
 
-    A failed turn is suspect. So are the turns before it, back to the nearest completed turn, which is not
-    suspect.
+    A failed turn is suspect. So is every turn between the previous completed turn and the failed turn.
     """
     marks = []
     has_failed = False

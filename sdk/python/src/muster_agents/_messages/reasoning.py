@@ -1,7 +1,6 @@
-"""Collects the reasoning of one model reply. Providers sign and verify it, so it must be sent back unchanged.
+"""Collects the reasoning of one model reply, so that it can be sent back to the model in later requests.
 
-A *part* is one item of a stored message, such as some reasoning or a tool call. Its `extra` field has
-provider-specific data, by protocol.
+Providers sign their reasoning and verify the signature, so the reasoning must be sent back unchanged.
 """
 
 from dataclasses import dataclass, field
@@ -32,10 +31,10 @@ class Reasoning:
             self.deltas.append({name: text})
 
     def openai(self, has_calls: bool) -> Object:
-        """Returns the message fields for OpenAI's format.
+        """Returns the reasoning as fields of a message in OpenAI's format.
 
-        Unsigned reasoning text is included only in a message with tool calls. Some models require it there,
-        and other models reject it in any other message.
+        Unsigned reasoning text is included only if the message has tool calls. Some models require the text
+        in a message with tool calls. Other models reject the text in a message without tool calls.
         """
         fields: Object = {name: self._blocks(name) for name in _BLOCK_FIELDS}
         if has_calls:

@@ -1,10 +1,10 @@
-"""The operations that start work without waiting for it: background children, schedules and posted turns.
+"""The operations that start work without waiting for it.
 
-To *post an instruction* is to add a conversation turn whose message the end user does not see.
+A handler can start a child task in the background, manage schedules, or post an instruction to a
+conversation. An *instruction* is a message that the agent answers, but that the end user does not see.
 
-A *turn* is one task in a conversation: a message and the response to it. A *capability* is the name of a kind
-of task that an agent can run. The *callee* is the agent or capability that runs a child. Steps inside
-`exempt_from_budget` run even if the task's spending limit is used up.
+The requests run as steps, so that a replay does not repeat them. Steps inside `exempt_from_budget` run even
+if the task's spending limit is used up.
 """
 
 import dataclasses
@@ -171,7 +171,8 @@ async def schedule(
 
 async def schedules(attempt: Attempt) -> list[Object]:
     read = functools.partial(rest_schedules.list_schedules, attempt.api, f"{_task_path(attempt)}/schedules")
-    # The id makes a replay match parallel calls by position, since they have no arguments to compare.
+    # Parallel calls of this function have no arguments by which a replay could tell them apart. Giving the
+    # step an id makes the replay match the calls to their records by position instead.
     return list(await run_once(attempt, Step("list schedules", id="schedules"), read))
 
 

@@ -1,12 +1,12 @@
-"""Implements `task.call`, which runs one child task, and `task.map`, which runs one child for each of many inputs.
+"""Implements `task.call`, which runs one child task, and `task.map`, which runs one child for each of many
+inputs.
 
-A *record* stores the progress or result of one operation on the server, so that a replay can skip the
-operation. A *scope* is the in-memory state of the handler or of one of its operations, such as a step. To
-*commit* is to store records and make the output so far *permanent*, so that readers keep it after a crash. A
-`task` part is an item in the parent's output stream that shows a child's status. The *callee* is the agent or
-capability (kind of task) that a call addresses. A *variant* is a hash of the capability and the price
-agreement, which tells calls to the same agent apart. The `await_turn_*` calls matter only in a race
-(`task.race`). They delay an operation until no other branch of the race can finish earlier.
+Each call is stored on the server as a *record*, first with the child's id and later with the child's result.
+A replay uses the record instead of creating the child again. The call also writes a `task` part to the
+parent's output stream, which shows the child's status to readers.
+
+The `await_turn_*` calls matter only inside `task.race`. They delay a branch of the race until no other branch
+can finish earlier.
 """
 
 import functools
@@ -110,13 +110,14 @@ def warn_if_key_option(options: Mapping[str, Any]) -> None:
 def _child_request(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     """Builds the request for a child, with an idempotency key that makes the request safe to repeat.
 
-    A call that was withdrawn needs a new key, because it must create a new child.
+    If an earlier try of the call was cancelled (its record is "withdrawn"), the key gets a suffix. With the
+    old key, the server would return the cancelled child instead of creating a new one.
     """
     suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
-    # If the request has the record's number, the new child skips the steps that the call's earlier child
-    # finished. Send the number in two cases. In the first, a retry of this task has reset the call to
-    # `pending`. In the second, this task cancelled the call itself, so the record is withdrawn and its
-    # attempt number is not 0.
+    # The call may have had an earlier child. If the request includes the record's number, the new child skips
+    # the steps that the earlier child finished. That is wanted in two cases. Either this task is a retry,
+    # which has reset the call to `pending`. Or this task has cancelled the call itself, so the record is
+    # withdrawn and has a nonzero attempt number.
     continues = record.get("status") == "pending" or (suffix and record.get("attempt"))
     number = record["number"] if continues else None
     return {"task": {**task, "key": digest(key) + suffix}, "record": number}
@@ -169,9 +170,10 @@ async def _run_child(
         child_id = child["id"]
         await attempt.begin(scope, {"child": child_id}, _task_part(child))
 
-    # Older releases wrote records without a digest (the hash of the input). For such a record, the server
-    # does not send the child's outcome along with the task, so fetch the child. Older releases also stored
-    # `text` once the call had ended. Such a call must keep its place in the order in which operations ended.
+    # Handle a record from an older release, which has no digest (hash of the input). The server does not
+    # attach the child's outcome to such a record, so fetch the child. If the record has `text`, the call had
+    # already ended under the older release. The replay must then end the call in its original order among the
+    # other operations.
     text = state_of(record).get("text")
     if record.get("status") == "waiting" and "digest" not in record:
         child = await attempt.api.request("GET", path_of("tasks", child_id))

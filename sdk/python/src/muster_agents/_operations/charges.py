@@ -50,6 +50,7 @@ class _Charge(StepRun):
 async def charge(attempt: Attempt, amount: Amount) -> None:
     micros = micros_of(amount, "a charge")
     run = _Charge(attempt, micros)
-    # The record key omits the amount. Otherwise, a replay that computes a different amount would charge again.
+    # Keep the amount out of the key by which a replay finds this charge's record. If the key included the
+    # amount, a replay that computes a different amount would find no record, and would charge again.
     with refusals_as_fatal(), exempt_from_budget():
         await run.run(Operation("charge", "step", run.step.name, str(micros), "step", is_effect=True))

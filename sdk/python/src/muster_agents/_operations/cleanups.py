@@ -1,9 +1,7 @@
 """Implements `task.defer`, which registers a cleanup.
 
 A *cleanup* is a separate task that the server submits when this task ends, for example to release a resource.
-
-A *capability* is the name of a kind of task that an agent can run. To *withdraw* a cleanup is to unregister
-it.
+The handler can unregister a cleanup with `withdraw`.
 """
 
 from dataclasses import dataclass
@@ -88,8 +86,9 @@ async def defer(attempt: Attempt, target: "str | Typed", raw_input: Any, when: C
     )
     encoded = checked_depth("a cleanup's input", encoded)
     input = task_request(capability, encoded, {}, is_typed=bool(task_type)).get("input")
-    # The record key includes the input, so a step that creates a second resource in its next try also
-    # registers a second cleanup.
+    # Use the input in the step's id, so that different inputs register different cleanups. For example, a
+    # step may create a resource, fail, and create another resource in its next try. Each resource then gets
+    # its own cleanup.
     step = Step(f"defer {capability}", id=digest([input, when]))
     id = await _request_in_step(
         attempt, step, "cleanups", {"capability": capability, "input": input, "when": when}

@@ -1,9 +1,10 @@
 """Implements `task.receive`, which waits for an external event, and `task.url`, which creates a callback URL.
 
-An *event* is a named message, such as a webhook, that is sent to a task. A *record* stores the progress or
-result of one operation on the server, so that a replay can skip the operation. A *scope* is the in-memory
-state of the handler or of one of its operations, such as a step. The `await_turn_*` calls matter only in a
-race (`task.race`). They delay an operation until no other branch of the race can finish earlier.
+An event is a named message, such as a webhook, that is sent to a task. The received event or the timeout is
+recorded on the server, so that a replay of the handler gets the same outcome.
+
+The `await_turn_*` calls matter only inside `task.race`. They delay a branch of the race until no other branch
+can finish earlier.
 """
 
 import asyncio
@@ -59,8 +60,9 @@ class Event:
 class EventWithQuery(Event):
     """An event with a query string.
 
-    `query` cannot be a dataclass field of `Event`. That would change the digest and the stored form of events
-    that tasks have already recorded.
+    This is a subclass because a new dataclass field on `Event` would change how every event is hashed and
+    stored. A replay would then no longer match the steps that received or returned an event before the
+    change.
     """
 
     query: str = ""
@@ -76,10 +78,11 @@ def _parse_body(*sources: str | bytes) -> Any:
 
 
 def _build_event(stored: TaskEvent, is_legacy: bool) -> Event:
-    """Builds an `Event`.
+    """Builds an `Event` from its stored form.
 
-    An event that an older release recorded (`is_legacy`) is built as that release did. The handler may have
-    passed the event to a step, whose recorded digest must still match.
+    `is_legacy` means that an older release of this library recorded the event. The `Event` is then built
+    exactly as in that release. The handler may have passed the event to a step, and a replay finds that
+    step's record by hashing the arguments.
     """
     raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
     headers = dict(stored.get("headers", {}))
@@ -110,8 +113,8 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
                     )
                 except asyncio.CancelledError as cancellation:
                     attempt.raise_if_ended(scope)
-                    # Remember the cancellation as a failure of this wait. If it makes the current try fail,
-                    # the next try then starts a new wait.
+                    # Track the cancellation as a failure of this wait. The cancellation may make the
+                    # enclosing step or handler fail. If so, the next try starts a new wait.
                     attempt.replay.failures.add(scope, cancellation)
                     raise
             elif "event" in record:

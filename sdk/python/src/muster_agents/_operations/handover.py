@@ -1,11 +1,8 @@
 """Hands tasks over to another worker while this worker is *draining* (shutting down).
 
-A draining worker starts no new steps, because its exit might interrupt them.
-
-A *scope* is the in-memory state of the handler or of one of its operations, such as a step. Its `path` lists
-the enclosing scopes. The *supervisor* is the loop that watches an attempt, and reports to the server when the
-task ends or must wait. A *race* (`task.race`) runs several pieces of code, called *branches*, until one
-finishes.
+A draining worker starts no new steps, because its exit might interrupt them. Instead, each new step blocks.
+Once the running steps have finished, the attempt's supervisor loop gives the task back to the server. Another
+worker then replays the handler and runs the blocked steps.
 """
 
 import asyncio
@@ -37,8 +34,9 @@ async def block_if_draining(attempt: Attempt, scope: Scope) -> None:
         # meantime, because blocking it could make its branch lose the race.
         return
 
-    # Set the wait directly. `attempt.wait` would mark this branch as waiting, and another branch of a race
-    # could then overtake it.
+    # Register the wait without calling `attempt.wait`. In a race, that method would mark this branch as
+    # waiting, which allows the other branches to continue first. This branch could then lose only because of
+    # the shutdown.
     attempt.replay.set_wait(scope, Wait(needs_new_worker=True))
     attempt.changed.notify()
 

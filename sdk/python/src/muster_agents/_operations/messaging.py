@@ -1,7 +1,8 @@
 """The steps that find agents, send them messages and publish to channels.
 
-Each request runs as a step, so that a replay does not repeat it. `is_effect` marks a request that others can
-observe. Two such requests with equal arguments may use each other's recorded result.
+Each request runs as a step, so that a replay does not repeat it. A request that others can observe, such as
+sending a message, sets `is_effect`. A replay treats two such requests as interchangeable if their arguments
+are equal.
 """
 
 import asyncio

@@ -1,14 +1,13 @@
-"""Reports a task's usage, and waits while a rate limit or a budget has no capacity.
+"""Reports a task's usage, and waits while a rate limit or a budget (a spending limit) has no capacity.
 
-Usage is added to *meters*, which are named counters such as `tokens`. A *scope* is the handler or one of its
-operations, such as a step.
+Usage is added to *meters*, which are named counters such as `tokens`. A handler can report usage afterwards,
+or *acquire* it in advance and wait until the limits allow it.
 
-A long wait *parks* the task, which frees its slot on the worker and later replays the handler. A task is not
+A long wait *parks* the task: the task leaves the worker, and its handler is replayed later. A task is not
 parked if the replay would repeat work that has already been paid for.
 
-A *budget* is a spending limit that the server enforces. To *acquire* is to report usage in advance, and to
-wait until the limits allow it. A scope's `last_order` is the sequence number of the last operation that ended
-inside the scope, or 0 if none has ended.
+A replay must not count the same usage twice. A report is therefore identified by its position in the handler:
+the enclosing step (`scope`), and the last operation that ended in that step (`last_order`).
 """
 
 import asyncio
@@ -164,8 +163,8 @@ def _new_report(attempt: Attempt, raw_amounts: Mapping[str, Amount | None]) -> U
 def _would_pay_again(scope: Scope) -> bool:
     """Returns whether a replay would repeat work whose usage was already reported.
 
-    A replay repeats an unfinished step from its start. In the handler itself, it repeats only the work since
-    the last operation.
+    A replay runs an unfinished step again from its start, so any report inside the step counts. Outside
+    steps, only a report that was made since the last operation ended counts.
     """
     last_order = _reports_of(scope).last_order
     return last_order is not None and (scope.parent is not None or last_order == scope.last_order)
@@ -200,9 +199,10 @@ def _report_unless_replayed(
 
     reports = _reports_of(scope)
     reports.has_acquired |= is_acquiring
-    # Decide whether this usage is certainly new. Code often reports an operation's usage just after the
-    # operation. A replay skips the operation but reaches the report again, so that report is not new. Inside
-    # a step, usage is new if the step has acquired capacity, or if no operation has ended in the step.
+    # Decide whether this usage is certainly new, and not a repeat. Code often runs an operation and then
+    # reports what the operation used. A replay skips the operation but still makes the report, which is then
+    # a repeat. A report inside a step is certainly new in two cases: the step has acquired capacity, or no
+    # operation has ended in the step yet.
     is_new_usage = scope.parent is not None and (reports.has_acquired or not scope.last_order)
     if not is_new_usage and _was_passed_before(attempt, scope):
         return None

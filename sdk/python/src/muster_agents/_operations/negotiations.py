@@ -1,10 +1,10 @@
-"""Implements `task.negotiate`, with which a buyer agrees a price (a *deal*) with a seller.
+"""Implements `task.negotiate`, with which this task's agent (the buyer) agrees a price with another agent
+(the seller).
 
-One step opens the negotiation, and one more step responds to each change.
+One step opens the negotiation. The task then waits for the seller, and runs one more step to respond to each
+change. The response is a *move*: an offer, an acceptance or a rejection.
 
-The buyer and the seller are agents, and this task acts for the buyer. A *move* is an offer, an acceptance or
-a rejection. Amounts of money are in *micros* (millionths of a unit). A *capability* is the name of a kind of
-task that an agent can run.
+Amounts of money are in millionths of a unit (*micros*).
 """
 
 import functools

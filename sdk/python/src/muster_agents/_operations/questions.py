@@ -1,10 +1,11 @@
 """Implements `task.ask` and `task.approve`, which ask a person and record the answer.
 
-A *record* stores the progress or result of one operation on the server, so that a replay can skip the
-operation. A *scope* is the in-memory state of the handler or of one of its operations, such as a step. To
-*park* a task is to free its worker during a wait, and to replay the handler afterwards. The `await_turn_*`
-calls matter only in a race (`task.race`). They delay an operation until no other branch of the race can
-finish earlier.
+The answer may take long, so the waiting task may be *parked*: it leaves the worker, and its handler is
+replayed once the answer arrives. The question is recorded on the server, so that the replay does not ask
+again.
+
+The `await_turn_*` calls matter only inside `task.race`. They delay a branch of the race until no other branch
+can finish earlier.
 """
 
 from contextvars import ContextVar
@@ -109,8 +110,8 @@ async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expi
     # The question expired without an answer. In a race, another branch may still have won before that time.
     if expiry := attempt.task.get("expired_questions", {}).get(id):
         await await_turn_for_timer(attempt, scope, timestamp_ms(expiry))
-        # No other branch won before the question expired, so the task must fail. Park it, because the server
-        # fails a task that is parked with an expired question.
+        # No other branch won before the question expired, so the task must fail. To make it fail, park it
+        # (hand it back to the server to wait). The server fails any parked task that has an expired question.
         attempt.park_for(1)
         attempt.raise_if_ended(scope)
 

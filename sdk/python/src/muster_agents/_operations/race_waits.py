@@ -1,11 +1,10 @@
 """Makes the branches of a race continue in time order.
 
-`task.race` runs several pieces of code, called *branches*, until one finishes. An operation's *competitors*
-are the operations in the other branches. It is an operation's *turn* once no competitor can end before it.
-_replay/race_order.py has the rules and an example.
+`task.race` runs several branches until one finishes. If a worker resumes the task late, the waits of several
+branches may already be over. The branch whose wait ended first must then continue first.
 
-A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A `Position` is a
-time on a branch's virtual clock, which runs as if the worker had resumed the task without delay.
+The functions here block an operation until it is that operation's *turn*. Its turn comes when no operation in
+another branch (no *competitor*) can still end earlier. _replay/race_order.py has the rules and an example.
 """
 
 import asyncio
@@ -85,8 +84,9 @@ async def await_turn(
         if ms := _delay_ms(attempt, race_operation, is_start):
             await attempt.changed.wait(None if ms == float("inf") else ms / 1000)
             continue
-        # A step that is starting does not ask the server about its competitors. A request before every step
-        # would be too slow, and only the end of a wait or a branch decides the race.
+        # A step that is about to start does not ask the server about the other branches. A request before
+        # every step would be too slow. It is also unnecessary, because the winner is decided only when a wait
+        # or a branch ends.
         if is_start:
             break
         # Find the waiting competitors whose status is out of date. Their waits may already have ended before
@@ -106,9 +106,9 @@ def _delay_ms(attempt: Attempt, race_operation: RaceOperation, is_start: bool) -
     replay = attempt.replay
     for competitor in race_operation.competitors():
         scope = replay.scopes_in_races.get(competitor)
-        # A step outside the race is writing output, and the competitor cannot begin its wait until that step
-        # finishes. That may take a long time. If this operation is only starting a step, it therefore ignores
-        # the competitor.
+        # The competitor cannot begin its wait yet, because a step outside the race is writing output and must
+        # finish first. That step may take a long time. So if this operation only wants to start a step, do
+        # not wait for the competitor.
         if is_start and scope and not competitor.end and not replay.may_commit(scope):
             continue
         if ms := competitor.delay_ms(

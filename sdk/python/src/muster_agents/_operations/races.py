@@ -1,8 +1,7 @@
-"""Implements `task.race`. Each branch runs as a step, so the winner is the branch that has a finished record.
+"""Implements `task.race`, which runs several branches until one finishes, and then cancels the others.
 
-A race runs several functions, called *branches*, until one finishes, and then cancels the others. A *record*
-stores the progress or result of one operation on the server, so that a replay can skip the operation. A
-*scope* is the in-memory state of the handler or of one of its operations, such as a step.
+Each branch runs as a step, so the server stores a record of the branch that finished. A replay finds the
+winner from that record, and runs no other branch.
 """
 
 import asyncio

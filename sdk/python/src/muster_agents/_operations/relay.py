@@ -1,13 +1,12 @@
 """Copies (relays) a child task's output into its parent's stream exactly once, for `task.call(stream=True)`.
 
-Output is *permanent* once a crash can no longer discard it. Copied output becomes permanent in the parent
-only after it has become permanent in the child, which the child shows with a `step` part. At each such part,
-the parent *commits*: it stores the child's sequence number in the call's record. If either worker crashes, a
-new attempt of the parent discards the output after the last commit.
+A task that crashes discards its recent output, so the parent must know which of the copied output is safe.
+The child writes a marker, a `step` part, whenever its output so far becomes *permanent* and can no longer be
+discarded.
 
-A *part* is one item in a task's output stream, such as some text or a tool call. A *scope* is the in-memory
-state of the handler or of one of its operations, such as a step. A *slot* is a worker's capacity to run one
-task. To *park* a task is to free its worker during a wait, and to replay the handler afterwards.
+At each marker, the parent *commits*. It stores the marker's sequence number in the call's record, which makes
+the copy permanent too. If either worker crashes, a new attempt of the parent discards the output after the
+last commit, and continues to copy from there.
 """
 
 import asyncio
@@ -79,8 +78,8 @@ class Relay:
     def _keeps_slot(self) -> bool:
         """Returns whether the task must stay on the worker to copy the child's output.
 
-        It need not stay while the handler has other open operations. The child's output would then only be
-        buffered, so the task may be parked.
+        The task need not stay while the handler has other open operations. In that case the child's output is
+        only buffered, so readers lose nothing if the task leaves the worker (is parked).
         """
         expects_parts = self._is_child_running or not self._stream.is_caught_up
         return expects_parts and self._attempt.replay.may_send(self._scope)
@@ -161,10 +160,11 @@ class Relay:
             attempt.fail_with(error)
 
     async def _watch_child(self) -> None:
-        """Polls the child's status.
+        """Polls whether the child is running.
 
-        A child that is not running may need this task's slot, so this task may then be parked. The server
-        wakes this task when a worker claims the child.
+        If the child is not running, it may be waiting for the place that this task occupies on the worker.
+        This task is then allowed to leave the worker (to be parked). The server resumes this task when a
+        worker claims the child.
         """
         while True:
             if (seconds := self._next_check_at - time.monotonic()) > 0:
@@ -182,8 +182,8 @@ class Relay:
                 if has_ended(child):
                     self._attempt.outcomes.child_ended(child)
             if self._scope.unfinished_parts and self._attempt.children.are_blocked:
-                # Park the task to avoid a deadlock. The child cannot run until this task leaves the worker.
-                # But another branch may keep this task on the worker, by waiting for the child's unfinished
-                # output to be committed.
+                # Force this task to leave the worker, to avoid a deadlock. The child cannot run until this
+                # task leaves. But this task may never leave by itself, because another branch may be waiting
+                # for the child's partly copied output to be committed.
                 self._attempt.park_for(_PAUSE_MS)
             self._attempt.wake(self._scope)

@@ -1,15 +1,12 @@
 """Creates the background children of `task.start`.
 
-When a task is retried, the steps that started those children do not run again, so this module also continues
-the children's work in the retry.
+When a task is retried, the finished steps that started such children do not run again. This module therefore
+also gives the retry its own children, which continue the work of the original children.
 
-Each child has two records. A step record stores the request, and a retry keeps or drops that record together
-with the enclosing steps. A waiting call record, at the top level of the handler, stores the child's id. A
-retry reopens the call record, and the server uses it to find the child.
-
-A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A *budget* is a
-spending limit that the server enforces. A *race* (`task.race`) runs several pieces of code, called
-*branches*, until one finishes.
+Each child has two records on the server. The first is a step record with the request for the child. A retry
+keeps this record only if it keeps the enclosing steps. The second is a call record with the child's id, at
+the top level of the handler. The server uses the call record to find the child whose work the retry
+continues.
 """
 
 import json
@@ -105,7 +102,8 @@ async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
 def _requests_in(records: Records, outer: Record) -> Iterator[TaskRequest]:
     if outer["status"] == "completed" and stem_of(outer["key"]).endswith(START_ID_SUFFIX):
         yield decode_result(outer)["request"]
-    # A step of a LangGraph graph lists the children that its nodes started.
+    # A step that runs part of a LangGraph graph has no inner records for its children. Instead, its `started`
+    # field lists the children that the graph's nodes started.
     yield from json.loads(state_of(outer).get("started", "[]"))
     for inner in records.children_of(outer["key"]):
         # Skip an inner step that only an earlier try of `outer` ran. The final try did not run that step, so

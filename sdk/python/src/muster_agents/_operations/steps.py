@@ -1,10 +1,10 @@
-"""Implements `task.step`: runs a function with its retries, and records the result or exception for replays.
+"""Implements `task.step`, which runs a function, and tries it again if it fails.
 
-A *record* stores the progress or result of one operation on the server, so that a replay can skip the
-operation. A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A
-*race* (`task.race`) runs several pieces of code, called *branches*, until one finishes. Each branch also runs
-as a `StepRun`. The `await_turn_*` calls delay a branch until no other branch can finish earlier, and do
-nothing outside a race.
+The function's result or exception is stored on the server in a *record*. When the handler is replayed, the
+step returns the recorded outcome instead of running the function again.
+
+Each branch of `task.race` also runs as a `StepRun`. The `await_turn_*` calls delay such a branch until no
+other branch can finish earlier. They do nothing outside a race.
 """
 
 import asyncio
@@ -105,9 +105,9 @@ class StepRun:
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
         attempt = self.attempt
         async with attempt.operation(operation, within) as (scope, record):
-            # If this step is skipped, a retry of the task must still get the background children that the
-            # step started. A finished step is always skipped. A withdrawn (cancelled) step may be skipped
-            # too, because the replay waits for it to be cancelled again.
+            # This step may have started background children. If this task is a retry and skips the step, the
+            # retry must still get those children. A finished step is always skipped. A withdrawn (cancelled)
+            # step may be skipped too, because the replay waits for the handler to cancel it again.
             if is_finished(record) or record.get("status") == "withdrawn":
                 await continue_children_in(attempt, scope)
             if is_finished(record):

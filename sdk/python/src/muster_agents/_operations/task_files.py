@@ -1,7 +1,6 @@
-"""Loads the files in a task's conversation history, and uploads the handler's own files in steps.
+"""Loads the files in a task's conversation history, and uploads the handler's own files.
 
-A *turn* is one task in a conversation: a message and the response to it. A *part* is one item in a task's
-output stream, such as some text or a tool call.
+Each upload runs as a step, so that a replay of the handler does not repeat it.
 """
 
 from typing import cast

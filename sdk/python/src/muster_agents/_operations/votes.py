@@ -65,8 +65,8 @@ async def vote(
     opening = Step(f"vote in {checked_str('a team', team)}")
     while True:
         id = await request_once(attempt, opening, open, vote_fields)
-        # The server closes the vote when its period ends. This longer timeout only serves to extend the
-        # task's deadline past that time.
+        # Waiting with a timeout extends the task's deadline to cover the timeout. That is the only purpose of
+        # this timeout, which is a day longer than the vote. The server closes the vote by itself.
         event = await receive(attempt, DEAL_PREFIX + id, seconds + _DAY_SECONDS, None)
         # After an outage, the server may close the vote even later, so keep waiting.
         result = (event or await receive(attempt, DEAL_PREFIX + id, None, ...)).body

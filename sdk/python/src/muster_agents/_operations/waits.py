@@ -1,12 +1,11 @@
 """Implements `task.sleep` and `task.messages`.
 
 `task.messages` yields *steering messages*, which users send to a running task. During a long wait the task
-may be *parked*: it leaves the worker, and its handler is replayed later.
+may be *parked*: it leaves the worker, and its handler is replayed later. Sleeps and messages are recorded on
+the server, so that the replay continues where the task left off.
 
-A *scope* is the in-memory state of the handler or of one of its operations, such as a step. A *record* stores
-the progress or result of one operation on the server, so that a replay can skip the operation. The
-`await_turn_*` calls matter only in a race (`task.race`). They delay an operation until no other branch of the
-race can finish earlier.
+The `await_turn_*` calls matter only inside `task.race`. They delay a branch of the race until no other branch
+can finish earlier.
 """
 
 import asyncio
@@ -24,9 +23,9 @@ from .._shared.values import Duration, Object, milliseconds, timestamp_ms
 from .race_waits import await_turn, await_turn_for_timer, timer_start
 
 _DAY_MS = 86_400_000
-# A wait of up to this length is short, and does not park the task. After a long wait, the task should have a
-# day left before its deadline, so the deadline is extended if necessary. A short wait extends the deadline
-# only if the wait would end after it.
+# The limit between short and long waits. A short wait keeps the task on the worker, and extends the task's
+# deadline only if the wait would end after the deadline. A long wait extends the deadline far enough that a
+# day remains after the wait.
 _SHORT_SLEEP_MS = 2_000
 
 
@@ -85,7 +84,8 @@ async def wait_until(attempt: Attempt, scope: Scope, wait: Wait, ms_max: float =
 
 async def sleep(attempt: Attempt, duration: Duration) -> None:
     ms = milliseconds(duration)
-    # A sleep's key leaves out its duration, which is often computed from the clock.
+    # The key that identifies a sleep's record does not include the duration. Handlers often compute the
+    # duration from the current time, so it would differ in a replay.
     async with attempt.operation(Operation("sleep", "sleep", "", str(ms), "sleep")) as (scope, record):
         if record.get("status") == "completed":
             return

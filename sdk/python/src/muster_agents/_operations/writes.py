@@ -1,7 +1,7 @@
-"""Finds the step that a write belongs to, if the write comes from a thread that the application has started.
+"""Handles output that the application writes from a thread of its own.
 
-A *part* is one item in a task's output stream, such as some text or a tool call. A *scope* is the in-memory
-state of the handler or of one of its operations, such as a step. Its `path` lists the enclosing scopes.
+Output is recorded with the step that wrote it, but a new thread does not know which step started it. This
+module works out the step from the steps that are currently running.
 """
 
 from .._attempt.attempt import Attempt, current_context

@@ -1,11 +1,8 @@
-"""Converts a checkpoint into step records.
+"""Converts a checkpoint from an older release into step records.
 
-Older releases of the library saved a task's progress as one checkpoint, with an entry for each operation. A
-task that such a release parked must still be able to resume.
-
-A *record* stores the progress or result of one operation on the server, so that a replay can skip the
-operation. `order` is an operation's position among the operations that have ended, and `began` is the last
-such position before the operation began.
+Older releases of the library saved a task's progress as one checkpoint, with an entry for each operation. The
+current release stores a separate record for each operation. The conversion lets it resume tasks that an older
+release left waiting.
 """
 
 import re

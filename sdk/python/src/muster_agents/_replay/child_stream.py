@@ -1,12 +1,10 @@
-"""Copies a child task's stream into its parent's stream, for `task.call(stream=...)`.
+"""Decides which of a child task's output is copied into its parent's stream, for `task.call(stream=...)`.
 
-A child writes a `step` part whenever it saves its progress. If the child then crashes, it discards the output
-after its last `step` part. This module therefore tracks how much of the copied output is permanent, which
-means that neither task can discard it any more. This module does no I/O.
+A child writes a marker, a `step` part, whenever it saves its progress. If the child then crashes, it discards
+the output after its last marker. The parent may already have copied that output. This module therefore tracks
+how much of the copied output is *permanent*, which means that neither task can discard it any more.
 
-A *part* is one item in a task's output stream, such as some text or a tool call. The server sends each part
-in a numbered *chunk*. The parent *commits* when it saves its own progress. A `Turn` is the child's stored
-response, which outlives its stream.
+Positions in the child's stream are the sequence numbers of its chunks. This module does no I/O.
 """
 
 from collections import deque
@@ -53,7 +51,8 @@ class ChildStream:
         self._child_id = child
         self._has_joined = False
         # The last sequence number that the server is known to have stored. `take` returns nothing until the
-        # stream has been read this far, because a stored restart may discard the earlier chunks.
+        # stream has been read this far. One of the stored chunks may say that the child restarted, which
+        # makes earlier chunks invalid.
         self._stored_seq = max(self.relayed_seq, state.get("restart", 0))
         self._step_seq = 0
         self._buffer: deque[tuple[int, Part]] = deque()

@@ -1,13 +1,10 @@
-"""Assigns the events that an attempt has read to the `receive` operations that wait for them. This module does no I/O.
+"""Decides which `task.receive` call gets which event. This module does no I/O.
 
-The operations that wait for one event name form a queue, and the nth operation gets the nth unconsumed event.
-If an operation's timeout ended before that event was stored, the event goes to the next operation.
+An event is a named message, such as a webhook, that is sent to a task. Several calls, the *receivers*, may
+wait for the same name at once. They form a queue: the first receiver gets the oldest unconsumed event, the
+second receiver gets the next event, and so on.
 
-An *event* is a named message, such as a webhook, that is sent to a task. A *receiver* is the `Scope` (the
-in-memory state) of one `receive` call. A *record* stores the progress or result of one operation on the
-server, so that a replay can skip the operation. A *race* (`task.race`) runs several pieces of code, called
-*branches*, until one finishes. To *park* a task is to free its worker during a wait, and to replay the
-handler afterwards.
+If an event was stored after a receiver's timeout ended, the event goes to the next receiver instead.
 """
 
 import asyncio
@@ -123,9 +120,9 @@ class EventQueues:
             inner = records.children_of(loser["key"])
             last_began = max((record.get("began", 0) for record in inner), default=0)
             for record in inner:
-                # `order` numbers the operations as they ended, and `began` is the last such number before an
-                # operation began. This condition means that the branch began nothing after it received the
-                # event.
+                # Put the event back only if the branch began no operation after receiving it. `order` counts
+                # operations as they end, so it says when the event was received. `last_began` is the value of
+                # that count when the branch last began an operation.
                 if "event" in record and record["order"] > last_began:
                     self._put_back(record["key"], record["result"], records)
                     woken += self.by_name[record["name"]].receivers

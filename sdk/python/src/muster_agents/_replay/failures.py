@@ -1,8 +1,11 @@
 """Tracks the operations that have failed, and decides which of them the next try runs again.
 
-A *scope* is the handler or one of its operations, such as a step. Output is *permanent* if readers keep it
-after a crash. A scope's *mark* is the key of the operation at which the scope's permanent output ends. A
-replay does not send the output before the mark again. This module does no I/O.
+If the handler caught a step's error and carried on, the next try raises the recorded error again. If the
+error ended the try, the step must run again.
+
+A step that runs again also writes its output again. A replay normally drops output up to a *mark*, the
+operation at which the already stored output ends. So this module moves the mark back to before the failed
+step. It does no I/O.
 """
 
 from collections import defaultdict
@@ -94,9 +97,9 @@ class Failures:
         for failure in inside:
             del self._failures[failure.scope]
 
-        # A replay drops the scope's output until it reaches the operation that the scope's mark names. An
-        # operation after the last write may be in an `except` or `finally` block, which the next try may
-        # never reach. Move the mark back to the last write, so that the next try does not drop new output.
+        # A replay drops the scope's output until it reaches the marked operation. If that operation came
+        # after the scope's last write, it may be in an `except` or `finally` block. A successful next try
+        # would never reach it, and would drop all new output. So move the mark back to the last write.
         if outer.key in self._last_writes:
             self._move_mark_back(outer.key, self._last_writes.pop(outer.key))
         elif not outer.is_replaying:
@@ -137,10 +140,11 @@ class Failures:
             marks[key] = next(later_key for later_key in later_keys if later_key.startswith(f"{key}/"))
 
     def _record_marks(self, moved: set[str]) -> None:
-        """Stores the output marks that were moved back. `moved` has the keys of their scopes.
+        """Stores the output marks that were moved back. `moved` has the keys of the scopes whose marks
+        changed.
 
-        A mark is normally stored with the operation that set it. No operation set these marks, so they go
-        into the handler's own record.
+        A mark says where a scope's stored output ends, and is normally stored in the record of the operation
+        that set it. These marks were not set by an operation, so they are stored in the handler's own record.
         """
         if len(self._records) > 0:
             earlier = self._records.get(ROOT_KEY).get("marks", {}).get("scopes", {})

@@ -1,7 +1,4 @@
-"""Buffers the log lines that a handler has written until they are sent. This module does no I/O.
-
-A *scope* is the in-memory state of the handler or of one of its operations, such as a step.
-"""
+"""Buffers the log lines that a handler has written until they are sent. This module does no I/O."""
 
 from collections import Counter, deque
 

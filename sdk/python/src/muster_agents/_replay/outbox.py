@@ -1,11 +1,10 @@
-"""Queues the output chunks and step records of one attempt until they are sent.
+"""Queues the output and the step records of one attempt until they are sent to the server.
 
-A *commit* is a group of records that are sent together. Only one request is in flight at a time, so a retried
-request cannot change the order of the chunks and commits.
+Output is sent in *chunks*, and records are sent in groups that are called *commits*. Only one request is in
+flight at a time, so a retried request cannot change their order.
 
-A *part* is one item in a task's output stream, such as some text or a tool call. Each part is sent as a
-*chunk*. A commit may be sent with a marker, the `step` part, after which readers keep all earlier output even
-if the worker crashes.
+A commit may include a marker for the output stream, the `step` part. Readers keep all output before that
+marker, even if the worker crashes.
 """
 
 from collections import deque

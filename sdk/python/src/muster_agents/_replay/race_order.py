@@ -26,11 +26,12 @@ from .records import Record, Records, is_finished, state_of
 # A branch's clock pauses for this long after a wait, so that the few milliseconds of code before the next
 # operation cannot decide a close race.
 _PAUSE_MS = 100
-# Two waits tie if both of their results had already arrived when the waits began. The clock of the branch
-# that wins the tie pauses for this long, which gives that branch time to finish first.
+# Two branches tie if each begins a wait whose result has already arrived. One branch is chosen to continue
+# first, and its virtual clock pauses for this long. The pause lets that branch finish before the other branch
+# continues.
 _HEAD_START_MS = 2_000
-# If a branch's code runs for no longer than this before a wait, that time is ignored. The wait counts as
-# having begun at the time to which the branch's clock was last set.
+# A branch often runs a little code before it begins a wait. If that code takes no longer than this, its
+# duration is ignored. The wait then counts as having begun when the branch's virtual clock was last set.
 _START_GRACE_MS = 1_000
 # These kinds of operation run the application's code. All other kinds only wait.
 _KINDS_WITH_FUNCTION = ("step", "branch", "race")
@@ -75,8 +76,8 @@ class Clock:
     has_waited: bool = False
     # Whether no step or race has begun since the last wait.
     follows_wait: bool = False
-    # A branch may await a wait that began outside the race. This is the time at which such a wait ended. It
-    # is used only if `jumps_to_real_time` is true.
+    # The time at which a wait that began outside the race ended, if this branch may be awaiting that wait.
+    # This field is used only if `jumps_to_real_time` is true.
     outside_end: int | None = None
 
     @staticmethod
@@ -158,16 +159,18 @@ class RaceOperation:
         self.is_blocked = True
         self._is_timer = timer_set_at is not None
         self.backoff = None
-        # Remember when the timer was set. Skip this for a timer that directly follows another wait. Such a
-        # timer counts from the end of that wait, so the two are treated as one wait.
+        # Remember when the timer (a sleep or a timeout) was set. The exception is a timer that directly
+        # follows another wait. That timer counts from the end of the earlier wait, so the clock keeps the
+        # earlier wait's value.
         if self.is_wait and not (self._is_timer and self.clock.follows_wait):
             self.clock = replace(self.clock, timer_set_at=timer_set_at or 0)
 
     def timer_start(self, now: int) -> int:
         """Returns the time from which a new sleep or timeout counts. This is normally `now`.
 
-        If it directly follows a wait, it counts from the end of that wait instead, even if the worker resumed
-        the task much later.
+        If the sleep or timeout directly follows a wait, it counts from the end of that wait instead. For
+        example, an event arrives at second 3, and the worker resumes the task at second 100. A sleep right
+        after the event counts from second 3.
         """
         reached = self.clock.read(now).time
         return reached if self.clock.follows_wait and now - reached > _PAUSE_MS else now
@@ -213,9 +216,9 @@ class RaceOperation:
 
         If so, the task may be parked until then.
         """
-        # Only sleeps, event waits and calls allow parking here. For a step or a branch, the replay would
-        # repeat the branch's own code. For a question, the server would fail the parked task if the question
-        # has expired.
+        # Allow parking only if the blocked operation is a sleep, a wait for an event, or a call. If it is a
+        # step or a branch, the replay after parking would run the branch's code again. If it is a question
+        # that has expired, the server would fail the parked task.
         may_park = self.is_blocked and self.kind in ("sleep", "event", "call")
         return may_park and any(competitor._backoff_blocks_until(self) for competitor in self.competitors())
 
@@ -249,7 +252,8 @@ class RaceOperation:
             return
 
         runs_from = now if self.kind == "step" else now + _PAUSE_MS
-        # The clock was only an estimate, or came from a record. Start a new clock at `end`.
+        # The old clock did not measure this attempt's time, because it was estimated or restored from a
+        # record. Start a new clock at `end`.
         if not has_waited and (clock.jumps_to_real_time or self._is_restored):
             restarted = Clock.starting(end, runs_from, clock.timer_set_at)
             self.clock = replace(restarted, follows_wait=clock.follows_wait)
@@ -304,13 +308,14 @@ class RaceOperation:
         self.is_wait &= bool(record.get("attempt"))
 
     def _may_catch_up(self, blocked: "RaceOperation", since: int) -> bool:
-        """Returns whether the blocked competitor must wait for this operation's clock to catch up with real time.
+        """Returns whether `blocked`, an operation in another branch, must wait for this operation.
 
-        `since` is the real time since which this operation's code has been running.
+        This operation's virtual clock may be behind real time. If this function returns True, `blocked` waits
+        while that clock catches up. `since` is the real time at which this operation's code began to run.
         """
-        # Suppose that this branch is late in handling an event from second 3, and the competitor starts a
-        # sleep at second 5. This branch was already behind when the sleep began, and the sleep still runs for
-        # its full length. The competitor therefore need not wait for this branch when the sleep ends.
+        # Do not delay a timer that was set when this branch was already behind. For example, this branch is
+        # late in handling an event from second 3, and the other branch starts a sleep at second 5. The sleep
+        # has run for its full length in real time, so it may end without waiting for this branch.
         if self.clock.origin + _START_GRACE_MS < blocked.clock.timer_set_at:
             return False
         return blocked._is_timer or (blocked.end is not None and blocked.end.time < since)

@@ -1,11 +1,11 @@
-"""Matches operations that have the same name and the same parent to their step records. This module does no I/O.
+"""Finds the right record for an operation in a replay, when several operations have the same name and parent.
 
-As long as the operations begin in a fixed order, the nth operation gets the nth record, whatever its
-arguments are. Once the order is known to vary, an operation gets the record with the same digest (the hash of
-its arguments), or a new record. "Matching" in docs/replay-contract.md has the rules.
+For example, a handler may run the step "charge" once for each order. If these steps always begin in the same
+sequence, the nth step gets the nth record, whatever its arguments are. Once the sequence is known to vary, a
+step gets the record with the same *digest* (the hash of its arguments), or a new record.
 
-An *effect* is a step that charges money or sends a message. A record's `order` numbers the operations as they
-ended, and its `began` is the last such number before the operation began.
+Steps that charge money or send a message (*effects*) have stricter rules, because they must not be repeated.
+"Matching" in docs/replay-contract.md has all the rules. This module does no I/O.
 """
 
 import math
@@ -17,7 +17,10 @@ from .._shared.errors import ReplayDiverged
 from .records import Record, RecordState, state_of
 
 PARTIAL_PREFIX = "?"
-"""The prefix of a digest that does not identify a step, because it has no arguments or some cannot be compared."""
+"""Marks a digest (a hash of a step's arguments) that is not enough to identify the step.
+
+A digest gets this prefix if the step has no arguments, or if some of its arguments cannot be compared.
+"""
 
 
 class RecordMatcher:
@@ -167,9 +170,9 @@ class RecordMatcher:
             self._is_reordered |= match is not expected
             return self._use(match["key"])
 
-        # Sequential code cannot change its order. Still, an earlier operation may have taken the record at
-        # this position, because its new arguments happened to match that record. In that case, use the record
-        # that the earlier operation left unused.
+        # In sequential code, the operations begin in the same order as before. But an earlier operation may
+        # have taken this position's record, because its changed arguments happened to match that record. The
+        # earlier operation's own record is then unused, so use that record here.
         if self._is_sequential and f"{self._stem}#{position}" in self._used_keys:
             expected = next(self._unused_records(), expected)
 

@@ -1,12 +1,10 @@
-"""A task's step records: those that the server sent with the task, and those that are still unsent.
+"""Holds a task's step records in memory, and tracks which of them still have to be sent to the server.
 
 A step record stores the progress or the outcome of one operation, so that a replay can skip the operation. A
-*scope* is the handler or one of its operations. Output is *permanent* if readers keep it after a crash. This
-module does no I/O.
+record's *key* is the operation's path in the handler. For example, `/step:order#1/step:pay#2` is the second
+"pay" step inside the first "order" step.
 
-A record's *key* is its path in the handler, such as `/step:order#1/step:pay#2`. Its `order` is 3 if its
-operation was the third to end. A *commit* sends the changed records to the server. A *race* (`task.race`)
-runs several pieces of code, called *branches*, until one finishes.
+This module does no I/O.
 """
 
 from collections import defaultdict

@@ -94,7 +94,8 @@ class Replay:
             self.records, saved.get("entries", {}), max(attempt - 1, 1), now()
         )
 
-        # The scope that wrote the output after the stream's last `step` part.
+        # The scope that wrote the stream's newest output, which is not yet committed. (A commit ends with a
+        # `step` part.)
         self._writing_scope = self.root
         # Whether a step has failed since the last `step` part.
         self._has_failed = False
@@ -315,9 +316,9 @@ class Replay:
     def restore_output(self, scope: Scope, record: Record) -> bool:
         """Restores a scope's output from its finished record. Returns whether that output still has to be committed."""
         output = record.get("output", [])
-        # Work out how much of the recorded output the stream already has. A record with `marks` was committed
-        # with all of its output. For a failed step, `final` is the number of parts that were committed. That
-        # number is ignored if a retry copied the record (attempt 0), because a retry has a new stream.
+        # Work out how much of the recorded output is already in the stream. If the record has `marks`, all of
+        # it is. If the step failed, `final` says how many parts are. If this task is a retry and copied the
+        # record (attempt 0), ignore `final`, because a retry starts with an empty stream.
         permanent_count = state_of(record).get("final", 0) if record["attempt"] else 0
         scope.permanent_parts = list(output) if "marks" in record else output[:permanent_count]
         if len(scope.permanent_parts) == len(output):
@@ -441,9 +442,8 @@ class Replay:
             output = [*scope.permanent_parts, *scope.unfinished_parts] if "output" in record else None
             marks = None if scope.unfinished_parts else self.records.marks_of()
             if scope.operation.kind == "event":
-                # When this wait began, it made the earlier output permanent and stored the output marks in
-                # its record. Keep those marks, because they are how a replay learns that the output is
-                # permanent.
+                # Keep the marks that this wait stored in its record when it began. They tell a replay that
+                # the output before the wait is already in the stream, and must not be sent again.
                 marks = record.get("marks", marks)
             state: RecordState = {**state_of(record), "final": len(scope.permanent_parts)}
             self.records.put(scope.key, {"output": output, "marks": marks, "state": state})
@@ -457,8 +457,8 @@ class Replay:
     def may_commit(self, scope: Scope) -> bool:
         """Returns whether the scope may commit now.
 
-        It may not while another branch has unfinished output, because a commit would make that output
-        permanent too.
+        A commit makes all output in the stream permanent. So the scope must not commit while another branch
+        has written output that is still unfinished.
         """
         return self._writing_scope in scope.path
 

@@ -1,11 +1,8 @@
 """The in-memory state of a running handler, or of one of its operations, such as a step or a question.
 
-Each of these is called a *scope*, and the scopes form a tree with the handler at its root. Output is
-*permanent* if readers keep it after a crash. replay.py explains how a scope's output is sent.
-
-A *record* stores the progress or result of one operation on the server, so that a replay can skip the
-operation. A *race* (`task.race`) runs several pieces of code, called *branches*, until one finishes. An
-output *mark* is the operation at which a scope's permanent output ends.
+Each of these is called a *scope*. Operations can be nested, so the scopes form a tree with the handler at its
+root. A scope tracks its open operations, its stored record, and how much of its output has been sent.
+replay.py explains how the output is sent.
 """
 
 from collections import Counter
@@ -61,8 +58,8 @@ class UsageReports:
 
     generation: int
     has_acquired: bool = False
-    # `last_order` is the scope's `last_order` at the latest report, which identifies the operation that came
-    # before the report. `counts` says how often each distinct report has been made since that operation.
+    # `last_order` identifies the last operation that ended before the latest usage report. `counts` says how
+    # often each distinct report has been made since that operation ended.
     last_order: int | None = None
     counts: Counter[str] = field(default_factory=Counter)
 
@@ -87,9 +84,9 @@ class Scope:
         # is dropped, which sets `has_dropped_output`.
         self.is_replaying = False
         self.has_dropped_output = False
-        # Whether the scope failed before its buffered output was sent, so that the output was discarded. A
-        # later commit inside the scope must then not advance the scope's output mark, because readers never
-        # got that output.
+        # Whether the scope failed and its buffered output was discarded without being sent. If so, later
+        # commits inside the scope must not move the scope's output mark forward. The mark would tell a replay
+        # that readers have this output, but they never got it.
         self.has_discarded_output = False
         # The scope's output: the permanent parts, the parts sent since then, and the parts buffered until it ends.
         self.permanent_parts: list[Part] = []
@@ -99,8 +96,9 @@ class Scope:
         self.wait: Wait | None = None
         # Set if the operation is a race or is inside one.
         self.race_operation: RaceOperation | None = None
-        # The server's time for the end of this wait. It is set only for a wait outside any race that a replay
-        # has resumed. A race branch that awaits this wait sets its clock to this time.
+        # The server's time for the end of this wait. A branch of a race may await a wait that began outside
+        # the race, and then sets its virtual clock to this time. The field is set only for such outside
+        # waits, and only if an earlier attempt began the wait.
         self.stored_end: int | None = None
         # The operation's position in the order in which operations ended, once that is known.
         self.order: int | None = None

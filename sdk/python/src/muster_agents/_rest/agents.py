@@ -1,7 +1,4 @@
-"""Finds agents and sends them messages, for clients and handlers alike.
-
-A *capability* is the name of a kind of task that an agent can run.
-"""
+"""Finds agents and sends them messages, for clients and handlers alike."""
 
 import sys
 from typing import Any

@@ -1,7 +1,4 @@
-"""Sends REST requests and reads event streams, and retries them while the server is unreachable.
-
-A *turn* is one task in a conversation: a message and the response to it.
-"""
+"""Sends REST requests and reads event streams, and retries them while the server is unreachable."""
 
 import asyncio
 import functools
@@ -74,7 +71,9 @@ def path_of(collection: str, name: str) -> str:
 class _RetryState:
     """The state of one request or stream across its retries."""
 
-    # The key is reused until the server rejects it, because the key function may also fail during an outage.
+    # The API key for all tries of this request. The application's key function is called again only if the
+    # server rejects the key. Calling it for every try would be risky, because the function may fail during
+    # the same outage.
     key: str = field(repr=False)
     has_renewed_key: bool = False
     failure_times: list[float] = field(default_factory=list)

@@ -1,11 +1,10 @@
 """Loads the content of the stored files in a conversation's history, up to a limit on their number and size.
 
-A replay loads the same files, because the choice depends only on their order and sizes, and a file never
-changes.
+The server's history has only a `muster:file:<id>` URL for each stored file. This module replaces such a URL
+with the file's content or with a signed URL.
 
-A *turn* is one task in a conversation: a message and the response to it. A *part* is one item of a message,
-such as some text or a file. A *reference* is the `muster:file:<id>` URL of a stored file, without its
-content.
+A replay loads the same files as the first run. The choice depends only on the order and sizes of the files,
+and a stored file never changes.
 """
 
 import asyncio

@@ -1,8 +1,6 @@
 """Signs and sends an agent's moves in price negotiations: offers, counteroffers, acceptances and rejections.
 
-An offer's *terms* are its conditions other than the price. A *statement* is the exact text that is signed.
-The negotiation's `round` identifies its latest offer. Amounts of money are in *micros* (millionths of a
-unit).
+Amounts of money are in millionths of a unit (*micros*).
 """
 
 from typing import cast

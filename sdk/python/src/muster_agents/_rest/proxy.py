@@ -1,7 +1,8 @@
 """Chooses the proxy for a URL from the standard environment variables.
 
-All three libraries follow the cases in sdk/tests/proxies.json. httpx and websockets each have their own
-rules, so the library passes the result to both.
+httpx and websockets interpret those variables differently, so this module makes the choice for both. The
+Python, TypeScript and Rust libraries must all choose the same proxy. sdk/tests/proxies.json has their shared
+test cases.
 """
 
 import ipaddress

@@ -1,9 +1,7 @@
-"""Builds the requests that create a task or a conversation turn.
+"""Builds the requests that create a task or add a turn to a conversation.
 
-A *turn* is one task in a conversation: a message and the response to it. An *instruction* is a turn's message
-that the end user does not see. The *target* is an agent, or a capability (the name of a kind of task). An
-input is *typed* if the target declares its type. A *part* is one item of a message, such as some text or a
-file.
+A turn is a task whose input is a chat message. If the turn's message is sent as an `instruction`, the end
+user does not see the message.
 """
 
 import uuid

@@ -1,9 +1,8 @@
-"""Interprets the target of a task, a message or a negotiation.
+"""Works out who should receive a task, a message or a price offer, from the `target` that the caller passed.
 
-A target is a capability, an agent, a task type, or a *deal*, which is an agreed price from a negotiation.
-
-A *capability* is the name of a kind of task that an agent can run. The server calls a deal an *agreement*,
-and calls the agent that does the work the *provider*.
+A target can be an agent, or the name of a kind of task (a *capability*). It can also be a `TaskType`, or a
+`Deal` from a price negotiation. The server's API calls a deal an *agreement*, and calls the agent that does
+the work the *provider*.
 """
 
 import re
@@ -84,9 +83,10 @@ def agent_name(agent: AgentTarget | Mapping[str, Any]) -> str:
 
 
 async def agent_id(api: Api, name: str) -> str:
-    """Resolves a DID to an agent id.
+    """Resolves a decentralized identifier (DID) to an agent id. Any other name is returned unchanged.
 
-    Call this only when sending a request, so that a replay never depends on the lookup.
+    Call this function only while sending a request. A replay skips recorded requests, so it then skips the
+    lookup too, and is not affected if the lookup's result has changed.
     """
     if not _DID.fullmatch(name):
         return name

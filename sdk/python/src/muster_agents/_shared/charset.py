@@ -11,8 +11,9 @@ _BYTE_ORDER_MARKS = {
     codecs.BOM_UTF16_BE: "utf_16",
 }
 _CHARSET = re.compile(r""";\s*charset\s*=\s*["']?([\w.:-]+)""")
-# Windows uses these labels for supersets of the named encodings. Browsers and the other Muster libraries
-# decode them as those supersets, so this library does too.
+# Text that is labelled with one of these encodings often really uses a Windows encoding with more characters.
+# Browsers and the other Muster libraries decode such text with the Windows encoding, so this library does
+# too.
 _WEB_ALIASES = {
     "latin_1": "cp1252",
     "iso8859_1": "cp1252",

@@ -1,11 +1,9 @@
-"""The server's JSON documents, with the fields that the library uses. docs/openapi.json describes them in full.
+"""Types for the server's JSON documents, with the fields that the library uses.
 
-Public methods return `Object` instead, because type checkers reject a TypedDict where a program expects a `dict`.
+docs/openapi.json describes the documents in full.
 
-A *capability* is the name of a kind of task that an agent can run. A *turn* is one task in a conversation: a
-message and the response to it. A *part* is one item of a message or of a task's output. The *client* agent
-submits a task, and the *provider* agent runs it. To *park* a task is to free its worker during a wait, and to
-replay the handler afterwards.
+These types are internal. Public methods return the plain dict type `Object` instead, because type checkers
+reject a TypedDict where a program expects a `dict`.
 """
 
 from __future__ import annotations

@@ -110,7 +110,11 @@ class NoDeal(Fatal):
 
 
 class ChildFailed(TaskFailed, Fatal):
-    """A child task failed. Unless it is caught, the parent fails too, because another try would find the same child."""
+    """A child task failed.
+
+    If the handler does not catch this error, the parent task fails without another try. Another try would not
+    run the child again, and would get the same failure.
+    """
 
 
 class TypeMismatch(TaskFailed, Fatal):

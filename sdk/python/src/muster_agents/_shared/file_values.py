@@ -1,7 +1,7 @@
-"""The JSON representation of files: references to stored files, and files in messages and inputs. It does no I/O.
+"""Builds and finds the JSON objects that describe files in messages and task inputs.
 
-A *reference* is the permanent `muster:file:<id>` URL of a file that the server stores. A *part* is one item
-of a message or of a task's output. A *turn* is one task in a conversation: a message and the response to it.
+A file that the server stores is identified by a permanent URL, `muster:file:<id>`, which is called its
+*reference*. This module does no I/O.
 """
 
 import re

@@ -1,7 +1,4 @@
-"""The public types with which agents find, hire and pay each other.
-
-A *capability* is the name of a kind of task that an agent can run.
-"""
+"""The public types with which agents find, hire and pay each other."""
 
 from dataclasses import dataclass
 from typing import Literal, TypedDict

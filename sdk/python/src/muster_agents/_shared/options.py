@@ -1,7 +1,7 @@
-"""The options of tasks, turns and schedules. They have the same names as in the REST API.
+"""The options for creating a task, a conversation turn or a schedule. They have the same names as in the REST
+API.
 
-A *turn* is one task in a conversation: a message and the response to it. A *capability* is the name of a kind
-of task that an agent can run. In the *marketplace*, a client pays another owner's agent, the *provider*, to
+Some options apply only to the *marketplace*, where a client pays another owner's agent (the *provider*) to
 run a task.
 """
 
@@ -37,9 +37,11 @@ class _Common(TypedDict, total=False):
     Use `owner` (the default) for your own agents, `anybody` for all agents, or a team id.
     """
     budget: Amounts | None
-    """The maximum usage of the task, as in `{"cost": "0.50"}`. The task shares this budget with its descendants.
+    """The maximum usage of the task, as in `{"cost": "0.50"}`. The task shares this budget with its
+    descendants.
 
-    If a child has its own `budget`, that budget replaces the inherited one. Only a limit on `@paid` is never replaced.
+    If a child task has its own `budget`, the child uses that budget instead of the parent's. The exception is
+    the parent's limit on the meter `@paid`, which always applies to the child too.
     """
     capability: str | None
     """If you send the task to a specific agent, this option selects which of the agent's capabilities to run."""

@@ -1,7 +1,7 @@
-"""Wraps a typed input for sending, and finds it in what a worker receives. All three libraries use these rules.
+"""Wraps a typed input for sending, and extracts it again on the worker.
 
-A *chat message* is a list of *parts*, such as text or JSON data. A *turn* is one task in a conversation: a
-message and the response to it. `ShapeMismatch` means that a value does not fit the declared type.
+A typed handler can be called with plain JSON, or with a chat message that contains the value as data or as
+text. This module handles all of these forms. The TypeScript and Rust libraries follow the same rules.
 """
 
 import json
@@ -34,7 +34,8 @@ def as_task_input(input: Any, has_options: bool) -> Any:
 def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
     """Encodes a schedule's input, so that the handler gets the same value with or without a conversation.
 
-    If a schedule sends its input to a conversation, the input can have options only if it is text.
+    A schedule that has a conversation sends its input as a chat message. In that case, the input can be
+    combined with options only if the input is text.
     """
     if is_typed and isinstance(input, dict | list) and (has_options or _is_message(input) or _is_text(input)):
         return json.dumps(input, ensure_ascii=False)

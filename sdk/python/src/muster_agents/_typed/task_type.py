@@ -1,7 +1,7 @@
-"""A capability with the types of its input and output, which a worker and its callers share.
+"""`TaskType`, which declares the input and output types of a kind of task (a *capability*).
 
-A *capability* is the name of a kind of task that an agent can run. A *codec* converts one type to and from
-JSON, and raises `ShapeMismatch` if a value does not fit the type.
+A worker and its callers share one `TaskType`. This module uses it to convert inputs and outputs to and from
+JSON, and to validate them.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ if TYPE_CHECKING:
     from .._worker.sync_task import SyncTask
     from .._worker.task import Task
 
-    # With the defaults, a generic class such as `TaskHandle` can be named without its arguments.
+    # These type variables default to `Any`, so that users can write `TaskHandle` instead of
+    # `TaskHandle[Any]`.
     Input = TypeVar("Input", default=Any)
     Output = TypeVar("Output", default=Any)
 else:

@@ -1,11 +1,11 @@
-"""Claims the tasks of one capability on one connection, and runs an attempt for each task.
+"""Receives the tasks of one capability (one kind of task) on one connection, and runs an attempt for each
+task.
 
-A *claim* is this worker's exclusive right to run a task. A *slot* is the capacity to run one task.
+The consumer sends `work.ready` to tell the server how many tasks it can run at once (its *slots*), and which
+tasks it is still running. The server then assigns tasks to it. Each assignment is a *claim*, the exclusive
+right to run the task, which the worker must renew while the task runs.
 
-A *capability* is the name of a kind of task that an agent can run. The worker sends `work.ready` to tell the
-server how many slots it has, and which claims it is still `holding`. To *drain* is to stop claiming tasks and
-let the running ones finish. An *unwinding* handler has been interrupted, but has not exited yet. *Step
-records* store the results that a replay reuses.
+During a shutdown the consumer *drains*: it takes no new tasks, and waits for its attempts to end.
 """
 
 import asyncio

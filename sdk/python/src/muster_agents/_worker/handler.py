@@ -1,8 +1,4 @@
-"""Calls a handler, which can be asynchronous or synchronous, and can return a result or yield output.
-
-A *capability* is the name of a kind of task that an agent can run. A *part* is one item in a task's output
-stream, such as some text or a tool call.
-"""
+"""Calls a handler, which can be asynchronous or synchronous, and can return a result or yield output."""
 
 import inspect
 from collections.abc import Callable, Sequence

@@ -1,6 +1,7 @@
-"""Tracks interrupted handlers while they unwind, that is, until their `finally` blocks and threads have finished.
+"""Tracks interrupted handlers until their `finally` blocks and threads have finished.
 
-A *slot* is a worker's capacity to run one task.
+Until then, such a handler still uses one of the worker's *slots*, which limit how many tasks the worker runs
+at once.
 """
 
 import asyncio
@@ -46,8 +47,9 @@ class UnwindingHandlers:
     def blocks(self, attempt: Attempt) -> bool:
         """Returns whether the new `attempt` must wait for an interrupted handler that is still exiting.
 
-        It must wait if that handler belongs to the same task or conversation, because the two may share
-        files. It must also wait if it runs a cleanup task that the handler registered with `task.defer`.
+        The attempt waits if both belong to the same task or conversation, because they may use the same
+        files. The attempt also waits if it is a cleanup task that the interrupted handler registered with
+        `task.defer`.
         """
         owner_id = _conversation_or_task_id(attempt)
         cleaned_task_id = attempt.task.get("outcome", {}).get("task_id")

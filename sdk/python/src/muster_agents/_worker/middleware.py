@@ -33,9 +33,10 @@ async def through_middleware(call: Call, work: Callable[[], Awaitable[Any]]) -> 
 
     async def innermost() -> Any:
         nonlocal result
-        # An operation has a predictable order only if it begins right after another operation began or ended.
-        # Middleware may have awaited something since then, but that must not affect how a replay matches
-        # operations. Reopen the window in which operations count as predictable. See _attempt/start_order.py.
+        # Keep middleware from changing how a replay matches operations to their records. Normally, an
+        # operation that begins after an unrelated `await` is assumed to start in an unpredictable order. The
+        # middleware may just have awaited something, so reopen the window in which starts count as
+        # predictable. See _attempt/start_order.py.
         attempt.fixed_start_window.open()
         try:
             result = await work()

@@ -1,8 +1,7 @@
 """Declares a worker's handlers and their prices to the server, and rejects tasks that do not pay the price.
 
-A *capability* is the name of a kind of task that an agent can run. *Escrow* is money that the server has set
-aside from the client's balance for a task. A *trigger* handler receives messages, votes or price offers
-instead of ordinary tasks. Amounts of money are in *micros* (millionths of a unit).
+A task counts as paid if the server has set aside enough of the client's money for it (*escrow*). Amounts of
+money are in millionths of a unit (*micros*).
 """
 
 from collections.abc import Collection

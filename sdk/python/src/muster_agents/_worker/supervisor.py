@@ -1,15 +1,10 @@
-"""Runs a handler, and then completes, fails, parks or releases its task.
+"""Runs a handler, watches it, and tells the server how the attempt ended.
 
-To *park* a task is to give it back to the server until something that it waits for happens. Parking frees the
-task's slot on the worker, but the handler must later be replayed. To avoid that cost for short waits, a
-waiting task first *lingers*: it keeps its slot for a short time. To *release* a task is to put it back into
-the queue.
+The task may complete or fail. It may be *released*, which puts it back into the queue. Or it may be *parked*,
+which gives it back to the server until something that it waits for happens.
 
-A *slot* is a worker's capacity to run one task. A *scope* is the in-memory state of the handler or of one of
-its operations, such as a step. `replay.working` has the operations that are running code rather than waiting.
-A task is *listening* while it waits for a steering message, which a user sends to a running task. Its
-children are *blocked* if they cannot start until this task leaves the worker. A *budget* is a spending limit
-that the server enforces.
+Parking frees the task's place on the worker (its *slot*), but the handler must later be replayed. To avoid
+that cost for short waits, a waiting task first *lingers*: it keeps its slot for a short time.
 """
 
 import asyncio
@@ -38,8 +33,9 @@ _LINGERS_MAX = 30
 # The shortest time that a waiting task stays on the worker. It lets branches that start together reach their
 # operations before the task is parked.
 _SHORT_LINGER_MS = 20
-# How long a task sleeps if it has too many open children to create another. The task is not waiting for any
-# of those children, so the server does not wake it when one ends. It must poll instead.
+# If a task has too many open children to create another, it is parked, and tries again after this long. It
+# has to poll because it is not waiting for the existing children, so the server does not wake it when one of
+# them ends.
 _CHILD_LIMIT_POLL_MS = 5_000
 # A task that leaves the worker to make room for its child sleeps for this long, multiplied by its attempt
 # number. Without the sleep, the task would be claimed again before the child could start.
@@ -152,9 +148,9 @@ async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[W
     # Even after the handler has ended, wait for the running steps of other branches. If their results were
     # not stored, the next try would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
-        # The task is idle, and may be parked, in three cases. All of its operations are waiting. Or a race is
-        # only waiting for a failed step's next try. Or the task only listens for messages, while a child or a
-        # shutdown needs it to leave the worker.
+        # The task is idle, and may be parked, in any of three cases. (1) All of its operations are waiting.
+        # (2) A race is only waiting for a failed step's next try. (3) The task is only listening for user
+        # messages, and must leave the worker because of a child or a shutdown.
         is_idle = replay.is_waiting or (
             not running.done() and (_awaits_backoff(attempt) or _only_listens_while_blocking(attempt))
         )

@@ -1,8 +1,7 @@
 """`Task`, the object that a handler receives.
 
-A *turn* is one task in a conversation: a message and the response to it. A *part* is one item in a task's
-output stream, such as some text or a tool call. To *park* a task is to free its worker during a wait, and to
-replay the handler afterwards. A *capability* is the name of a kind of task that an agent can run.
+Its methods write output, run steps, ask questions, call other tasks and wait. Most of them are implemented in
+the `_operations` package.
 """
 
 from __future__ import annotations
@@ -672,10 +671,10 @@ def _checked_part(raw_part: object) -> WorkerPart:
 
 
 async def write_withheld(task: Task, text: str) -> None:
-    """Writes an answer that a framework has withheld until it was accepted.
+    """Writes an answer that was held back until the agent framework had accepted it.
 
-    The write is a step, because another agent may be running in parallel, and the library rejects output
-    outside a step while other steps are open.
+    The text is written in a step of its own. Another agent may be running steps in parallel, and the library
+    rejects output from outside a step while any step is open.
     """
     if text:
         with meters.exempt_from_budget():

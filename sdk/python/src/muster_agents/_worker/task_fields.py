@@ -1,8 +1,4 @@
-"""The attributes of a task that `Task` and `SyncTask` share. Reading them never waits.
-
-A *turn* is one task in a conversation: a message and the response to it. To *park* a task is to free its
-worker during a wait, and to replay the handler afterwards.
-"""
+"""The attributes of a task that `Task` and `SyncTask` share. Reading them never waits."""
 
 import asyncio
 import functools

@@ -1,10 +1,8 @@
 """Wraps the handlers for votes and price offers, and turns their results into ballots and signed responses.
 
-A *trigger* is a message, vote or offer that the server turns into a task. An offer's *terms* are its
-conditions other than the price.
-
-The *floor* is the lowest price that the seller accepts. A *capability* is the name of a kind of task that an
-agent can run. `request_once` runs a request as a step, so that a replay does not repeat it.
+The server creates a task for each vote or offer that an agent must answer. The application's handler only
+returns a decision. The wrappers here send that decision to the server in a step, so that a replay does not
+send it again.
 """
 
 from collections.abc import Callable
@@ -114,8 +112,9 @@ def wrap_offer_handler(handler: Handler) -> Handler:
 
 def automatic_offer_handler(capability: str, price: int, floor: int) -> Handler:
     async def run(task: Task) -> None:
-        # Negotiate only if the terms name just the capability. Other terms would bind the seller to
-        # conditions that nobody has read.
+        # An offer's `terms` are its conditions other than the price. Negotiate automatically only if the
+        # terms contain nothing but the capability. Otherwise the seller would agree to conditions that nobody
+        # has read.
         has_plain_terms = task.input["is_for_capability"] and task.input["terms"].keys() <= {"capability"}
         terms = encode({"capability": capability}).decode()
         rejection = Reject(

@@ -1,9 +1,9 @@
 """`Worker`, which registers handlers, connects to the server, and shuts down gracefully on a signal.
 
-A *capability* is the name of a kind of task that an agent can run. A *slot* is a worker's capacity to run one
-task. A `Consumer` claims the tasks of one capability on one connection. To *drain* is to stop claiming tasks
-and let the running steps finish. An *unwinding* handler has been interrupted, but has not exited yet. To
-*park* a task is to free its worker during a wait, and to replay the handler afterwards.
+Each handler serves one kind of task, called a *capability*. The worker starts one or more `Consumer` objects
+for each handler, and each consumer receives tasks on its own connection.
+
+During a shutdown the worker *drains*: it takes no new tasks, and lets the running steps finish.
 """
 
 import asyncio
@@ -39,8 +39,8 @@ H = TypeVar("H", bound=Handler)
 M = TypeVar("M", bound=Middleware)
 Items = TypeVar("Items", bound=AsyncIterator[object])
 
-# The target rate for all of a worker's tasks together. Tokens that arrive faster are merged into larger
-# chunks.
+# The target for how many output chunks per second all of a worker's tasks send together. If a model's tokens
+# arrive faster, they are merged into larger chunks.
 _CHUNKS_PER_SECOND = 2000
 _RELEASE_SECONDS = 3
 _BARGAINING_SLOTS = 10

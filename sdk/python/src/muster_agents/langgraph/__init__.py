@@ -1,9 +1,8 @@
-"""Runs a LangGraph graph in a task. Checkpoints are recorded as steps, and interrupts become questions.
+"""Runs a LangGraph graph in a task, so that the graph can continue after a crash or a long wait.
 
-A *turn* is one task in a conversation, and the graph's *memory* is the state that is saved for the next turn.
-The `Saver` is the checkpointer. The `View` writes the graph's messages to the task's stream, or *withholds*
-them until the end if `stream=False`. A *steering message* is a message that a user sends to a task while the
-task is running.
+The graph's checkpoints are recorded as the task's steps, and its interrupts become questions for a person.
+The graph's messages are written to the task's output stream. In a conversation, the graph's state is saved
+for the next turn.
 """
 
 # This import comes first, so that an unsupported version fails with a clear error.

@@ -1,12 +1,11 @@
-"""Tracks a graph's nodes and model calls through LangChain's callbacks, and reports them to the `Journal`.
+"""Follows a graph's nodes and model calls through LangChain's callbacks.
 
-The journal queues the graph's output until a step records it. This module also decides which calls are
-*private*, which means that their output is not written to the task's stream.
+`Callbacks` passes their output to the `Journal`, which queues the output until a step records it. `Callbacks`
+also decides which model calls are *private*, such as a middleware's own requests. Their output is not written
+to the task's stream.
 
-The *gate* is a second, asynchronous handler that delays a node or model call until it may begin. A node's
-`lineage` has its own id and the ids of the nodes that it runs inside. `has_effects` means that running the
-node again would repeat a model or tool call. A *meter* reports usage, such as requests and tokens, to the
-server. `acquire` waits until the rate limits and budgets allow a request.
+A second handler, the *gate*, delays a node or model call until it may begin. For example, a model call waits
+until the rate limits allow it.
 """
 
 import asyncio
@@ -38,7 +37,8 @@ from ._view import View
 _MIDDLEWARE_NODE = re.compile(r"\.(before|after)_(agent|model)$|^(pre|post)_model_hook$")
 # The functions in which `create_agent` calls its model, inside all of the middleware's `wrap_model_call` hooks.
 _AGENT_REQUEST_FUNCTIONS = ("_execute_model_async", "_execute_model_sync")
-# LangGraph runs a node and its edges as one sequence, so every item after the first is an edge.
+# Matches the tag that LangGraph gives to an edge. LangGraph runs a node and its outgoing edges as one
+# sequence. The node is tagged `seq:step:1`, so any other number means an edge.
 _EDGE_TAG = re.compile(r"seq:step:(?!1$)")
 # A thread waits only this long for the event loop to respond, because the loop may be blocked waiting for that thread.
 _THREAD_WAIT_SECONDS = 2

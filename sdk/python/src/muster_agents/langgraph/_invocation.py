@@ -1,14 +1,11 @@
-"""Runs a graph from an input or from answers until it next stops, and records its progress in steps.
+"""Runs a graph until it ends or is interrupted, and records its progress in the task's steps.
 
-The graph runs in the background, and puts its output and its *rows* into a queue, the `Journal`. A row is the
-JSON form of a checkpoint or of a node's writes. Each step streams the queued output until new rows arrive,
-and returns those rows. A replay loads the recorded rows into the checkpointer, and the first step without a
-record resumes the graph from them.
+The graph runs in the background. It puts its output and its *rows* into a queue, the `Journal`. A row is the
+JSON form of a LangGraph checkpoint or of a node's writes.
 
-Rows refer to their values by hash, and *pieces* are the deduplicated bytes of those values. The *memory* is
-the graph state that an earlier turn of the conversation saved, and `memory.upto` is the id of that turn. The
-*view* tracks which messages have been written to the task's stream. A *steering message* is a message that a
-user sends to a task while the task is running.
+Meanwhile, this module runs one step after another. Each step streams the queued output until new rows arrive,
+and returns those rows as its result. A replay loads the recorded rows into the checkpointer. The first step
+that has no record then resumes the graph from those rows.
 """
 
 import asyncio
@@ -194,11 +191,13 @@ class Invocation:
                 )
 
     async def _step(self, *_: Any) -> Any:
-        """The function of each step. It streams the graph's output, and returns the new rows.
+        """The function of each step. It streams the graph's output, and returns the new checkpoint data
+        (rows).
 
-        The graph may discard a reply that was already streamed. Only a new try of the step can remove
-        streamed output. In that case, this try runs to its end, and saves its result and the corrected
-        output. It then asks for a new try, which only writes what was saved. No model request is repeated.
+        The graph may discard a model reply that this step has already streamed. The only way to remove
+        streamed output is to try the step again. So the first try runs to its end, saves its result and the
+        corrected output, and asks for a second try. The second try only writes what was saved, and repeats no
+        model request.
         """
         state = self._run.task._attempt.scope().state
         if "corrected" in state:

@@ -1,22 +1,23 @@
-"""The *journal*, which queues a running graph's output and rows until a step may safely record them.
+"""The *journal*, which queues a running graph's output and checkpoint data until a step may safely record
+them.
 
-A *row* is the JSON form of a checkpoint or of a node's writes. To *withdraw* a model's reply is to remove it
-from the output, for example because the model call failed.
+The checkpoint data is kept as *rows*. A row is the JSON form of a checkpoint or of a node's writes.
 
-A step makes all earlier output permanent, and a replay resumes the graph from whatever rows were recorded. The
-journal therefore delays the following:
+Recording too early is unsafe. Once a step is recorded, its output cannot be removed from the stream, and a
+replay resumes the graph from its rows. The journal therefore delays four things.
 
-- A checkpoint, until a node starts from it. A resumed graph skips any `interrupt_before` or `interrupt_after`
-  at its last checkpoint, so recording the checkpoint earlier could make a replay skip that interrupt.
-- A node's `interrupt()`, until the graph has stopped. Until then, the earlier answers match the recorded rows.
-- The output of a node that runs in parallel with others, until the node's writes arrive.
-- Everything else while a model's reply is being streamed, so that no step records half of a reply.
+A checkpoint is delayed until a node starts from it. LangGraph skips an `interrupt_before` or
+`interrupt_after` at the checkpoint from which it resumes, so a replay could otherwise skip that interrupt.
+
+A node's `interrupt()` is delayed until the graph has stopped. Until then, the recorded rows must still match
+the answers to the earlier interrupts.
+
+The output of a node that runs in parallel with others is delayed until the node's writes arrive.
+
+While a model's reply is being streamed, everything else is delayed, so that no step records half of a reply.
+The reply may still have to be removed (*withdrawn*), for example if the model call fails.
 
 This module does no I/O, and any thread may call it.
-
-The `View` converts messages into stream *parts* (items of output). The `SteeringInbox` has the messages that
-the user sent while the task was running. A *private* node writes nothing to the stream. To *park* a task is
-to free its worker during a wait, and to replay the handler afterwards.
 """
 
 import threading
@@ -185,8 +186,9 @@ class Journal:
     def stop_subgraph(self, node: Node) -> None:
         """Handles a node that was stopped by an `interrupt_before` or `interrupt_after` in a subgraph.
 
-        Every enclosing node is stopped too, but only the node that directly runs that subgraph is remembered.
-        That subgraph is recognised by having a checkpoint from which no node has started.
+        If subgraphs are nested, this method is called for every enclosing node. It remembers only the node
+        that directly runs the interrupted subgraph. The interrupted subgraph is the one with a checkpoint
+        from which no node has started.
         """
         with self._lock:
             if any(self._owners.get(ns) == node.id for ns in self._before_node):
@@ -308,9 +310,9 @@ class Journal:
     def _mark_written(self, id: str, is_finished: bool) -> None:
         """Marks a node's writes as received, by removing the node from `_unwritten`.
 
-        The task is not parked while any node is in `_unwritten`. An interrupted node is recorded only when
-        the graph stops. If running it again would repeat work (`has_effects`), it therefore stays in
-        `_unwritten`.
+        While any node is in `_unwritten`, the task is not parked, because a replay would run that node again.
+        An interrupted node (`is_finished` is false) is not recorded until the graph stops. So it stays in
+        `_unwritten` if running it again would repeat a model or tool call (`has_effects`).
         """
         for node in list(self._unwritten.values()):
             if id in node.lineage and (is_finished or not node.has_effects):

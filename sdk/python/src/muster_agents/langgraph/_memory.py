@@ -1,8 +1,9 @@
-"""Saves a graph's state from one conversation turn to the next, and builds the graph's input from the new turns.
+"""Saves a graph's state from one conversation turn to the next, and builds the graph's input from the new
+turns.
 
-A *turn* is one task in a conversation: a message and the response to it. The saved state is called the
-graph's *memory*. The `Saver` is the graph's checkpointer, and `task.keep` stores a value for later turns. An
-*exchange* is one message of the history in a provider-neutral form, with its tool calls and their results.
+Each turn of a conversation is a separate task, which may run on a different worker. At the end of a turn, the
+graph's state (its *memory*) is therefore stored on the server with `task.keep`. The next turn loads the
+state, and passes the graph only the messages that the state does not have yet.
 """
 
 from collections.abc import Mapping

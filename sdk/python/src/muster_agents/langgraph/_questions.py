@@ -1,7 +1,7 @@
-"""Turns a graph's interrupts into questions, and returns the answers in the format that the graph expects.
+"""Turns a graph's interrupts into questions for a person, and converts the answers to the format that the
+graph expects.
 
-The *respondent* is whoever may answer: the task's client, or the agent's owner. The `View` tracks which tool
-calls are in the task's output stream. A call is *open* until its result is there too.
+A request from LangChain's `HumanInTheLoopMiddleware` can become a yes-or-no approval of a tool call.
 """
 
 from dataclasses import dataclass, replace

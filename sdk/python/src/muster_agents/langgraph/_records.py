@@ -1,7 +1,8 @@
-"""The JSON formats in which a graph's progress is stored, as step results and as the state for the next turn.
+"""The JSON formats in which a graph's progress is stored.
 
-The *next turn* is the next task in the conversation. Values are stored as references to *pieces*, which are
-deduplicated byte strings. An `Output` is what the graph has written to the task's stream.
+Progress is stored in step results, for a replay, and in the saved state, for the conversation's next turn.
+These formats do not contain the graph's values directly. They refer to deduplicated byte strings, called
+*pieces* (see _pieces.py).
 """
 
 from typing import TypedDict
@@ -51,7 +52,8 @@ class StepResult(SavedRows, total=False):
     run: str
     after: str | None
     stop: Stop | None
-    # These three fields store the `keys`, `calls` and `texts` of an `Output`.
+    # What the step wrote to the task's stream. `shown` identifies the written messages, `calls` lists the
+    # tool calls, and `texts` has the text of each unfinished node. See `Output` in _view.py.
     shown: list[str]
     calls: dict[str, str | None]
     texts: dict[str, str]

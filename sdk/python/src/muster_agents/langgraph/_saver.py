@@ -1,11 +1,11 @@
-"""The LangGraph checkpointer for a task. It describes each change as a JSON *row*, which a replay can apply again.
+"""The LangGraph checkpointer for a task.
 
-A row has the checkpoint's namespace in `ns`, and either a `checkpoint` or a node's `writes`. Instead of a
-value, it contains a *reference*: the name of the serialization format, and the id under which _pieces.py
-stores the bytes.
+It keeps checkpoints in memory, and also describes each change as a JSON *row*. The task's steps record the
+rows, and a replay applies them again to rebuild the checkpoints.
 
-`Pieces` is that store, which deduplicates byte strings. A *turn* is one task in a conversation. `StateFiles`
-replaces file contents with placeholders before a value is stored.
+A row contains either a checkpoint or a node's writes. Values are stored separately in `Pieces`, which
+deduplicates their bytes. In place of a value, a row has a *reference*: the name of the serialization format,
+and the value's id in `Pieces`.
 """
 
 import base64
@@ -34,8 +34,8 @@ from ._records import Row, SavedRows
 Writes = Sequence[tuple[str, Any]]
 
 _BY_REFERENCE = "muster"
-# A delta channel is stored as an initial value plus the later writes. This is the version under which the
-# initial value is saved. No real channel has this version.
+# LangGraph stores a delta channel as an initial value plus the later writes. The initial value is saved under
+# this channel version. LangGraph never generates this version, so it cannot collide with a real one.
 _SEED_VERSION = "0"
 
 

@@ -1,11 +1,8 @@
-"""Counts a graph's model calls, and blocks its nodes while a budget is spent or the worker is shutting down.
+"""Counts a graph's model calls, and blocks its nodes while a spending limit is used up or the worker is
+shutting down.
 
-A node is blocked before it begins. Once nothing else is running and everything is recorded, the task is
-*parked*: it leaves the worker, and a later replay begins with the blocked node. The *journal* is the queue of
-the graph's output and checkpoints that are not yet recorded.
-
-A *budget* is a spending limit that the server enforces. A *meter* reports usage, such as requests and tokens,
-to the server. `acquire` waits until the rate limits and budgets allow a request.
+A node is blocked before it begins. Once nothing else is running and all progress is recorded, the task is
+*parked*: it leaves the worker. A later replay then begins with the blocked node.
 """
 
 import asyncio

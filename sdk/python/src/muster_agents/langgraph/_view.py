@@ -1,11 +1,10 @@
-"""Converts LangChain's messages into stream parts, and tracks which messages the task's readers have received.
+"""Converts LangChain's messages into parts of the task's output stream, and makes sure that each is written
+only once.
 
-A message is *shown* once it has been written to the task's stream. This module does no I/O.
+The same message can appear several times, for example as a model's streamed reply and again in a node's
+writes. `View` therefore remembers the messages that are already in the stream, which it calls *shown*.
 
-A *part* is one item in a task's output stream, such as some text or a tool call. A *reply* is the response to
-one model call. It is *withdrawn* if the graph discards it, and *withheld* if streaming is off, so that it is
-written only at the end. `Phases` keeps the messages of one reply apart if the model labels them, for example
-as commentary.
+If streaming is off, a model's answer is held back (*withheld*) until the graph ends. This module does no I/O.
 """
 
 from collections.abc import Mapping

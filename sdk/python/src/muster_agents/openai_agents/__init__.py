@@ -1,8 +1,7 @@
-"""Runs an OpenAI Agents SDK agent in a task. Each model request and each tool call is recorded as a step.
+"""Runs an OpenAI Agents SDK agent in a task.
 
-A *turn* is one task in a conversation: a message and the response to it. The `Recorder` wraps the agent's
-models and tools so that they run as steps. `make_fatal` marks an error so that the task fails without another
-try.
+Each model request and each tool call is recorded as a step. After a crash or a long wait, the agent therefore
+continues without repeating them.
 """
 
 # This import comes first, so that an unsupported version fails with a clear error.

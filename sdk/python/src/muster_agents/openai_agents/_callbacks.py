@@ -71,8 +71,9 @@ async def _call_hook(label: str, hook: Callable[..., Any], /, *args: Any, **kwar
         [argument for argument in (*args, *kwargs.values()) if isinstance(argument, Agent | list)]
     )
     await call_maybe_async(hook, *args, **kwargs)
-    # Ignore changes below an agent's `hooks` attribute, because a hooks object may change its own fields. The
-    # snapshot includes those fields if the hooks object is a dataclass.
+    # Fail if the hook changed its arguments. Changes inside an agent's `hooks` attribute are allowed, because
+    # a hooks object may update its own fields. The snapshot sees those fields if the hooks object is a
+    # dataclass.
     if any("hooks" not in path[:-1] for _, path, _ in before.changes()):
         raise Fatal(
             f"the {label} changed one of its arguments (an agent or a list). A replay skips hooks, so "

@@ -17,8 +17,9 @@ from .._shared.encoding import is_model
 
 Change = list[Any]
 
-# A change to an object that is reachable by several paths is recorded for each path, because a replay may
-# have a separate copy at each path. This limit on the number of paths prevents endless cycles.
+# One object may be reachable from the context by several paths. A change to it is recorded once for each
+# path, because in a replay each path may lead to a separate copy. This is the most paths that are followed to
+# one object, so that a cycle cannot cause an endless loop.
 _PATHS_MAX = 8
 
 

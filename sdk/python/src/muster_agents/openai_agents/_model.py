@@ -1,10 +1,9 @@
 """Wraps a model of the OpenAI Agents SDK, so that each request is recorded as a step.
 
-The `View` writes the agent's text, tool calls and results to the task's output stream. Text is *withheld*
-from the stream while a guardrail may still reject it. The view is *hidden* if the agent runs as another
-agent's tool. A *part* is one item in a task's output stream, such as some text or a tool call. A *meter*
-reports usage, such as requests and tokens, to the server. `acquire` waits until the rate limits and budgets
-allow a request.
+The step waits until the rate limits allow a request, streams the response to the task's output, and reports
+the tokens used. A replay returns the recorded response instead.
+
+If a guardrail may still reject the response's text, the text is held back (*withheld*) instead of streamed.
 """
 
 import asyncio

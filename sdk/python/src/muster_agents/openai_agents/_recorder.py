@@ -1,13 +1,10 @@
-"""Copies the agents of an OpenAI Agents SDK run, and wraps their models, tools and callbacks so that each is a step.
+"""Makes an OpenAI Agents SDK run replayable.
 
-`Steps` runs a function as a step of the task, so that a replay gets the recorded result. The `View` writes
-the agent's text, tool calls and results to the task's output stream. A *steering message* is a message that a
-user sends to a task while the task is running. A *meter* reports usage, such as requests and tokens, to the
-server. `acquire` waits until the rate limits and budgets allow a request.
+`Recorder` copies the run's agents, and wraps their models, tools and callbacks. Each call then runs as a step
+of the task, so that a replay gets the recorded result instead of repeating the call.
 
-Older releases saved a task's progress as one *checkpoint* instead of a record for each step.
-`began_in_checkpoint` is true for a task that such a release began. Its replay must not add steps that the
-older release did not have.
+Older releases of this library recorded fewer kinds of calls. `began_in_checkpoint` is true for a task that
+such a release began. The replay of such a task must not add steps that the older release did not have.
 """
 
 import copy

@@ -1,10 +1,11 @@
 """Passes steering messages, which users send while a task is running, to an agent of the OpenAI Agents SDK.
 
-The SDK accepts new input only while a run is paused. This module therefore inserts the messages into each
-request with an input filter, and finally into the items that are saved for the next turn.
+The SDK accepts new input only while a run is paused. This module therefore uses an input filter to insert the
+messages into each model request. When the run ends, it also inserts them into the history that is saved for
+the next turn.
 
-An *item* is one entry of the model's input list. A message's *anchor* is the item after which it is inserted.
-The `View` writes the agent's text, tool calls and results to the task's output stream.
+A message must keep its place in every request. So it remembers the input item that it follows, which is
+called its *anchor*.
 """
 
 import dataclasses

@@ -1,8 +1,7 @@
-"""Runs the parts of one OpenAI Agents SDK run as steps, and records the changes that they make to its context.
+"""Runs the model requests, tools and callbacks of one OpenAI Agents SDK run as steps.
 
-A *scope* is the in-memory state of the handler or of one of its operations, such as a step. An operation's
-`order` is its position among the operations that have ended, and a scope's `last_order` is that of the last
-operation inside it.
+A tool may change the run's context object, but a replay skips the tool. Each step therefore also records its
+changes to the context, and a replay applies them again.
 """
 
 import functools

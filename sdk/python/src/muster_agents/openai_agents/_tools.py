@@ -1,8 +1,9 @@
-"""Wraps the tools of the OpenAI Agents SDK, so that each call is a step. Hosted tools run inside the model request.
+"""Wraps the tools of the OpenAI Agents SDK, so that each call is a step and a replay does not repeat it.
 
-`Steps` runs a function as a step of the task, so that a replay gets the recorded result. The `View` writes
-the agent's text, tool calls and results to the task's output stream. A result is *withheld* from the stream
-while a guardrail may still reject it.
+Hosted tools are not wrapped, because they run at OpenAI as part of the model request.
+
+The step writes the tool's result to the task's output stream. If a guardrail may still reject the result, the
+result is held back (*withheld*) instead.
 """
 
 import copy
@@ -105,8 +106,8 @@ class Tools:
             return await self._call_function(original, context, arguments)
 
         async def needs_approval(context: RunContextWrapper[Any], arguments: Object, id: str) -> bool:
-            # Evaluate the original tool. The SDK also requires approval if validation changes the arguments,
-            # but it can detect that only for a tool that is not wrapped.
+            # Ask the SDK about the original tool, not the wrapped copy. The SDK also requires approval if
+            # validation changes a call's arguments, and it cannot detect such a change through the wrapper.
             decision = await evaluate_function_tool_approval(original, context, json.dumps(arguments), id)
             return decision.outcome == "require_approval"
 

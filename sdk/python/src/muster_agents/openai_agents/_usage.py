@@ -1,7 +1,6 @@
-"""Counts the requests of the OpenAI Agents SDK's models.
+"""Counts the requests and tokens of the OpenAI Agents SDK's models.
 
-A *meter* reports usage, such as requests and tokens, to the server. `acquire` waits until the rate limits and
-budgets allow a request.
+The counts are reported to the server, which applies rate limits and budgets to them.
 """
 
 from typing import Any

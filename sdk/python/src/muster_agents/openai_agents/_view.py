@@ -1,9 +1,7 @@
-"""Writes the tool calls, results and final answer of an OpenAI Agents SDK run to the task's stream.
+"""Writes the tool calls, results and final answer of an OpenAI Agents SDK run to the task's output stream.
 
-To *show* something is to write it to that stream. Text is *withheld* while a guardrail may still reject it.
-
-A *part* is one item in a task's output stream, such as some text or a tool call. `Steps` runs a function as a
-step of the task, so that a replay gets the recorded result.
+In this module, to *show* something means to write it to that stream. Users must not see text that a guardrail
+goes on to reject, so such text is held back (*withheld*) until the guardrails have passed.
 """
 
 from collections.abc import Iterable, Sequence

@@ -1,8 +1,8 @@
-"""Runs a pydantic-ai agent in a task. Model requests, tool calls and output functions are recorded as steps.
+"""Runs a pydantic-ai agent in a task.
 
-A *turn* is one task in a conversation: a message and the response to it. The `View` writes the agent's text,
-tool calls and results to the task's output stream. A *capability* is a pydantic-ai plugin. A *steering
-message* is a message that a user sends to a task while the task is running.
+Model requests, tool calls and output functions are recorded as steps. After a crash or a long wait, the agent
+therefore continues without repeating them. The recording is done by plugins, which pydantic-ai calls
+*capabilities*.
 """
 
 # This import comes first, so that an unsupported version fails with a clear error.
@@ -108,7 +108,8 @@ async def run(
     elif isinstance(memory, EllipsisType):
         memory = f"pydantic_ai:{agent.name}" if agent.name else "pydantic_ai"
 
-    # pydantic-ai would otherwise infer the agent's name from this function's parameter.
+    # Turn off `infer_name`. pydantic-ai names an unnamed agent after the variable that holds it, which here
+    # would be this function's parameter.
     options = {"deps": task, "infer_name": False, **options}
     options["capabilities"] = list(options.get("capabilities") or ())
     files = new_state_files(task)

@@ -1,8 +1,9 @@
-"""Runs a function that takes a pydantic-ai `RunContext` as a step, and repeats its effects on the run in a replay.
+"""Runs a function that takes a pydantic-ai `RunContext`, such as a tool, as a step.
 
-The effects are the function's token usage and the side effects that pydantic-ai records for a tool call. A
-`ChangeDetector` compares hashes (*digests*) of the run's `deps`, metadata and tools, to notice changes that a
-replay cannot repeat. A *delegate* is another agent that the function runs directly.
+A replay skips the function, but the run must still end up in the same state. The step therefore records the
+function's token usage and the side effects that pydantic-ai tracks, and a replay applies them again.
+
+Changes to the run's `deps`, metadata or tools cannot be applied again. A `ChangeDetector` reports those.
 """
 
 from collections.abc import Awaitable, Callable

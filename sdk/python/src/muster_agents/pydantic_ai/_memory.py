@@ -1,9 +1,8 @@
-"""Saves a pydantic-ai agent's messages for the next turn, and combines them with the turns that followed.
+"""Saves a pydantic-ai agent's messages for the next turn, and builds the agent's input from them.
 
-A *turn* is one task in a conversation: a message and the response to it. `task.keep` stores a value for later
-turns, and `upto` is the id of the turn that stored it. An *exchange* is one message of the history in a
-provider-neutral form, with its tool calls and their results. `StateFiles` replaces file contents with
-placeholders in the saved messages.
+Each turn of a conversation is a separate task, which may run on a different worker. At the end of a turn, the
+agent's messages are therefore stored on the server with `task.keep`, together with the turn's id (`upto`).
+The next turn loads the messages, and appends the conversation's newer messages.
 """
 
 import itertools

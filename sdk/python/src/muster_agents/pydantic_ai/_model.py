@@ -1,8 +1,7 @@
 """Records each request to a pydantic-ai model as a step.
 
-The `View` writes the agent's text, tool calls and results to the task's output stream. A response is *shown*
-once it has been written there. A *capability* is a pydantic-ai plugin. A *meter* reports usage, such as
-requests and tokens, to the server. `acquire` waits until the rate limits and budgets allow a request.
+The step waits until the rate limits allow a request, writes the response to the task's output stream, and
+reports the tokens used. A replay returns the recorded response instead of asking the model again.
 """
 
 import asyncio

@@ -1,9 +1,7 @@
 """Records a pydantic-ai agent's output function and validators as a step.
 
-These functions may have side effects, or return a different result in a replay.
-
-`mark_unrepeatable` notes that such a function has succeeded, so the next try must reuse the earlier model
-responses. A `ChangeDetector` notices changes to the run's `deps`, which a replay would lose.
+A replay must not run these functions again. They may have side effects, or return a different result the
+second time.
 """
 
 from contextlib import suppress

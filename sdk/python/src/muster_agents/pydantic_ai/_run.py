@@ -1,11 +1,8 @@
-"""Does for a whole pydantic-ai run what pydantic-ai expects of a durable execution engine.
+"""Makes Muster act as a durable execution engine for a pydantic-ai run.
 
-This module provides run ids that are the same in every replay, rejects unsupported capabilities, and records
-the durable operations of capabilities as steps. Here, a *capability* is a pydantic-ai plugin.
-
-A *scope* is the in-memory state of the handler or of one of its operations, such as a step. Its `generation`
-increases when a try of the step is abandoned. A run's *identity* is a hash of its agent's name, memory name
-and prompt.
+pydantic-ai expects three things of such an engine, and this module does them. It gives the run an id that is
+the same in every replay. It rejects plugins (*capabilities*) that cannot be replayed. It also records the
+plugins' `@durable_operation` methods as steps.
 """
 
 import json

@@ -1,6 +1,8 @@
 """Runs the steps of one pydantic-ai run, and decides which model requests the next try repeats.
 
-A *scope* is the in-memory state of the handler or of one of its operations, such as a step.
+The next try of a task normally reuses the recorded responses. If the agent failed because it rejected those
+responses, the next try would fail in the same way. So the model is asked again, unless a side effect has
+happened since it responded.
 """
 
 import json

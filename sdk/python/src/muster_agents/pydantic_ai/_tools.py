@@ -1,9 +1,7 @@
-"""Records each call of a pydantic-ai tool or its `args_validator` as a step, and each approval as a question.
+"""Records each call of a pydantic-ai tool or its `args_validator` as a step, so that a replay does not repeat
+it.
 
-The `View` writes the agent's text, tool calls and results to the task's output stream. A *capability* is a
-pydantic-ai plugin. `mark_unrepeatable` notes that something with a side effect has happened, so the next try
-must reuse the earlier model responses. A `ChangeDetector` notices changes to the run's `deps`, which a replay
-would lose.
+If a call needs approval, this module asks a person with one of the task's questions.
 """
 
 from dataclasses import dataclass, replace
@@ -48,8 +46,9 @@ class RecordTools(AbstractCapability[Any]):
     approver: Respondent
 
     def get_ordering(self) -> CapabilityOrdering:
-        # As the innermost capability, this leaves all other hooks outside the steps. Those hooks then run in
-        # a replay too, and rebuild their state. The agent's own approval handlers also run before this one.
+        # Make this the innermost capability (plugin), so that the hooks of all other capabilities run outside
+        # the tool's step. A replay skips only the step, so those hooks still run and can rebuild their state.
+        # This order also lets the agent's own approval handlers run before Muster asks a person.
         return CapabilityOrdering(position="innermost")
 
     def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:

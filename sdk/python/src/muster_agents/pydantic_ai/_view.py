@@ -1,11 +1,7 @@
-"""Writes the text, tool calls and results of a pydantic-ai run to the task's stream.
+"""Writes the text, tool calls and results of a pydantic-ai run to the task's output stream.
 
-To *show* something is to write it to that stream. Anything that the agent may still reject or change is
-*withheld* until it is certain.
-
-A *part* is one item in a task's output stream, such as some text or a tool call. A *capability* is a
-pydantic-ai plugin. `Phases` keeps the messages of one response apart if the model labels them, for example as
-commentary.
+In this module, to *show* something means to write it to that stream. The agent's validators and hooks may
+still reject or change a response or a result. Such output is held back (*withheld*) until it is final.
 """
 
 from collections.abc import Iterable, Sequence
@@ -76,7 +72,8 @@ class View:
         # The text of the last response, if the agent has yet to accept it.
         self._withheld_text = ""
         self._withheld_parts: list[WorkerPart] = []
-        # Maps the id of each streamed tool call that has no result yet to whether readers may see its result.
+        # The tool calls that are in the stream but have no result yet, by id. The value says whether readers
+        # may see the call's result.
         self._open_calls: dict[str, bool] = {}
 
     def inspect_hooks(self, root: AbstractCapability[Any] | None) -> None:
@@ -88,7 +85,8 @@ class View:
     def _streams_text(self) -> bool:
         return self._takes_any_text and not (self._may_change_response or self._may_change_output)
 
-    # These methods run inside the step of a request or of a tool.
+    # The methods below are called inside the step of a model request or of a tool, so they can write to the
+    # stream directly.
 
     async def write_event(self, event: ai.ModelResponseStreamEvent, phases: Phases) -> None:
         if isinstance(event, ai.PartStartEvent | ai.PartDeltaEvent):
@@ -125,8 +123,9 @@ class View:
     def mark_result_shown(self, id: str) -> None:
         self._open_calls.pop(id, None)
 
-    # Each of these methods starts a step for its writes. Another agent may be running in parallel, and the
-    # library rejects output outside a step while other steps are open.
+    # The methods below are called outside any step, and each starts a step of its own for its writes. Another
+    # agent may be running steps in parallel, and the library rejects output from outside a step while any
+    # step is open.
 
     async def show_response(self, response: ai.ModelResponse, tools: Sequence[ToolDefinition]) -> None:
         """Shows a response after the hooks have accepted or replaced it."""

@@ -1,8 +1,6 @@
 """Manages the test kit's agents and balances, and the negotiations and votes that their tasks wait for.
 
-The *operator* is the server's administrator. *Escrow* is money that is set aside for unfinished tasks.
-Amounts of money are in *micros* (millionths of a unit). A `deal` argument is the id of a negotiation or a
-vote.
+Balances are changed through the server's admin API. Amounts of money are in millionths of a unit (*micros*).
 """
 
 import secrets

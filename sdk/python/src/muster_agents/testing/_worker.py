@@ -29,7 +29,8 @@ class Controls:
     """The state that a test and its workers share."""
 
     def __init__(self) -> None:
-        # The worker crashes at the commit that reduces this counter to 0.
+        # The number of commits (requests that store progress) until the simulated crash. For example, with 3,
+        # the worker crashes at its third commit from now. With 0, it does not crash.
         self.countdown = 0
         self.crashed_at = ""
         # Maps a task id to the time at which the task wakes. It covers tasks that wait for a timer or for
@@ -127,7 +128,8 @@ class _TestConsumer(Consumer):
     controls: Controls
     steps: StepMocks
 
-    # Claiming that the worker is full makes it park a waiting task at once.
+    # Pretend that the worker is always full. A full worker gives a waiting task back to the server at once,
+    # so every wait in a test is followed by a replay.
     def needs_slot(self) -> bool:
         return True
 

@@ -1,8 +1,6 @@
-// The JSON representation of files: how it refers to a stored file, and how files are added to a message or an input.
-// It does no I/O.
+// Builds and finds the JSON objects that describe files in messages and task inputs. It does no I/O.
 //
-// A part is one item of a message or of a task's output, such as text or a file. A turn is the task that answers one
-// message of a conversation.
+// A file that the server stores is identified by a permanent URL, `muster:file:<id>`, which is called its reference.
 
 import { InvalidRequest } from "../errors.js";
 import { type Fields, isFields } from "../values.js";

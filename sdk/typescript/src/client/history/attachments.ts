@@ -2,9 +2,6 @@
 //
 // The choice of files depends only on their order and sizes, and a stored file never changes. A handler that runs again
 // therefore gets the same history.
-//
-// A history is a list of turns, each of which is one user message with its answer. A message consists of parts, such as
-// text or a file. A turn's `context` holds earlier messages that were imported with it.
 
 import { MusterError } from "../errors.js";
 import { referencedId, type StoredFile } from "../files/file-values.js";

@@ -1,8 +1,5 @@
 // A file in a conversation history. It detects the file's type and knows which model providers accept the file. For a
 // provider that does not, it supplies replacement text.
-//
-// A part is one item of a message, such as text or a file. A turn is the task that answers one message of a
-// conversation.
 
 import { decodeText } from "../files/charset.js";
 import { InvalidRequest } from "../errors.js";

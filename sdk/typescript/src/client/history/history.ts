@@ -1,9 +1,8 @@
 // Converts a conversation's turns into messages, and converts the messages into the formats of model providers. A turn
 // is one user message together with its answer.
 //
-// A message consists of parts, such as text, files and tool calls. A turn's `context` holds earlier messages that were
-// imported with the turn. `usesOlderFormat` is true if an older library began the task. When such a task is replayed,
-// it must get exactly the same messages as before.
+// The `usesOlderFormat` flag selects the formatting of older releases of this library. If such a release began a task,
+// a replay of the task must get exactly the same messages as before.
 
 import {
   type NormalizedMessage,

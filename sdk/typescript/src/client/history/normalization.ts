@@ -4,10 +4,8 @@
 // At most one system message comes first. Then the user and the assistant alternate, starting with the user. The
 // assistant may call tools before it answers, and each call has a unique id and a result.
 //
-// A message consists of parts. A `wait` part lists the questions that the task asked its client, and an `answer` part
-// answers one of them. A `message` part is input that the user sent while the task was running. A `raw` part holds an
-// event of another protocol. A part with a `parent` comes from a child task or a nested agent, and is skipped. A turn
-// is one user message together with its answer.
+// One stored message may contain several model replies, tool calls and results, so it may be split into several
+// messages. Output from a child task or a nested agent is left out.
 
 import { HistoryFile, withoutFiles } from "./history-file.js";
 import { fieldsAt, isReasoning, Reasoning } from "./reasoning.js";

@@ -1,8 +1,5 @@
 // Collects the signed reasoning of one model reply. Providers verify the signature, so the reasoning must be sent back
 // unchanged.
-//
-// A part is one item of a task's output, such as text or a tool call. Its `extra` field holds provider-specific data,
-// keyed by protocol.
 
 import { type Fields, isFields, type Part } from "../values.js";
 

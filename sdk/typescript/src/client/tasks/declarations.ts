@@ -1,8 +1,6 @@
 // Creates or replaces a schedule or a rule, and logs the warnings about it.
 //
-// A schedule creates tasks at set times. A rule is a limit on tasks, such as how many may run at once. `NAMED_VALUES`
-// lists the options whose value is an object of tags or amounts. A rule's `exceptions` hold different limits for
-// specific tag values.
+// A schedule creates tasks at set times. A rule is a limit on tasks, such as how many may run at once.
 
 import type { Api } from "../http/api.js";
 import { InvalidRequest, NotFound } from "../errors.js";
@@ -15,8 +13,8 @@ const valueAt = (root: unknown, path: string[]): unknown =>
   path.reduce((value, name) => (isFields(value) ? value[name] : undefined), root);
 
 /**
- * Returns the paths of the tags, amounts and limits that JSON would lose, because they are undefined, NaN or in a
- * `Map`.
+ * Returns the paths of the tags, amounts and limits that would be lost when the request is converted to JSON. A value
+ * is lost if it is undefined or NaN, or if it is inside a `Map`.
  */
 function lostPaths(options: unknown, path: string[] = []): string[][] {
   return entriesOf(options).flatMap(([option, value]) => {

@@ -148,8 +148,9 @@ export function scheduleRequest(
   const input = isStandalone ? rawInput : asScheduledInput(rawInput, Boolean(type), taskOptions.options !== undefined);
   const task = taskRequest(name, input, taskOptions, Boolean(type) && isStandalone);
 
-  // `taskRequest` has converted some options, so put the original values back. `declare` needs the originals to
-  // validate them. Existing tasks also need them, because their recorded steps contain hashes of the original values.
+  // `taskRequest` has converted some options, so put the original values back. There are two reasons. `declare`
+  // validates the original values. Also, a replay finds a recorded `schedule` step by the hash of this request, and
+  // existing tasks recorded that hash with the original values.
   for (const [option, value] of Object.entries(taskOptions)) {
     if (option in task && option !== "input") task[option] = value;
   }

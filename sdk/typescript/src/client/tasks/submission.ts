@@ -1,8 +1,7 @@
 // Builds the request that creates a task or a conversation turn.
 //
-// A turn is the task that answers one message of a conversation. An instruction is a turn's message that is hidden from
-// the end user. The target is a capability (a named kind of task), an agent id or a DID (an agent's decentralized
-// identifier). A task is typed if its target is a `TaskType`, which has input and output schemas.
+// A turn is a task whose input is a chat message. If the turn's message is sent as an `instruction`, the end user does
+// not see the message.
 
 import { inputWith, messageWith } from "../files/file-values.js";
 import { asMessage, asTaskInput } from "../typed/inputs.js";

@@ -1,7 +1,7 @@
 // The client's handle for a task and its output stream.
 //
-// A part is one item of a task's output, such as text or a tool call. The event `stream.joined` opens each read of the
-// stream. Its `seq` is the sequence number of the last stored part, and `truncated` means that the stream has expired.
+// The output is read as server-sent events. The first event, `stream.joined`, says how much output the server has
+// already stored (`seq`), and whether the stream has expired (`truncated`).
 
 import { type Api, pathOf } from "../http/api.js";
 import { NotFound, Restarted, TaskFailed } from "../errors.js";
@@ -61,7 +61,8 @@ export class TaskHandle<Output = Json> {
     { key }: TaskOptions,
     type?: TaskType,
   ): TaskHandle {
-    // If the library generated the key, `existed` only means that this request was retried.
+    // Report `existed` only if the caller chose the idempotency key. If the library generated the key, an existing task
+    // only means that the library sent this request twice.
     return new TaskHandle(api, task.id, Boolean(key && task.existed), type);
   }
 

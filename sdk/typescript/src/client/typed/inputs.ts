@@ -1,8 +1,8 @@
 // Wraps the input of a typed task before it is sent, and unwraps the input in the worker. The Python, TypeScript and
 // Rust libraries use the same rules.
 //
-// A typed task has schemas for its input and output. A turn is the task that answers one message of a conversation. A
-// turn's input has the form `{ text, message: { parts } }`, where a `data` part holds a JSON value.
+// A typed task has schemas for its input and output. Its handler can be called with plain JSON, or with a chat message
+// of the form `{ text, message: { parts } }`. In a chat message, the value is in a `data` part or in the text.
 
 import { InvalidRequest } from "../errors.js";
 import type { ValidationResult } from "./schema.js";
