@@ -25,8 +25,9 @@ use crate::dialer::{Body, Dialer, OpenedAt};
 use crate::proxy::is_tls;
 
 const RETRIES_WHILE_STARTING: u32 = 20;
-/// Node, uvicorn and llama.cpp close an idle connection after 5 s. A POST that is sent at that
-/// moment fails, and cannot safely be retried. The pool therefore drops idle connections sooner.
+/// How long an idle connection stays in the pool. Common servers (Node, uvicorn and llama.cpp)
+/// close an idle connection after 5 s. A POST that is sent at that moment fails and cannot safely
+/// be retried, so the pool drops the connection first.
 const IDLE_MAX: Duration = Duration::from_secs(4);
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// The maximum number of Tokio runtimes that keep a connection pool. This limits memory use in a

@@ -1,7 +1,4 @@
 //! The library's error type, and the conversion of panics into errors.
-//!
-//! A *fatal* error fails a task without another try. A *host* is a process that runs hosted agents,
-//! which are long-lived objects with state.
 
 use std::any::Any;
 use std::fmt;
@@ -62,8 +59,8 @@ pub(crate) struct TaskError<'a> {
 /// The error type of this library. The `?` operator converts any [`std::error::Error`] into this
 /// type.
 ///
-/// If a hosted method or a task returns an error, the caller receives the error message. A host
-/// never sends other error messages or panic messages to clients.
+/// In a hosted agent, an error from a method call or a task is sent to the caller with its message.
+/// The messages of all other errors, and of panics, are never sent to clients.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Error {
     message: String,

@@ -1,4 +1,5 @@
-//! Helpers for reading JSON into typed structs, which this module calls *records*.
+//! Helpers for reading JSON into structs without failing on an unexpected field. This module calls
+//! such a struct a *record*.
 //!
 //! Servers of other versions omit fields or send null, and users may put any JSON into inputs and
 //! stream parts. A record therefore marks each optional field with [`or_default`] or one of its

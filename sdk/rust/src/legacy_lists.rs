@@ -1,14 +1,15 @@
-//! Decides whether a conversation history is converted to model messages in the legacy format,
-//! which older versions of this library produced.
+//! Decides which format to use when a conversation history is converted to a list of messages for a
+//! model. Older versions of this library produced a slightly different (legacy) format.
 //!
-//! A replay identifies steps and calls by their arguments, which may contain such a list. A task
-//! that an older library started must therefore keep getting that library's format. The legacy
-//! format decodes fewer charsets, and omits the reasons for denied tool calls and the AI SDK's file
+//! A handler may pass such a list to a child task, and a replay must then pass exactly the same
+//! list. So a task that began on an older version keeps getting the legacy format. That format
+//! decodes fewer charsets. It also omits the reasons for denied tool calls, and the AI SDK's file
 //! names.
 
 tokio::task_local! {
-    /// Whether the current handler uses the legacy format. This cannot be a field of `History`,
-    /// because programs construct a `History` from its public fields and hash its content.
+    /// Whether the current handler uses the legacy format. This is a task-local value because a new
+    /// field in `History` would break existing programs, which construct and hash `History` values
+    /// themselves.
     pub static LEGACY_LISTS: bool;
 }
 

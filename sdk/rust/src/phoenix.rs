@@ -197,8 +197,9 @@ pub(crate) fn socket_path(mount: &str) -> String {
     format!("{mount}/websocket?vsn=2.0.0")
 }
 
-/// The error is boxed so that it keeps its type. The `muster` command downcasts a failed handshake
-/// to choose its advice.
+/// The error is boxed instead of being converted to this crate's `Error`, which would lose its
+/// type. The `muster` command downcasts the error of a failed handshake to decide which advice to
+/// print.
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 pub struct Event {

@@ -2,9 +2,6 @@
 //!
 //! An input can arrive as plain JSON, as `{"text": ...}`, or inside a chat message. These functions
 //! find a typed value in each format, and wrap a value that would be mistaken for another format.
-//!
-//! A *turn* is a task that answers one message of a conversation. A *part* is one item of a message
-//! or of a task's output, such as text, a file or a tool call.
 
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -129,9 +126,12 @@ pub fn as_task_input(input: Value, has_options: bool) -> Value {
     }
 }
 
-/// Encodes the input of a schedule, whose runs may be plain tasks or conversation turns. A typed
-/// object or array is sent as a string of JSON if it looks like a message or a text. The same
-/// applies if the schedule has options, because a turn keeps its options only if its input is text.
+/// Encodes the input of a schedule. Each run of the schedule may become a plain task or a
+/// conversation turn, so the encoding must work for both.
+///
+/// A typed object or array is sent as a JSON string in two cases. It may look like a chat message
+/// or a text, and would then be misread. Or the schedule may have options, which a turn keeps only
+/// if its input is text.
 pub fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool) -> Result<Value> {
     let is_document = input.is_object() || input.is_array();
     if is_typed && is_document && (has_options || is_message(&input) || is_text(&input)) {
@@ -161,8 +161,8 @@ pub fn decode_input<T: DeserializeOwned>(input: &Value) -> Result<T> {
         return decode(input);
     }
 
-    // The text can supply the value in three ways. It may be JSON for `T`, it may be the value of a
-    // `text` field in `T`, or `T` may itself be a string.
+    // The input is a text, and there are three ways to get a `T` from it. The text may be JSON for
+    // a `T`. `T` may be a struct with a `text` field. Or `T` may itself be a string.
     let entered_text = input_text(input);
     let as_field = if is_message {
         json!({ "text": entered_text })

@@ -1,10 +1,9 @@
-//! The [`Agent`] trait, and the [`Context`] that its hooks receive. Each refers to the other, so
-//! they share this file. The context's methods for state, timers and SQL are in `state`,
+//! Defines the [`Agent`] trait, which users implement to write a hosted agent, and the [`Context`]
+//! that its methods receive. The context's methods for state, timers and SQL are in `state`,
 //! `scheduling` and `sql`.
 //!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. A *host* is the process that runs hosted
-//! agents for Muster.
+//! A hosted agent is a long-lived object with state, such as a chat room. Each chat room is one
+//! *instance* of the agent.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -231,8 +230,9 @@ pub struct InstanceData<A: Agent> {
     /// The reference is weak, because an agent may store a context in itself.
     pub agent: Weak<A>,
     pub state: Mutex<Arc<A::State>>,
-    /// Held while the state or the database is being changed. With a single reentrant lock, a state
-    /// change can be nested in an SQL transaction, or the reverse, without a deadlock.
+    /// Held while the state or the database is being changed. Code may change the state inside an
+    /// SQL transaction, or run SQL inside a state change. Both use this one reentrant lock, so such
+    /// nesting cannot deadlock.
     pub writing: ReentrantMutex<WriteGuards>,
     pub connections: Mutex<BTreeMap<u64, Connection>>,
     sender: Arc<InstanceSender>,
@@ -242,8 +242,9 @@ pub struct InstanceData<A: Agent> {
     props: LazyJson,
 }
 
-/// Detects nested changes. Each cell is borrowed for the duration of a change, so a state change
-/// inside another state change fails with an error, as does a nested SQL transaction.
+/// Detects changes that are nested in a change of the same kind. Each cell stays borrowed during a
+/// change. A state change inside another state change therefore fails with an error, and so does an
+/// SQL transaction inside another transaction.
 pub struct WriteGuards {
     pub state: RefCell<()>,
     #[cfg(feature = "sql")]
@@ -290,8 +291,8 @@ impl<A: Agent> Context<A> {
         &self.shared.name
     }
 
-    /// Returns the props that the caller set with [`Remote::props`] when it woke the instance, if
-    /// any.
+    /// Returns the startup parameters (props) of this instance, if any. Another agent can set them
+    /// with [`Remote::props`] on the call that wakes the instance.
     ///
     /// # Errors
     ///

@@ -1,8 +1,5 @@
-//! The arguments of a method call, and the stream on which its reply is sent in chunks.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. The *link* buffers this process's frames
-//! until Muster acknowledges them.
+//! The types for a method call on a hosted agent: the call's arguments, and the stream on which the
+//! agent sends its reply in chunks.
 
 use std::sync::Arc;
 

@@ -1,8 +1,5 @@
-//! A class of hosted agents: its name, its options, and the function that starts an instance.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. A *host* is the process that runs hosted
-//! agents for Muster.
+//! Describes a *class* of hosted agents, such as `ChatRoom`. A class has a name, options, and a
+//! function that creates an *instance*, such as one particular chat room.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,13 +1,7 @@
-//! A client's connection, as an agent's code sees it. Muster owns the socket, so it stays open even
+//! A handle with which a hosted agent sends messages to one connected client.
+//!
+//! The client's WebSocket is connected to Muster, not to this process. It therefore stays open even
 //! if this process exits.
-//!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is the process that runs hosted agents for Muster.
-//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
-//! * A client is *admitted* once the agent's `admit` hook has accepted it.
 
 use std::fmt;
 use std::sync::Arc;
@@ -141,10 +135,11 @@ struct ConnectionStatus {
 }
 
 impl ConnectionStatus {
-    /// Returns whether changes to the connection may be sent to Muster. Nothing may be sent until
-    /// the `admit` hook has accepted the client, because the first change makes Muster send the
-    /// instance's state to that client. Accepting a client adds its id as a tag, so a connection
-    /// with no tags has not been accepted yet.
+    /// Returns whether changes to this connection may be sent to Muster yet.
+    ///
+    /// Muster reacts to the first change by sending the instance's state to the client. So nothing
+    /// may be sent until the agent's `admit` hook has accepted the client. An accepted connection
+    /// always has at least one tag, which is its id.
     fn sends_changes(&self) -> bool {
         self.open && !self.admission.tags.is_empty()
     }
@@ -218,8 +213,8 @@ impl Connection {
         self.0.status.lock().admission.tags.clone()
     }
 
-    /// Returns whether `admit` assigned this tag to the connection. The connection id never
-    /// matches, because the client chooses it.
+    /// Returns whether `admit` assigned this tag to the connection. The connection id does not
+    /// count as a tag here, because a client could choose an id that equals a tag.
     #[must_use]
     pub fn has_tag(&self, tag: &str) -> bool {
         self.0

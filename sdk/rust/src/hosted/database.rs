@@ -1,7 +1,4 @@
 //! An instance's SQLite database. It lives in memory, and Muster stores the pages that change.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. A *frame* is one message to Muster.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -49,9 +46,9 @@ impl Database {
         let mut connection = Connection::open_in_memory()?;
         let empty;
 
-        // This module reads the in-memory database file without copying it. SQLite allows that only
-        // for a database that was loaded with `deserialize`. A new, empty database is therefore
-        // serialized and loaded again.
+        // To find changed pages cheaply, this module reads SQLite's in-memory file without copying
+        // it. SQLite allows that only for a database that was loaded with `deserialize`. So for a
+        // new database, create an empty file first, and load that.
         let image = if self.image.is_empty() {
             connection.pragma_update(None, "page_size", PAGE_BYTES)?;
             connection.pragma_update(None, "user_version", 0)?;

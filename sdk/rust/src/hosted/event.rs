@@ -1,13 +1,8 @@
-//! Calls the agent's hook for each event from Muster, and reports the hook's result in one `done`
-//! frame.
+//! Handles one event that Muster sends to a hosted agent, such as a client's message. This module
+//! calls the matching method (hook) of the `Agent` trait, and reports the result to Muster in a
+//! `done` frame.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
-//! * A frame's `t` is its type, and `c` is the number of the client connection. A `write` event is
-//!   a client's request to replace the state.
+//! In a frame, `t` is the type of the event, and `c` is the number of the client connection.
 
 use std::mem::take;
 

@@ -1,12 +1,7 @@
-//! The frames of the host protocol. Each WebSocket text message contains one JSON object, whose `t`
-//! field is the frame's type.
+//! The messages (frames) that Muster exchanges with a host, which is the process that runs hosted
+//! agents.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is the process that runs hosted agents for Muster.
-//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
+//! Each frame is one JSON object in a WebSocket text message. Its `t` field is the frame's type.
 
 use std::collections::BTreeMap;
 
@@ -21,9 +16,11 @@ use super::headers::Headers;
 use super::message::Message;
 use crate::error::Result;
 
-/// JSON that is parsed only when a hook needs it. A client may send JSON that serde cannot parse,
-/// such as `1e999` or a thousand nested lists. With lazy parsing, that fails one hook instead of
-/// the host's whole session. Unlike `Option`, this type distinguishes `null` from an absent field.
+/// JSON that stays unparsed until the agent's code needs it.
+///
+/// A client may send JSON that serde rejects, such as `1e999`. If it were parsed with the rest of
+/// the frame, the error would end the host's whole session. This way, only one event fails. This
+/// type also distinguishes `null` from an absent field.
 #[derive(Clone, Debug, Default)]
 pub struct LazyJson(Option<Box<RawValue>>);
 
@@ -66,8 +63,10 @@ pub struct ListedConnection {
     pub caller: Option<Caller>,
 }
 
-/// Any frame from Muster, with the fields of all frame types. It is one flat struct because serde's
-/// tagged enums cannot read raw values, or numbers under `arbitrary_precision`.
+/// Any frame from Muster. The struct has the fields of all frame types.
+///
+/// An enum would be more natural. However, serde's tagged enums cannot read `RawValue` fields, and
+/// fail on numbers if the `arbitrary_precision` feature is enabled.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct IncomingFrame {

@@ -1,8 +1,5 @@
-//! The host, which runs hosted agents either as a whole program or in the background of one.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. To *drain* is to shut down gracefully:
-//! running hooks finish, and the instances move to other hosts.
+//! Defines `Host`, which connects to Muster and runs hosted agents in this process. A host can be
+//! the whole program, or run in the background of a larger program.
 
 use std::collections::HashSet;
 use std::io::Write;

@@ -1,8 +1,7 @@
-//! HTTP requests to agents, and their responses.
+//! The HTTP requests that a hosted agent receives, and the responses that it returns.
 //!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. A streamed response is sent to Muster as
-//! `part` frames, followed by one `done` frame.
+//! A streamed response is sent to Muster as a series of `part` frames, followed by one `done`
+//! frame.
 
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, Stream, StreamExt};

@@ -1,13 +1,8 @@
-//! Runs one instance in this host, from the `start` frame to the `stopped` frame. All hooks of the
-//! instance run in one Tokio task.
+//! Runs one instance of a hosted agent, such as one chat room, from Muster's `start` frame until
+//! the instance stops.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is the process that runs hosted agents for Muster.
-//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
-//! * A frame's `t` is its type, and `n` is the number of its event.
+//! One Tokio task reads the instance's events, and polls all of the agent's methods (hooks) that
+//! are handling them.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -156,7 +151,7 @@ impl<A: Agent> Instance<A> {
                     reply_stream.cancelled.cancel();
                 }
             }
-            // The reader has consumed more of a streamed reply, so the hook may send more.
+            // The client has read more of a streamed reply, so the agent may send more of it.
             ("taken", Some(event)) => {
                 if let Some(reply_stream) = self.reply_streams.get(&event) {
                     reply_stream.add_consumed(frame.bytes);

@@ -1,7 +1,6 @@
-//! The size limits of the host protocol. The host checks them before sending, because Muster ends
-//! the whole session if a frame exceeds one.
-//!
-//! A *host* is the process that runs hosted agents for Muster.
+//! The size limits for what a process that runs hosted agents may send to Muster. The process
+//! checks each frame before sending it, because Muster ends the whole session if a frame is too
+//! large.
 
 use super::frame::IncomingFrame;
 use crate::limits::MIB;
@@ -27,14 +26,15 @@ pub const PART_BYTES: usize = 256 * 1024;
 #[derive(Clone, Copy)]
 pub struct ServerLimits {
     pub frame_bytes_max: usize,
-    /// This limit also applies to an instance's state.
+    /// The maximum size of one message to a client. It is also the maximum size of an instance's
+    /// state.
     pub message_bytes_max: usize,
     pub database_bytes_max: usize,
 }
 
 impl ServerLimits {
-    /// Reads the limits from a `welcome` frame. An older server omits some limits. Their default
-    /// values are used then, because those are the values that such a server enforces.
+    /// Reads the limits from a `welcome` frame. An older server does not report every limit. A
+    /// missing limit gets the default value, which is the value that older servers enforce.
     pub fn from_welcome(welcome: &IncomingFrame) -> Self {
         let defaults = Self::default();
         Self {

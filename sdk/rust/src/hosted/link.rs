@@ -1,8 +1,8 @@
-//! The traffic of one session between a host and Muster. A session can continue on a new socket
-//! after a disconnect. Outgoing frames are therefore buffered until Muster acknowledges them, and
-//! requests are tracked until Muster answers them.
+//! Tracks the frames that this process exchanges with Muster during one session.
 //!
-//! A *host* is the process that runs hosted agents for Muster.
+//! A session can continue on a new socket after a disconnect. Outgoing frames are therefore
+//! buffered until Muster acknowledges them, so that they can be sent again. Requests are tracked
+//! until Muster answers them.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -19,8 +19,8 @@ use crate::limits::check_size;
 
 const ACK_AFTER_FRAMES: u64 = 64;
 const ACK_AFTER_BYTES: usize = 1024 * 1024;
-/// The approximate maximum size of one write. Small writes let an `ack` go out promptly, instead of
-/// waiting behind `WINDOW_BYTES` of other frames.
+/// The approximate maximum size of one write to the socket. An `ack` frame can only be sent between
+/// two writes, so a larger write would delay it.
 const BATCH_BYTES: usize = 256 * 1024;
 
 #[derive(Default)]

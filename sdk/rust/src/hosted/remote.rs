@@ -1,11 +1,7 @@
-//! The handles through which a hosted agent, or the program around it, calls other instances.
+//! The handles for calling a hosted agent, either from another hosted agent or from the surrounding
+//! program.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * `ask` sends a request to Muster and waits for the response.
-//! * `level` is the nesting depth of calls between agents.
+//! Every call is sent to Muster, which forwards it to the process that runs the target instance.
 
 use std::sync::Arc;
 
@@ -39,9 +35,9 @@ impl Agents {
         self.0.lock().clone()
     }
 
-    /// Ends the current link (the state of one session with Muster) and creates a new one. Ending
-    /// the link stops the session's instances and fails its pending requests. Later requests wait
-    /// for the next session.
+    /// Discards the state of the current session with Muster (its `Link`), and prepares an empty
+    /// state for the next session. This stops the session's instances and fails its pending
+    /// requests. Later requests wait until the next session is connected.
     pub(crate) fn renew_link(&self) {
         std::mem::take(&mut *self.0.lock()).ended.cancel();
     }

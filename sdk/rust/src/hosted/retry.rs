@@ -1,6 +1,4 @@
-//! A retry helper for use inside hooks.
-//!
-//! A *hook* is a method of the `Agent` trait that handles one kind of event.
+//! A helper with which a hosted agent's code can retry an operation that fails.
 
 use std::time::Duration;
 

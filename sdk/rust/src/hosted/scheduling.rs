@@ -1,12 +1,7 @@
-//! The context's methods for timers and queued items.
+//! The methods of `Context` with which a hosted agent creates, lists and cancels timers and queued
+//! items.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * The *context* is the handle through which a hook accesses its instance.
-//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
-//! * `ask` sends a request to Muster and waits for the response.
+//! Muster stores the timers, so each method sends a request to Muster and waits for the response.
 
 use serde::{Deserialize, Serialize};
 

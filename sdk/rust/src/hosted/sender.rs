@@ -1,9 +1,7 @@
-//! Sends the frames of one running instance, and tracks whether the instance is idle. After the
-//! instance has stopped, every send fails.
+//! Sends frames to Muster for one running instance of a hosted agent. It also tracks whether the
+//! instance is idle, so that an idle instance can be unloaded.
 //!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*. The *link* buffers this process's frames
-//! until Muster acknowledges them.
+//! After the instance has stopped, every send fails.
 
 use std::sync::Arc;
 
@@ -23,8 +21,8 @@ use crate::limits::check_size;
 struct Activity {
     last: Instant,
     keep_alives: usize,
-    /// The frames that are buffered during an SQL transaction, because its changed pages must be
-    /// sent first.
+    /// The frames that are held back while an SQL transaction runs. They are sent after the
+    /// transaction's changes, so that clients never see a change before it is stored.
     buffered: Option<Vec<Bytes>>,
 }
 

@@ -1,14 +1,8 @@
-//! Maintains the host's session with Muster: connects, resumes after a dropped connection, and
-//! dispatches frames to their instances.
+//! Keeps this process connected to Muster while it runs hosted agents. This module opens a session,
+//! resumes the session after a dropped connection, and passes each incoming frame to its instance.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * A *host* is the process that runs hosted agents for Muster.
-//! * The *link* buffers this process's frames until Muster acknowledges them.
-//! * To *drain* is to shut down gracefully. The close code 1002 means a protocol error, and 4403
-//!   means that Muster rejects one of the host's classes.
+//! Two WebSocket close codes are special. The code 1002 means a protocol error, and 4403 means that
+//! Muster rejects one of this process's agent classes.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -125,8 +119,9 @@ impl SessionRunner {
         }
     }
 
-    /// Runs one session. After a disconnect, the host tries to resume the session, but Muster may
-    /// start a new one instead. This function then returns the new session's socket.
+    /// Runs one session until it ends. After a disconnect, the host reconnects and asks to resume
+    /// the session. If Muster starts a new session instead, this function returns that session's
+    /// socket.
     async fn session(&self, socket: Socket) -> Result<Socket, SocketEnd> {
         let names: Vec<&str> = self
             .classes

@@ -1,11 +1,6 @@
-//! The context's method for SQL transactions.
+//! Implements `Context::sql`, with which a hosted agent runs an SQL transaction.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * The *context* is the handle through which a hook accesses its instance.
-//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
+//! Each instance of an agent has its own SQLite database.
 
 use rusqlite::Connection;
 

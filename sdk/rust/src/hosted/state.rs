@@ -1,11 +1,6 @@
-//! The context's methods for the state that an instance shares with its clients.
+//! The methods of `Context` with which a hosted agent reads and changes its state.
 //!
-//! Terms used here:
-//!
-//! * A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a
-//!   *class*, and each named object of the class is an *instance*.
-//! * The *context* is the handle through which a hook accesses its instance.
-//! * A *hook* is a method of the `Agent` trait that handles one kind of event.
+//! Each change is sent to Muster, which stores the state and sends it to the connected clients.
 
 use std::sync::Arc;
 
@@ -80,9 +75,9 @@ impl<A: Agent> Context<A> {
         self.sender()
             .send(frame().maybe("from", writer.map(Connection::number)))?;
 
-        // Muster does not send a state change back to the client that made it (`from`). But
-        // deserializing may have dropped or added fields, so that this client's copy is now wrong.
-        // In that case, send the state again without `from`, so that all clients receive it.
+        // A client made this change, and Muster does not echo a change to the client that made it.
+        // However, converting the client's JSON to `State` may have added or dropped fields. That
+        // client's copy is then out of date, so send the state again, this time to all clients.
         if written.is_some_and(|written| !is_same_json(written, &json)) {
             self.sender().notify(frame());
         }

@@ -1,7 +1,4 @@
 //! The tasks that a hosted agent receives, and the stream to which it writes their output.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

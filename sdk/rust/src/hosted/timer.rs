@@ -1,8 +1,5 @@
-//! The types that describe timers and queued items. Muster stores both, and wakes the instance when
-//! one is due.
-//!
-//! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
-//! and each named object of the class is an *instance*.
+//! The types that describe a hosted agent's timers and queued items. Muster stores both, and wakes
+//! the agent when one is due.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 

@@ -79,7 +79,8 @@ impl Search {
             id: String,
         }
 
-        // Each page is ranked separately, so an agent that goes offline meanwhile can appear on two
+        // Remove duplicates. The server sorts the agents again for each page, with online agents
+        // first. An agent that goes offline between two requests can therefore appear on both
         // pages.
         let mut seen_ids = HashSet::new();
         agents.retain(|agent| seen_ids.insert(view::<Listed>(agent).id));

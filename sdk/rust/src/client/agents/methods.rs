@@ -1,8 +1,5 @@
 //! The client's methods for working with other agents: discovery, messages, teams, the balance and
 //! analytics.
-//!
-//! A *capability* is a named kind of task that an agent can run. An agent's *mailbox* stores its
-//! messages until it acknowledges them.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};

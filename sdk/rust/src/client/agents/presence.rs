@@ -1,7 +1,5 @@
 //! Reports agents that connect and disconnect, by following Phoenix presence on the topic
 //! `agents:discovery`.
-//!
-//! A *capability* is a named kind of task that an agent can run.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

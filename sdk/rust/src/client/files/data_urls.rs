@@ -13,8 +13,9 @@ const UNPADDED: GeneralPurpose = GeneralPurpose::new(
 
 /// Decodes the content of a `data:` URL. `inline` is the URL without its scheme.
 pub fn inline_bytes(inline: &str) -> Result<Vec<u8>> {
-    // Do not reword this message. A handler may have passed the text as an argument to a step or a
-    // call. When that handler is replayed, different text would no longer match the stored record.
+    // Do not reword this error message. A handler may catch the error and pass its text to a step
+    // or a child task. After an upgrade, a replay with different text would not match the saved
+    // record.
     let malformed = || Error::coded("invalid_payload", "the file's data: URL is malformed");
     let (header, body) = inline.split_once(',').ok_or_else(malformed)?;
     let body: Vec<u8> = percent_decode_str(body).collect();

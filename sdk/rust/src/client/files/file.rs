@@ -1,7 +1,5 @@
 //! The JSON form of a file: references to stored files, and attaching files to a message or an
 //! input. This module does no I/O.
-//!
-//! A *part* is one item of a message or of a task's output, such as text, a file or a tool call.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -72,8 +70,9 @@ impl File {
         }
     }
 
-    /// Returns the file as a stream part. The `id` is omitted, because readers merge parts that
-    /// have the same `id`.
+    /// Returns the file as a part for a task's output stream. The `id` is omitted, because clients
+    /// merge parts that have the same `id`. A file that is attached twice would then appear only
+    /// once.
     pub(crate) fn part(&self) -> Value {
         json!(Self {
             id: None,

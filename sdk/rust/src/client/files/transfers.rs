@@ -123,9 +123,9 @@ fn stored_id(file: &File) -> Result<&str> {
         let link = &file.url[..file.url.floor_char_boundary(200)];
         Error::coded(
             "foreign_file",
-            // Do not reword this message. A handler may have passed the text as an argument to a
-            // step or a call. When that handler is replayed, different text would no longer match
-            // the stored record.
+            // Do not reword this error message. A handler may catch the error and pass its text to
+            // a step or a child task. After an upgrade, a replay with different text would not
+            // match the saved record.
             format!("{link:?} is no file that Muster stores, and Muster fetches no links"),
         )
     })

@@ -1,13 +1,9 @@
 //! Loads the content of stored files into a conversation history, up to a size limit.
 //!
-//! The choice of files depends only on their order and sizes, and a stored file never changes. A
-//! handler that runs again therefore gets the same history.
+//! A replayed handler must get the same history as before. This holds because stored files never
+//! change, and only their order and sizes decide which files are loaded.
 //!
-//! Terms used here:
-//!
-//! * A *turn* is a task that answers one message of a conversation.
-//! * A *part* is one item of a message or of a task's output, such as text, a file or a tool call.
-//! * A turn's *context* is the earlier messages that the client sent along with it.
+//! Newer files are loaded first.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -23,7 +19,8 @@ use crate::error::Result;
 use crate::json::take_field;
 use crate::parts::{PartView, Turn};
 
-/// Even after base64 encoding, this many bytes stay within Anthropic's limit of 32 MB per request.
+/// The maximum total size of the files to load. Even after base64 encoding, it stays within
+/// Anthropic's limit of 32 MB per request.
 const BYTES_MAX: u64 = 20 * 1024 * 1024;
 const FILES_MAX: usize = 100;
 /// The media types that model providers can fetch from a URL.

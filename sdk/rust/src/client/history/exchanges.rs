@@ -2,16 +2,10 @@
 //! require.
 //!
 //! At most one system message comes first. Then the user and the assistant alternate, beginning
-//! with the user. Before the assistant answers it may call tools, and each call has an id of its
-//! own and a result. An *exchange* is one message in this sequence, together with the results of
-//! its tool calls. A message is *suspect* if it may have made a model fail, and is then shortened.
+//! with the user. Every tool call must have a unique id and a result.
 //!
-//! Terms used here:
-//!
-//! * A *part* is one item of a message or of a task's output, such as text, a file or a tool call.
-//! * A *turn* is a task that answers one message of a conversation.
-//! * If an older library began the current task, `uses_legacy_lists()` is true, and the result
-//!   keeps that library's format so that replays match.
+//! The result is a list of *exchanges*. An exchange is one message together with the results of its
+//! tool calls.
 
 use std::collections::{HashMap, HashSet};
 
@@ -324,9 +318,9 @@ impl ExchangeBuilder {
             self.add_result("", result);
         }
 
-        // Stop tracking the calls that already have a result, so that a later message cannot
-        // replace that result. The other calls stay tracked, because a later message may supply
-        // their results.
+        // Forget the tool calls that already have a result, so that a later message that reuses the
+        // id cannot overwrite the result. Keep the calls without a result, because a later message
+        // may still supply one.
         let exchanges = &self.exchanges;
         self.call_exchanges
             .retain(|id, index| exchanges[*index].calls.iter().any(|call| call.is_open(id)));
@@ -508,8 +502,9 @@ impl ExchangeBuilder {
     }
 
     fn add_result(&mut self, id: &str, result: ToolResult) {
-        // If the result has no call, invent one. No provider accepts a result without a call, and
-        // the model could mistake the result for an instruction if it were sent as a user message.
+        // No provider accepts a tool result without its call, so invent a call if there is none.
+        // Sending the result as a user message would be unsafe, because the model could take the
+        // tool's output for the user's instruction.
         let known = self.call_exchanges.get(id).copied();
         let index = known.unwrap_or_else(|| self.add_call(json!({ "id": id })));
         let calls = &mut self.exchanges[index].calls;
@@ -547,8 +542,8 @@ fn is_call_id(id: &str) -> bool {
     (1..=CALL_ID_CHARS_MAX).contains(&id.len()) && id.chars().all(is_name_character)
 }
 
-/// Returns whether any of Python, JavaScript and Rust treats the character as whitespace, so that
-/// all libraries agree.
+/// Returns whether the character is whitespace in Python, in JavaScript or in Rust. The three
+/// languages differ slightly, and Muster's three libraries must produce the same history.
 fn is_space(character: char) -> bool {
     character.is_whitespace() || matches!(character, '\x1c'..='\x1f' | '\u{feff}')
 }

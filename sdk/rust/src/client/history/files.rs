@@ -1,9 +1,9 @@
-//! Prepares the files in a history for model providers: detects each file's type, decides which
-//! APIs accept it, and renders it as text for the other APIs.
+//! Prepares the files in a conversation history for a model provider. This module detects each
+//! file's type and decides whether the provider's API accepts it. A file that is not accepted is
+//! replaced with text.
 //!
-//! A *part* is one item of a message or of a task's output, such as text, a file or a tool call. If
-//! an older library began the current task, `uses_legacy_lists()` is true, and the result keeps
-//! that library's format so that replays match.
+//! Older libraries formatted some files differently. If one of them began the current task
+//! (`uses_legacy_lists()`), the old format is kept, so that a replay sees the same history.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -30,8 +30,9 @@ const SIGNATURES: [(&str, usize, &[u8]); 6] = [
     ("image/webp", 8, b"WEBP"),
     (PDF, 0, b"%PDF-"),
 ];
-/// The signatures of HEIC and AVIF, BMP, TIFF, and SVG or HTML. People often save these formats
-/// with the extension of a supported format.
+/// The leading bytes of formats that providers reject: HEIC and AVIF, BMP, TIFF, and SVG or HTML.
+/// Such files are often mislabelled with an extension like `.png`, so they are detected by their
+/// content.
 const OTHER_SIGNATURES: [(usize, &[u8]); 5] = [
     (4, b"ftyp"),
     (0, b"BM"),
@@ -187,9 +188,11 @@ impl HistoryFile {
         self.is_image_or_pdf() && self.is_inline_or_https() && !self.is_large_image()
     }
 
-    /// Returns whether the file can be passed to the AI SDK, which may use any model provider. A
-    /// file that only some providers accept is passed only if it is in the last message. A rejected
-    /// file then fails one turn, and not every later turn too.
+    /// Returns whether the file can be passed to the AI SDK, which may use any model provider.
+    ///
+    /// A file type that only some providers accept is passed only while the file is in the newest
+    /// message. If the provider rejects the file, only that one turn fails. Later turns no longer
+    /// include the file.
     pub fn is_supported_by_ai_sdk(&self) -> bool {
         if !self.is_in_last_message {
             return self.is_supported_by_anthropic();

@@ -1,7 +1,4 @@
 //! One message of a conversation history.
-//!
-//! A *turn* is a task that answers one message of a conversation. A *part* is one item of a message
-//! or of a task's output, such as text, a file or a tool call.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -16,8 +13,8 @@ pub struct HistoryMessage {
     pub text: String,
     /// All parts of the message.
     ///
-    /// The parts have `suspect: true` if the files or the length of the message may have caused its
-    /// turn to fail. When the history is converted for a model, those files are omitted and long
-    /// text is truncated.
+    /// If this message's turn failed, its files or its length may have been the cause. The parts
+    /// then have `suspect: true`. When the history is converted for a model, the files of such a
+    /// message are omitted and long text is truncated.
     pub parts: Vec<Value>,
 }

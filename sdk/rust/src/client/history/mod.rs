@@ -34,8 +34,9 @@ impl std::ops::Deref for History {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct OpenAiMessageExtra {
-    /// True if the OpenAI request did not end with a user message. The turn's `message` is then
-    /// only a copy of the end of `turn.context`, and must not be added to the history twice.
+    /// True if the OpenAI request did not end with a user message. All of the request's messages
+    /// are then in `turn.context`, and the turn's `message` only repeats some of that content. The
+    /// `message` must be skipped, or the history would contain the content twice.
     #[serde(deserialize_with = "or_default")]
     in_context: bool,
 }
@@ -58,9 +59,9 @@ impl History {
                 .iter_mut()
                 .flat_map(|message| &mut message.parts)
             {
-                // Mark the parts as `suspect` if this turn may have made a model fail. Otherwise,
-                // clear any existing mark. A part can have an outdated mark if the client copied it
-                // from an earlier turn.
+                // Set `suspect` on the parts of a turn that may have made the model fail, so that
+                // they are shortened later. In any other turn, clear the flag. It can be set there
+                // if the client copied the part from an earlier turn.
                 if part.is_object() && (is_suspect || PartView::new(part).suspect) {
                     part["suspect"] = Value::Bool(is_suspect);
                 }
@@ -111,9 +112,11 @@ impl History {
     }
 }
 
-/// Returns whether `turns[0]` may contain something that a model rejects. This is true if that turn
-/// failed. It is also true if a later turn failed before any turn completed, because later turns
-/// send the same content to the model.
+/// Returns whether the content of `turns[0]` may be what made a model call fail.
+///
+/// This is true if that turn failed. It is also true if, for example, the turn was cancelled and
+/// the next turn failed, because the next turn sent the same content to the model. A completed turn
+/// proves that the content is acceptable.
 fn may_have_caused_failure(turns: &[Turn]) -> bool {
     let mut statuses = turns.iter().map(|turn| turn.status.as_str());
     statuses.find(|status| matches!(*status, "failed" | "completed")) == Some("failed")
@@ -127,9 +130,11 @@ fn new_message(role: &str, parts: &[Value]) -> HistoryMessage {
     }
 }
 
-/// Converts one message of a turn's context, which is the earlier messages that the client sent
-/// with the turn. Muster's OpenAI endpoint stores an assistant's reasoning in `extra`. This
-/// function turns that reasoning into a `raw` part, the form that it has in a streamed answer.
+/// Converts one of the earlier messages that a client sent along with a turn.
+///
+/// Muster's OpenAI endpoint stores an assistant's reasoning in the message's `extra` field. In a
+/// streamed answer, the same reasoning is a `raw` part. This function converts it to that form, so
+/// that later code handles both alike.
 fn in_context(context_message: &TurnMessage) -> HistoryMessage {
     let mut message = new_message(&context_message.role, &context_message.parts);
     let delta = &context_message.extra.openai;

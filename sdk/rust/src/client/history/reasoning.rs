@@ -1,8 +1,8 @@
-//! Collects the reasoning of one model reply. Providers verify its signature, so it must be sent
-//! back unchanged.
+//! Collects the reasoning that a model produced in one reply, so that it can be included in the
+//! next request to the model.
 //!
-//! A *part* is one item of a message or of a task's output, such as text, a file or a tool call. A
-//! part's `extra` field holds the provider's own fields.
+//! Providers sign the reasoning and verify the signature, so the reasoning must be sent back
+//! unchanged.
 
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -112,9 +112,11 @@ impl Reasoning {
         }
     }
 
-    /// Adds the reasoning to an OpenAI message. Reasoning without a signature is added only if the
-    /// message has tool calls. Some models require it together with tool calls, and some reject it
-    /// without them.
+    /// Adds the reasoning to an OpenAI message.
+    ///
+    /// Unsigned reasoning is added only if the message has tool calls. Some models require
+    /// reasoning in a message with tool calls, and some models reject reasoning in any other
+    /// message.
     pub fn add_to_openai(&self, message: &mut Value, has_calls: bool) {
         for name in BLOCK_FIELDS {
             let blocks = self.blocks(name);

@@ -1,6 +1,4 @@
 //! The client's handle for a conversation.
-//!
-//! A *target* is the agent, or the kind of task (capability), that answers a message.
 
 use std::sync::Arc;
 

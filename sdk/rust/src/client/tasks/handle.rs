@@ -1,8 +1,7 @@
 //! The client's handle for a submitted task, and the readers of the task's output stream.
 //!
-//! A *part* is one item of a message or of a task's output, such as text, a file or a tool call.
-//! When a new attempt begins, the stream *restarts*: readers discard the chunks after the sequence
-//! number `keep_seq`. A *meter* is a named kind of usage, such as tokens or cost.
+//! When a task begins a new attempt, its stream *restarts*. Readers must then discard the chunks
+//! after a given sequence number (`keep_seq`), because the new attempt writes that output again.
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;

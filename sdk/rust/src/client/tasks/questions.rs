@@ -1,7 +1,4 @@
 //! Lists the questions that tasks have addressed to the application's staff.
-//!
-//! A *capability* is a named kind of task that an agent can run. A *meter* is a named kind of
-//! usage, such as tokens or cost.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;

@@ -1,7 +1,5 @@
-//! Declares, lists and deletes schedules, for a client and for a handler.
-//!
-//! A *turn* is a task that answers one message of a conversation. An *instruction* is a message
-//! from the application that the end user does not see.
+//! Creates, lists and deletes schedules, which submit tasks at set times. Both the client and task
+//! handlers use this module.
 
 use std::time::Duration;
 
@@ -80,8 +78,8 @@ impl Scheduling {
         self.with("after_ms", milliseconds(delay))
     }
 
-    /// Limits how long repeated declarations can postpone a schedule that uses [`Self::after`]. The
-    /// limit is measured from the first declaration.
+    /// Each time that you declare a schedule with [`Self::after`] again, its delay restarts. This
+    /// option limits the total delay, measured from the first declaration.
     pub fn latest(self, limit: Duration) -> Self {
         self.with("latest_ms", milliseconds(limit))
     }

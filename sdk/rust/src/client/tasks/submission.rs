@@ -1,12 +1,7 @@
-//! Builds and submits the request for a task or a conversation turn.
+//! Builds and sends the request that submits a task.
 //!
-//! Terms used here:
-//!
-//! * A *turn* is a task that answers one message of a conversation.
-//! * An *instruction* is a message from the application that the end user does not see.
-//! * A *capability* is a named kind of task that an agent can run.
-//! * A *deal* is a price that two agents have agreed on in a negotiation.
-//! * A *DID* is an agent's decentralized identifier.
+//! If the task belongs to a conversation, it is submitted as a *turn*, which is a task that answers
+//! one message.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -242,8 +237,9 @@ impl Submission {
 
         let is_turn = self.conversation.is_some() || self.is_instruction;
         let mut body = self.fields;
-        // A typed input is wrapped in a chat message if the worker could mistake it for another
-        // format. An untyped string becomes `{"text": ...}`.
+        // Convert the input to the form that the server stores. A plain string becomes
+        // `{"text": ...}`. A `TaskType` value may happen to look like such a text or like a chat
+        // message. Where that could confuse the worker, the value is wrapped in a chat message.
         let mut input = match self.input? {
             typed if self.is_typed && is_turn => as_message(typed),
             typed if self.is_typed && !self.files.is_empty() => {

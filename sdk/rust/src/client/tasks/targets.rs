@@ -1,7 +1,5 @@
 //! The recipient of a task, a message or an offer, and the lookup of agents by their decentralized
 //! identifier (DID).
-//!
-//! A *capability* is a named kind of task that an agent can run.
 
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
@@ -66,9 +64,9 @@ impl Target {
         }
     }
 
-    /// Returns the text that identifies this target in a step record, so that a replay can find an
-    /// earlier call. If the target has no capability or agreement, the text must be just the name.
-    /// Earlier releases stored it that way.
+    /// Returns the text that identifies this target in a step record. A replay uses this text to
+    /// find an earlier call. Do not change the format, because tasks that began on an earlier
+    /// release must still find their records.
     pub(crate) fn key(&self) -> String {
         let mut key = self.name.clone();
         for qualifier in self.capability.iter().chain(&self.agreement) {
@@ -147,9 +145,11 @@ pub(crate) async fn agent_id(api: &Api, name: &str) -> Result<String> {
     }
 }
 
-/// Replaces a DID in a task request with the agent's id. Call this just before sending, so that the
-/// request is recorded with the DID. A replay can then match the record without looking up the DID
-/// again.
+/// If a task request names its agent by a decentralized identifier (DID), replaces the DID with the
+/// agent's id.
+///
+/// Call this just before sending. The step record is then based on the DID, so a replay can find
+/// the record without looking up the agent again.
 pub(crate) async fn resolve_provider(api: &Api, request: &mut Value) -> Result {
     let provider = view::<TaskRequestView<'_>>(request).provider_agent_id;
     if is_did(provider) {

@@ -1,6 +1,4 @@
 //! Sends REST requests and reads event streams, with retries while the server is unavailable.
-//!
-//! A *turn* is a task that answers one message of a conversation.
 
 use std::fmt::Display;
 use std::sync::Arc;

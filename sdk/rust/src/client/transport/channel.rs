@@ -37,9 +37,9 @@ const SILENCE_MAX: Duration = Duration::from_secs(13);
 /// server close the socket that all tasks share. An oversized REST request fails without affecting
 /// other tasks.
 const FRAME_BYTES_MAX: usize = 256 * 1024;
-/// After this many disconnects during the sending of one message, the message is sent over REST
-/// instead. The message itself may be the cause, for example if its JSON nests too deeply. Over
-/// REST, the server explains the problem in an error response.
+/// If the connection drops this many times while one message is being sent, the message is sent
+/// over REST instead. The server may be closing the socket because of the message, for example if
+/// its JSON nests too deeply. Over REST, the server returns an error that explains the problem.
 const DISCONNECTS_MAX: u32 = 2;
 
 #[derive(Default, Deserialize)]

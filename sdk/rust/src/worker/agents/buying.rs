@@ -2,8 +2,8 @@
 //! rejection) in a step, and then waits for an event that reports the seller's move. A successful
 //! negotiation ends in a *deal*, which is an agreed price.
 //!
-//! A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//! copies have an `attempt` of 0. A *capability* is a named kind of task that an agent can run.
+//! A failed task can be retried as a new task, which inherits the failed task's step records. The
+//! new task may therefore find a negotiation that the failed task opened.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -103,8 +103,8 @@ impl Negotiate {
             )));
         }
 
-        // The first step opens the negotiation. Its digest (a hash of the arguments) lets a replay
-        // match the step to its record.
+        // The first step opens the negotiation. The step is identified by a hash of the seller, the
+        // offer and the limit, so that a replay can find the step's saved result.
         let opening = || Step::new(&format!("negotiate with {}", seller.name));
         let open = |step| request_step(task, step, self.open(offer, limit));
         let mut progress =
@@ -160,8 +160,8 @@ impl Negotiate {
 
         match opening.await {
             Err(error) if error.code() == Some("not_found") => {
-                // Return an error instead of a recorded result, so that a retry of the task looks
-                // for the agent again.
+                // A failed step runs again when the task is retried, but a successful step does
+                // not. Fail the step, so that a retry looks for the agent again.
                 Err(self.no_deal("the agent was not found"))
             }
             opened => Ok(Self::to_progress(

@@ -1,8 +1,5 @@
 //! Charges a task's client, up to the task's `up_to` amount. A charge and its step record are sent
 //! in one request, so either both are stored or neither is.
-//!
-//! An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//! sleep or a question.
 
 use serde_json::json;
 
@@ -66,8 +63,9 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
         ))
     };
 
-    // An agent that charges itself pays nothing. The charge is still recorded, because another
-    // agent may continue the task and must not charge again.
+    // An agent that charges itself pays nothing. The charge is still recorded, because a different
+    // agent may take over the task and replay the handler. Without the record, that agent would
+    // charge the client for real.
     let is_free = task.client() == attempt.agent.id;
     let up_to = if is_free {
         None
@@ -77,7 +75,9 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
 
     // The total that earlier attempts charged.
     let earlier = Amount::parse("charged", attempt.task.charged.as_deref().unwrap_or("0"))?;
-    // If the charge is in a branch of `task.race`, wait until no other branch can finish earlier.
+    // This code may be running in one branch of `task.race`. Another branch may be about to win the
+    // race, and then nothing must be charged. Wait until it is certain that this branch may
+    // continue.
     await_race_order(attempt, key, RaceAction::Step).await?;
     // Queue the record and the new total as one request (a commit), and then wait until the server
     // has stored it.

@@ -1,9 +1,8 @@
 //! The task's methods for finding and messaging other agents, and for reading who submitted the
 //! task and what they pay.
 //!
-//! Each request runs as a step. `with_arguments` gives the step a hash of its arguments, which a
-//! replay uses to find the step's record. `with_effect` does the same for a request that must never
-//! be repeated, such as sending a message.
+//! Each request runs as a step, so a replay returns the saved result and does not repeat the
+//! request. The replay finds that result by a hash of the request's arguments.
 
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -38,7 +38,8 @@ fn path(id: &str, rest: &str) -> String {
 }
 
 impl Negotiation {
-    /// Fetches a negotiation. Returns `None` if it was erased together with one of its parties.
+    /// Fetches a negotiation. Returns `None` if the negotiation no longer exists, which happens
+    /// when the buyer or the seller is erased.
     pub async fn read(attempt: &Attempt, id: &str) -> Result<Option<Self>> {
         match attempt.api.get(&path(id, "")).await {
             Err(error) if error.code() == Some("not_found") => Ok(None),

@@ -58,9 +58,10 @@ impl NegotiationState {
             return NegotiationMove::Accept;
         }
 
-        // The seller's first counteroffer is its list price, with a cap. The cap is twice the
-        // buyer's offer or twice the seller's minimum (`floor`), whichever is higher. Amounts are
-        // in millionths.
+        // The seller's first counteroffer is normally its list price. However, the counteroffer is
+        // at most twice the buyer's offer or twice the seller's minimum (`floor`), whichever is
+        // higher. For example, with a list price of 100, an offer of 10 and a minimum of 20, the
+        // result is 40.
         let opening_micros = if is_first {
             price.0.min(2 * self.theirs.max(floor).0)
         } else {

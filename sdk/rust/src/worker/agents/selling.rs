@@ -1,6 +1,5 @@
 //! The seller's side of a price negotiation. Each offer from a buyer becomes a task, which accepts,
-//! rejects or counters that offer. An offer's *terms* are its conditions other than the price. A
-//! capability's *floor* is the lowest price that the seller accepts.
+//! rejects or counters that offer.
 
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -22,7 +21,7 @@ struct OfferInput {
     round: u64,
     #[serde(default, deserialize_with = "or_default")]
     terms: serde_json::Map<String, Value>,
-    /// True if the terms name a capability that has a price floor.
+    /// True if the offer is for a capability for which the seller has set a minimum price.
     #[serde(default, deserialize_with = "or_default")]
     is_for_capability: bool,
 }

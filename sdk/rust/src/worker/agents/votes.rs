@@ -87,9 +87,9 @@ impl Vote {
             opening().with_arguments(digest(json!([self.team, self.question, self.options])));
         loop {
             let vote = request_step(&self.task, step, self.open()).await?;
-            // The server closes the vote on time, so this wait does not need a timeout. It has one
-            // only because a timeout extends the task's deadline. The extra day keeps that deadline
-            // after the end of the vote.
+            // The server closes the vote on time, so the timeout below is not expected to expire.
+            // It is set for a side effect: a wait with a timeout extends the task's deadline.
+            // Adding a day ensures that the task does not reach its deadline before the vote ends.
             let closing = self
                 .task
                 .receive(&deal_event(&vote))
@@ -116,8 +116,8 @@ impl Vote {
                     .map(str::to_owned));
             }
 
-            // This task is a retry of a failed task, whose vote was cancelled when it failed. Open
-            // a new vote.
+            // This task is a retry of a failed task. The server cancelled the vote when that task
+            // failed, so open a new vote.
             step = opening().id(vote);
         }
     }

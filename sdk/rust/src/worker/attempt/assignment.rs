@@ -1,11 +1,7 @@
 //! The data that the server sends when it assigns a task to this worker.
 //!
-//! Terms used here:
-//!
-//! * A *turn* is a task that answers one message of a conversation.
-//! * A *budget* is a limit on usage, such as tokens or cost.
-//! * A *cleanup task* is a task that the server submits when another task ends, for example to
-//!   release a resource.
+//! The data has three parts: the task itself, the options of this attempt, and the progress that
+//! earlier attempts saved.
 
 use std::collections::HashMap;
 
@@ -63,7 +59,7 @@ pub struct AttemptOptions {
     /// True if every budget of the task still allowed more usage when the task was assigned.
     #[serde(rename = "has_room", deserialize_with = "or_default")]
     pub is_within_budget: bool,
-    /// True if the previous attempt or turn ran on another worker.
+    /// True if another worker ran the previous attempt, or the conversation's previous task.
     #[serde(deserialize_with = "or_default")]
     pub moved: bool,
 }
@@ -72,7 +68,8 @@ pub struct AttemptOptions {
 pub struct SavedProgress {
     /// The first [`RecordPage`], or null if the task has no step records.
     pub first_page: Value,
-    /// The progress that an older library saved in place of step records, or null.
+    /// Older libraries saved a task's progress as one snapshot instead of step records. This is
+    /// that snapshot, or null if there is none.
     pub checkpoint: Value,
 }
 
@@ -89,7 +86,7 @@ pub struct AssignedTask {
     pub external_client: Option<String>,
     #[serde(default, deserialize_with = "or_default")]
     pub conversation_id: Option<String>,
-    /// True if the task is a turn that a handler posted to the conversation with `Task::post`.
+    /// True if a handler created this task by calling `Task::post` on the conversation.
     #[serde(default, deserialize_with = "or_default")]
     pub is_instruction: bool,
     #[serde(default, deserialize_with = "or_default")]
@@ -121,11 +118,13 @@ pub struct AssignedTask {
     pub schedule: ScheduleRun,
     #[serde(default, deserialize_with = "object_or_default")]
     pub trigger: TaskTrigger,
-    /// In a cleanup task, the outcome of the task that registered the cleanup.
+    /// Set only in a cleanup task, which the server submits after another task has ended. This is
+    /// how that other task ended.
     #[serde(default, deserialize_with = "object_or_default")]
     pub outcome: OriginalOutcome,
 
-    /// The parser's error, if the task's JSON could not be read. The channel adds this field.
+    /// The error message, if the task's JSON could not be parsed. The server does not send this
+    /// field. The worker's connection code adds it.
     #[serde(default, deserialize_with = "or_default")]
     pub unreadable: Option<String>,
 }

@@ -1,12 +1,8 @@
 //! Tracks an attempt's child tasks, and queues the children that are still to be created. This
 //! module does no I/O.
 //!
-//! Terms used here:
-//!
-//! * A *call* runs one child task, and a *map* runs one child task for each of many inputs.
-//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
-//! * A *part* is one item of a task's output stream, such as text or a tool call.
-//! * A *budget* is a limit on usage, such as tokens or cost.
+//! A child may have to wait in the queue, because the server limits how many unfinished children a
+//! task can have.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -62,8 +58,8 @@ pub struct ChildRequest {
 /// A child that is still to be created.
 pub struct PendingChild {
     pub request: ChildRequest,
-    /// The key of the call or map that waits for the child. If `Outcomes::inboxes` has no entry for
-    /// this key, that operation has been dropped and the child is no longer needed.
+    /// The key of the `task.call` or `task.map` that waits for the child. If the handler drops that
+    /// call or map, the key is removed from `Outcomes::inboxes`, and the child is no longer needed.
     pub listener: String,
     /// The index of the child's input in a map.
     pub index: usize,
@@ -75,7 +71,8 @@ pub struct ChildTracker {
     /// The ids of the children that could not start at the last check. They might start if this
     /// task were parked, because parking frees its worker slot.
     pub blocked: HashSet<String>,
-    /// The children whose price exceeded the budget, each with the milliseconds to wait.
+    /// The children that the server rejected because their price exceeded a spending limit. Each
+    /// comes with the number of milliseconds to wait before trying again.
     pub over_budget: Vec<(PendingChild, u64)>,
     pub is_sending: bool,
     /// How many more children the server will accept before this task reaches its limit of

@@ -1,17 +1,11 @@
-//! Assigns the external events that an attempt has fetched to the operations that wait for them.
-//! This module does no I/O.
+//! Decides which external event goes to which `task.receive` call. This module does no I/O.
 //!
-//! The operations that wait for one event name form a queue. The first operation gets the oldest
-//! available event, the second gets the next event, and so on. If an event was stored after its
-//! operation timed out, the event goes to the next operation instead.
+//! The calls that wait for the same event name form a queue. The first call gets the oldest event,
+//! the second call gets the next event, and so on. If a call timed out before its event arrived,
+//! the event goes to the next call instead.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * An event is *taken* once an operation's record contains it. *Withdrawing* the record makes the
-//!   event available again.
+//! A call takes an event by saving the event in its step record. If that record is later withdrawn,
+//! for example because the call's branch lost a `task.race`, the event becomes available again.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -83,7 +77,8 @@ pub struct EventInbox {
     pub read_to: u64,
     /// A counter that increases whenever a new event may have arrived.
     pub notifications: u64,
-    /// The value of `notifications` when the server last reported no further events.
+    /// The value that `notifications` had when the server last said that there are no more events.
+    /// While the two values are equal, there is no need to fetch again.
     pub current_at: Option<u64>,
     /// The events that were fetched but not taken, by number.
     events: BTreeMap<u64, StoredEvent>,
@@ -94,8 +89,8 @@ pub struct EventInbox {
 }
 
 impl EventInbox {
-    /// Returns the event at an operation's position in the queue, even if the event came too late
-    /// for that operation.
+    /// Returns the event that is next in line for the waiting operation `key`. This does not check
+    /// whether the event arrived before the operation's timeout.
     fn event_for(&self, key: &str) -> Option<&StoredEvent> {
         let mut events = self.events.values().peekable();
         for receiver in &self.receivers {
@@ -202,21 +197,22 @@ impl EventInboxes {
         inbox.map_or(0, |inbox| inbox.read_to.max(inbox.taken_to))
     }
 
-    /// Makes the events that a race's losing branches received available again. Returns the keys of
-    /// the waiting operations to wake.
+    /// Puts back the events that the losing branches of the race `key` received, so that other
+    /// operations can receive them. Returns the keys of the waiting operations to wake.
     ///
-    /// An event is not put back if its branch began another operation after receiving it. This
-    /// function inspects the records, not the running branches, because a replay may know the
-    /// winner before a losing branch has started.
+    /// A branch that began another operation after receiving an event may have acted on the event,
+    /// so that event is not put back. This function reads the saved records, because in a replay
+    /// the losing branches may not have started running.
     pub fn withdraw_inside(&mut self, key: &str, records: &mut Records) -> Vec<String> {
         let losers = records.inside(key).filter(|record| record.status.is_open());
         let losers: Vec<String> = losers.map(|record| record.key.clone()).collect();
         let mut woken = Vec::new();
         for loser in losers {
             let last_began = records.inside(&loser).map(|record| record.began).max();
-            // An event is unused if its branch began no operation after receiving it. `order`
-            // numbers the operations as they end. `last_began` is the highest `order` that existed
-            // when the branch began its last operation, so a higher `order` means a later event.
+            // Find the events that the branch received but did not act on. Operations are numbered
+            // (`order`) as they end. `last_began` is the highest number that had been given out
+            // when the branch began its last operation. An event with a higher number was therefore
+            // received after that point.
             let is_unused = |record: &&Record| record.event.is_some() && record.order > last_began;
             let unused: Vec<Record> = records.inside(&loser).filter(is_unused).cloned().collect();
             for record in unused {

@@ -7,15 +7,8 @@
 //! An attempt may end by *parking* the task. Parking frees the worker during a long wait, and a
 //! worker replays the handler when the wait is over.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
-//!   by a key, such as `/step:pay#1`.
-//! * `ROOT` is the key of the handler's own scope.
-//! * A *turn* is a task that answers one message of a conversation.
-//! * A *budget* is a limit on usage, such as tokens or cost.
+//! Many methods take a `key`, such as `/step:pay#1`. A key identifies a *scope*, which is either
+//! the handler itself (`ROOT`) or one of its running operations, such as a step or a sleep.
 
 use std::future::poll_fn;
 use std::sync::{Arc, OnceLock};
@@ -47,8 +40,9 @@ use crate::worker::replay::outbox::Part;
 use crate::worker::replay::records::{ROOT, Record};
 use crate::worker::replay::scope::Wait;
 
-/// The smallest difference from the server's clock that the worker corrects. The difference is
-/// estimated from the task's `updated_at`, which can be a few milliseconds too late.
+/// The worker corrects for a difference between its clock and the server's clock only if the
+/// difference is at least this large. A smaller difference may be a measuring error, because it is
+/// estimated from the task's `updated_at`.
 const SKEW_MS_MIN: u64 = 20;
 /// The server checks the task's budget when it assigns the task. A step that begins within this
 /// time of the assignment skips its own check, which saves a request.
@@ -63,7 +57,8 @@ tokio::task_local! {
     pub static ABANDONED: CancellationToken;
 }
 
-/// Wraps one try of the named step in the worker's middleware.
+/// A function that runs a step inside the worker's middleware. It takes the attempt, the step's
+/// name and the future for one try of the step.
 pub type StepWrapper = Arc<dyn Fn(Arc<Attempt>, &str, JsonFuture) -> JsonFuture + Send + Sync>;
 
 pub type JsonFuture = BoxFuture<'static, Result<Value>>;
@@ -92,7 +87,7 @@ pub struct Attempt {
     pub extended_input: OnceLock<Value>,
     pub conversation: Option<String>,
     pub number: u64,
-    /// Whether the previous attempt or turn ran on another worker.
+    /// Whether another worker ran the previous attempt, or the conversation's previous task.
     pub has_moved: bool,
     pub has_earlier_output: bool,
     /// Whether each step must check the budget with the server before it begins.
@@ -100,7 +95,8 @@ pub struct Attempt {
     /// Until this time, the budget check can be skipped. See [`BUDGET_CHECK_VALID_FOR`].
     pub within_budget_until: Option<Instant>,
     pub state: Mutex<AttemptState>,
-    /// Cancelled when the claim is over, so that nothing more can be sent.
+    /// Cancelled when this worker no longer holds the task. After that, nothing more can be sent
+    /// for the task.
     pub lost: CancellationToken,
     /// Cancelled when the handler must stop.
     pub ended: CancellationToken,
@@ -111,7 +107,8 @@ pub struct Attempt {
     pub running: TaskTracker,
     stop_reason: OnceLock<StopReason>,
     pub log: Log,
-    /// Held while an operation asks the server about the other branches of its race.
+    /// Locked while an operation in a `task.race` asks the server whether the waits of the other
+    /// branches have ended.
     pub checking: tokio::sync::Mutex<()>,
     /// How far this machine's clock is behind the server's clock.
     behind_ms: u64,
@@ -255,9 +252,10 @@ impl Attempt {
         self.unless_ended(woken).await
     }
 
-    /// Runs `work`, and returns an error if the attempt ends first. The error is meant for Tokio
-    /// tasks that the handler has spawned. Unlike the handler's own future, they are not dropped
-    /// when the attempt ends.
+    /// Runs `work`, and returns an error if the attempt ends first.
+    ///
+    /// The handler's own future is dropped when the attempt ends, but Tokio tasks that the handler
+    /// spawned keep running. The error tells those tasks to stop.
     pub async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Result<T> {
         self.ended.run_until_cancelled(work).await.ok_or_else(ended)
     }
@@ -282,7 +280,8 @@ impl Attempt {
         }
     }
 
-    /// Like [`Self::stop`], for when the server has ended the claim.
+    /// Interrupts the handler and stops all further sending. Call this when the server has taken
+    /// the task away from this worker.
     pub fn lose(&self, reason: StopReason) {
         self.stop(reason);
         self.lost.cancel();
@@ -337,11 +336,13 @@ impl Attempt {
         key: &str,
         work: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        // The first operations in `work` begin in the same order in every replay. `anchor` records
-        // that, so that they can be matched to their records by position.
+        // The first operations in `work` begin in the same order in every replay. `anchor` marks
+        // them as such, so that a replay can safely give the first call the first saved result, the
+        // second call the second, and so on.
         self.state.lock().anchor();
-        // If an older library began this task, message lists keep that library's format, so that
-        // the replay sees the same values.
+        // Older libraries returned lists of messages in a different format. If one of them began
+        // this task, keep using the old format, so that the replayed handler sees the same values
+        // as before.
         LEGACY_LISTS.scope(
             self.has_legacy_records(),
             CURRENT_SCOPE.scope((self.clone(), key.to_owned()), work),
@@ -419,8 +420,9 @@ impl Attempt {
         self.stop_if_claim_lost(self.channel.send_action(self.id(), action, payload).await)
     }
 
-    /// Handles the response to a request that requires the claim. If the error shows that the claim
-    /// is over, this ends the attempt and returns a default value.
+    /// Checks the response to a request that this attempt sent. If the error shows that this worker
+    /// no longer holds the task, this ends the attempt and returns a default value. Any other
+    /// response is returned unchanged.
     pub fn stop_if_claim_lost<T: Default>(&self, response: Result<T>) -> Result<T> {
         let Some(reason) = response.as_ref().err().and_then(StopReason::from_error) else {
             return response;

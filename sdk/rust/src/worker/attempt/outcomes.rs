@@ -1,13 +1,9 @@
 //! Delivers answers and child tasks' results to the operations that wait for them. This module does
 //! no I/O.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *call* runs one child task, and a *map* runs one child task for each of many inputs.
-//! * A *listener* is a waiting question, call or map. Its *inbox* holds the outcomes that have
-//!   arrived for it.
+//! An answer or a result is called an *outcome*, and the operation that waits for it is its
+//! *listener*. Each listener has an inbox. An outcome that arrives before anything listens for it
+//! is kept, and is delivered when a listener subscribes.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -56,8 +52,9 @@ impl Inbox {
 pub struct MessageListener {
     /// The key of the scope in which the handler reads.
     pub scope: String,
-    /// While the listener waits, this is the value of `message_notifications` from just before its
-    /// last fetch. If that counter has changed since then, a new message may have arrived.
+    /// The value that the counter `message_notifications` had just before this listener last
+    /// fetched messages. If the counter has changed since, a new message may have arrived. This is
+    /// set only while the listener waits.
     pub seen_notifications: Option<u64>,
     /// The time at which the listener last began to fetch the messages.
     pub reads_since: u64,

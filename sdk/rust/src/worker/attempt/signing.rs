@@ -1,5 +1,6 @@
-//! Signs an agent's offers and acceptances in price negotiations. The library builds the signed
-//! statements itself, so that a server cannot choose what is signed.
+//! Signs an agent's offers and acceptances in price negotiations. The library builds the text to
+//! sign itself. If it signed text that the server supplied, a dishonest server could make the agent
+//! sign any price.
 
 use base64::Engine;
 use base64::engine::general_purpose::{STANDARD, STANDARD_NO_PAD};

@@ -1,20 +1,8 @@
 //! The mutable state of an attempt, which its handler, its supervisor and the connection share
 //! under one lock. This module also decides when each waiting operation is woken.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * An operation's `order` is its position in the sequence in which the task's operations ended,
-//!   starting at 1.
-//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
-//!   output after a crash.
-//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//!   copies have an `attempt` of 0.
-//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
-//!   there were step records.
-//! * A *turn* is a task that answers one message of a conversation.
+//! An operation is a call such as a step, a sleep or a question. It may wait for an answer, for a
+//! child task, for an event, or for the server to store its result.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::task::Waker;
@@ -66,8 +54,9 @@ pub struct AttemptState {
     pub is_spent: bool,
     /// The task's total charge, once this attempt has charged something.
     pub charged: Option<Amount>,
-    /// If this task is a retry of a failed task, the highest `order` among the records that were
-    /// copied from the failed task. Otherwise 0.
+    /// Operations are numbered (`order`) in the sequence in which they end. A task that retries a
+    /// failed task inherits that task's records, and this is the highest number among them. It is 0
+    /// if this task is not a retry.
     pub last_inherited_order: u32,
     /// Whether an earlier attempt or task has run the handler.
     pub is_replay: bool,
@@ -75,17 +64,20 @@ pub struct AttemptState {
     pub sleep_ms: Option<u64>,
     /// A counter that increases whenever an operation begins, waits, resumes or ends.
     pub progress: u64,
-    /// A countdown that tells whether a new operation is *anchored*, which means that it begins
-    /// right after another operation began or ended. Every replay begins anchored operations in the
-    /// same order. The count drops by one with each poll of the handler, and a new operation is
-    /// anchored if the count is above 0.
+    /// A countdown that is reset whenever an operation begins or ends, and drops by one with each
+    /// poll of the handler.
+    ///
+    /// If a new operation begins while the count is above 0, it directly follows the previous
+    /// operation, with no unrecorded wait in between. Such an operation is called *anchored*.
+    /// Anchored operations begin in the same order in every replay.
     pub anchored_polls: u8,
     pub wakers: HashMap<String, Waker>,
     /// The operations that are waiting for the server to store their records, oldest first. Each
     /// entry has the commit's number and the operation's key.
     pub committing: VecDeque<(u64, String)>,
-    /// The keys of the operations that must wait before they commit. A parallel branch has sent
-    /// output that is not final yet, and their commit would make that output final too.
+    /// The keys of the operations that must wait before they save their results. Saving a result
+    /// also makes all output so far permanent. That must not happen while a parallel branch has
+    /// sent output that may still have to be discarded.
     pub blocked: HashSet<String>,
     /// The keys of the operations that have failed, but whose errors are delayed until the running
     /// steps of parallel branches have finished.
@@ -144,8 +136,8 @@ impl AttemptState {
         self.anchor();
     }
 
-    /// Marks a point in the handler that every replay reaches in the same order. Operations that
-    /// begin right after this point can be matched to their records by position. See
+    /// Marks the operations that begin right after this call as beginning in the same order in
+    /// every replay. A replay can then match them to their saved records by position. See
     /// `anchored_polls`.
     pub fn anchor(&mut self) {
         self.anchored_polls = ANCHORED_POLLS;
@@ -178,7 +170,8 @@ impl AttemptState {
         }
     }
 
-    /// Withdraws the operations that a race's losing branches have left open.
+    /// Cancels the unfinished operations in the losing branches of a race, and puts back the events
+    /// that those branches received but did not use.
     pub fn withdraw_losers(&mut self, race: &str) {
         for key in self.events.withdraw_inside(race, &mut self.replay.records) {
             self.wake(&key);

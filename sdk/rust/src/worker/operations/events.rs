@@ -1,14 +1,6 @@
 //! Waits for external events, and creates the callback URLs to which other services send them.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
-//!   output after a crash.
-//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//!   copies have an `attempt` of 0.
+//! A received event is saved in a step record, so a replay gets the same event.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -73,9 +65,11 @@ struct EventContent<'a> {
 }
 
 impl Event {
-    /// Converts a stored event. If an older library recorded the event (`is_legacy`), the result is
-    /// exactly what that library returned. The handler may have passed the event as an argument to
-    /// a call, and a different value would not match the call's record.
+    /// Converts a stored event to the value that the handler receives.
+    ///
+    /// If an older library recorded the event (`is_legacy`), the result has exactly that library's
+    /// format. The handler may have passed the event on as the input of a child task, and a replay
+    /// must pass the same input.
     fn from_stored(stored: &Value, is_legacy: bool) -> Result<Self> {
         let stored: EventContent<'_> = view(stored);
         let raw = match stored.text {
@@ -174,8 +168,9 @@ impl IntoFuture for Receive {
 
     fn into_future(self) -> Self::IntoFuture {
         let name = self.name.clone();
-        // `None` means a timeout. It occurs here only if an earlier version of the handler used
-        // `within` for this wait, and recorded the timeout as a normal result.
+        // `run(false)` normally reports a timeout as an error. It returns `None` only in a replay,
+        // if an earlier version of the handler used `within` here and saved the timeout as a normal
+        // result.
         Box::pin(async move { self.run(false).await?.ok_or_else(|| timed_out(&name)) })
     }
 }
@@ -230,8 +225,8 @@ impl EventReceiver {
         }
 
         self.await_event(operation, until).await?;
-        // Inside a race, another branch's wait may have ended before this one did. Let any such
-        // branch continue first.
+        // This wait may be in one branch of `task.race`. If another branch's wait ended earlier,
+        // let that branch continue first.
         let taking = |event: &StoredEvent| RaceAction::Outcome {
             stored: event.stored_ms,
             number: event.number,
@@ -295,8 +290,8 @@ impl EventReceiver {
                 Duration::from_millis(until.saturating_sub(attempt.now_ms()))
             });
             if remaining.is_zero() {
-                // Check the server once more, because an event that was stored in time wins even if
-                // its notification is still in flight.
+                // The timeout has passed, but fetch once more. An event may have reached the server
+                // in time, while its notification has not reached this worker yet.
                 attempt.state.lock().events.inbox(name).notifications += 1;
             }
 
@@ -405,9 +400,9 @@ fn fatal_if_final(error: Error) -> Error {
     }
 }
 
-/// Creates a callback URL. The URL is recorded as a step result, so that a replay gets the same
-/// URL. Another worker may reach the server at a different address, and would otherwise get a
-/// different one.
+/// Creates a callback URL, and saves it as a step result so that a replay gets the same URL.
+/// Without the step, a worker that reaches the server at another address would build a different
+/// URL.
 pub(crate) async fn url(attempt: &Arc<Attempt>, name: &str) -> Result<String> {
     let path = task_path(attempt.id(), "/callbacks");
     let request = json!({ "name": name });

@@ -1,14 +1,8 @@
 //! Hands tasks over to another worker while this worker is *draining* (shutting down). The handover
 //! happens between two steps, so that a deploy does not interrupt a step.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
-//!   by a key, such as `/step:pay#1`.
-//! * `ROOT` is the key of the handler's own scope.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! A step that is about to start pauses instead. Once all running steps have finished, the attempt
+//! ends and another worker replays the task.
 
 use std::future::pending;
 
@@ -36,10 +30,10 @@ fn may_pause(replay: &Replay, key: &str, is_spawned: bool) -> bool {
     let enclosing = || path.iter().filter(|outer| *outer != key && *outer != ROOT);
     let is_inside = |kind| enclosing().any(|outer| replay.scope(outer).identity.kind == kind);
 
-    // A handover waits for all running steps to finish, so a paused operation may stay paused for a
-    // long time. That is unsafe in two cases. A paused branch of a race could lose although it
-    // would have won. A paused Tokio task could cause a deadlock, because a running step may be
-    // waiting for it.
+    // The task is handed over only after all running steps have finished, so a pause here may be
+    // long. While another step is running, do not pause in these two cases. In a race, the paused
+    // branch could lose only because it was paused. In a spawned Tokio task, the running step may
+    // be waiting for this task, which would be a deadlock.
     let cannot_wait = (is_inside(RecordKind::Race) || is_spawned)
         && replay
             .scopes()
@@ -59,14 +53,15 @@ fn is_running_step(scope: &Scope) -> bool {
     scope.identity.kind == RecordKind::Step && !scope.is_root() && scope.wait.is_none()
 }
 
-/// Returns whether an operation is paused for the next worker.
+/// Returns whether any operation has paused so that the task can be handed over to another worker.
 pub fn is_requested(replay: &Replay) -> bool {
     replay
         .scopes()
         .any(|scope| matches!(scope.wait, Some(Wait::Handover)))
 }
 
-/// Returns whether an operation is paused for the next worker, and all running steps have finished.
+/// Returns whether the task can be handed over now. This is the case once an operation has paused
+/// for the handover and no step is running.
 pub fn is_due(replay: &Replay) -> bool {
     is_requested(replay) && !replay.scopes().any(is_running_step)
 }

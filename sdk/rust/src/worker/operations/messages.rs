@@ -1,12 +1,7 @@
 //! Reads steering messages, which are user input for a running task. Each message that the handler
 //! reads gets a record, so that a replay reads the same messages.
 //!
-//! Terms used here:
-//!
-//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
-//!   by a key, such as `/step:pay#1`.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * The *supervisor* runs beside the handler, and decides when a waiting task leaves its worker.
+//! A read first returns the recorded messages, and only then asks the server for new messages.
 
 use std::sync::Arc;
 
@@ -31,7 +26,8 @@ struct SteeringMessage {
     inserted_at: String,
 }
 
-/// The steering messages of a task. A replay receives the previously read messages again.
+/// The messages that users send to a task while it is running. A replay first receives the messages
+/// that earlier attempts read.
 pub struct Messages {
     attempt: Arc<Attempt>,
     scope: String,
@@ -58,8 +54,7 @@ impl Messages {
 
     /// Waits for the next message.
     pub async fn next(&mut self) -> Result<String> {
-        // This read waits for a new message if no recorded message is left. The `true` arguments
-        // here and below select that behaviour.
+        // The `true` arguments here and below mean "wait for a new message if there is none".
         let reader = MessageRead::new(self, true);
         loop {
             let notifications = self.attempt.state.lock().outcomes.message_notifications;
@@ -124,8 +119,8 @@ impl Messages {
             }
 
             let stored = parse_timestamp_ms(&message.inserted_at);
-            // Inside a race, first wait for the other branches whose waits ended before this
-            // message arrived.
+            // This read may be in one branch of `task.race`. If another branch's wait ended before
+            // the message arrived, let that branch continue first.
             await_race_order(attempt, key, RaceAction::Outcome { stored, number: 0 }).await?;
 
             let state = &mut *attempt.state.lock();
@@ -146,8 +141,9 @@ impl Messages {
     }
 }
 
-/// A guard that exists while the handler reads one message. It makes the read visible to the
-/// supervisor and to any enclosing race.
+/// A guard that registers a pending read of a message, until the guard is dropped. The worker uses
+/// the registration to decide whether the task can be parked, and which branch of a race goes
+/// first.
 struct MessageRead {
     attempt: Arc<Attempt>,
     key: String,

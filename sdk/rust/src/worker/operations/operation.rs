@@ -1,20 +1,12 @@
 //! The lifecycle that all operations share. An *operation* is a step, question, call, sleep or
 //! race. Its outcome is stored in a step record, so that a replay can reuse the outcome.
 //!
-//! To *commit* is to store records together with a `step` part. A commit makes all earlier output
-//! *final*, which means that a later attempt can no longer discard it.
+//! An operation begins, may wait, *commits* its outcome, and ends. To commit is to store records
+//! and write a marker (a `step` part) to the output stream. Output before the marker is *final*,
+//! which means that it survives a crash.
 //!
-//! Terms used here:
-//!
-//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
-//!   by a key, such as `/step:pay#1`.
-//! * An operation's `order` is its position in the sequence in which the task's operations ended,
-//!   starting at 1.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//!   copies have an `attempt` of 0.
-//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
-//! * A *part* is one item of the task's output stream. A `step` part is only a marker.
+//! Operations are numbered (`order`) as they end. A replay ends them in the same sequence, so that
+//! parallel code behaves as it did the first time.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,8 +24,8 @@ use crate::worker::replay::engine::Replay;
 use crate::worker::replay::records::{Record, RecordStatus};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
-/// The maximum time for which an operation that is ending waits for parallel branches. The limit
-/// prevents a deadlock, because the handler might not poll those branches until this operation has
+/// The longest time that an operation waits for parallel branches before it ends anyway. Without a
+/// limit, this could deadlock: the handler may poll those branches only after this operation has
 /// ended.
 const OTHER_BRANCHES_WITHIN: Duration = Duration::from_secs(10);
 
@@ -56,16 +48,17 @@ impl Operation {
         identity: OperationIdentity,
     ) -> Result<Self> {
         attempt.check_running()?;
-        // An operation is *anchored* if it begins right after another one began or ended. Every
-        // replay begins anchored operations in the same order. Only the handler's own future has
-        // such a fixed order. Spawned Tokio tasks (no `CURRENT_SCOPE`) and blocking threads
-        // (`ABANDONED` is set) do not.
+        // Work out whether this operation begins in the same order in every replay (`is_anchored`).
+        // That is true if it directly follows another operation in the handler's own future. It is
+        // never true in a spawned Tokio task (`CURRENT_SCOPE` is not set) or in a blocking thread
+        // (`ABANDONED` is set), because their timing varies.
         let is_in_handler =
             CURRENT_SCOPE.try_with(|_| ()).is_ok() && ABANDONED.try_with(|_| ()).is_err();
         let entered = attempt.change(|state| {
             let is_anchored = is_in_handler && state.anchored_polls > 0;
             let key = state.replay.enter(parent, identity, is_anchored)?;
-            // An operation that begins right after this one is anchored.
+            // If the next operation begins right after this one, its position is also the same in
+            // every replay.
             state.anchor();
             let earlier = state.replay.records.get(&key).map(|record| record.status);
             Ok((earlier, key))
@@ -78,8 +71,8 @@ impl Operation {
             earlier,
         };
 
-        // Yield, so that branches that start together have all begun before one of them writes or
-        // ends.
+        // Let the other futures of a `join!` begin their operations first. Each operation then
+        // knows that it runs in parallel before it writes output or ends.
         tokio::task::yield_now().await;
         Ok(operation)
     }
@@ -119,9 +112,10 @@ impl Operation {
 
             if number.is_none() {
                 state.blocked.insert(key.clone());
-                // This operation must wait for another branch to commit its output first. But
-                // operations end in sequence, by `order`, so that branch could be waiting for this
-                // operation to end. Clear this operation's `order` to prevent a deadlock.
+                // This operation has to wait until another branch has committed its output. That
+                // branch may in turn be waiting for this operation, because operations must end in
+                // the sequence of their `order`. Remove this operation from the sequence to prevent
+                // a deadlock.
                 state.replay.set_order(key, None);
             }
 
@@ -213,8 +207,9 @@ impl Operation {
         self.attempt.wait_in(&self.key, wait, end).await
     }
 
-    /// Call this before using the named answer or child result. In a race, it waits while another
-    /// branch may have got its own result earlier. Outside a race, it returns at once.
+    /// Call this before using the answer or child result `name`. In a race, another branch may have
+    /// got its own result earlier, so this waits until that branch has had its turn. Outside a
+    /// race, this returns at once.
     pub async fn await_outcome_order(&self, name: &str) -> Result {
         let stored = self.attempt.state.lock().outcomes.times.get(name).copied();
         await_race_order(
@@ -248,8 +243,9 @@ impl Operation {
     /// would drop those steps at the first error, and the next try would repeat them.
     async fn await_other_branches(&self) {
         let Self { attempt, key, .. } = self;
-        // Give up this operation's `order` while it waits, so that the other steps can end first.
-        // It gets a new `order` below.
+        // Operations must end in the sequence of their `order`. Remove this operation from the
+        // sequence while it waits, so that the other steps can end first. It rejoins the sequence
+        // below.
         let has_order = attempt.change(|state| {
             let has_order = state.replay.scope(key).order.is_some();
             state.failing.insert(key.clone());

@@ -1,18 +1,7 @@
 //! Asks a person a question, waits for the answer, and returns the recorded answer in a replay.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
-//!   before.
-//! * A *part* is one item of a task's output stream, such as text or a tool call.
-//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
-//!   output after a crash.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
-//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
-//!   there were step records.
+//! The task may leave its worker while it waits. The handler is then replayed when the answer
+//! arrives.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -38,7 +27,7 @@ use crate::worker::replay::scope::{OperationIdentity, Wait};
 /// in total.
 const ID_CHARS_MAX: usize = 120;
 
-/// The content of a question. Its digest identifies the question in a replay.
+/// The content of a question. A replay uses a hash of this content to find the question's record.
 #[derive(Serialize)]
 struct QuestionContent {
     kind: &'static str,
@@ -182,8 +171,9 @@ impl<T: DeserializeOwned> Question<T> {
             ))));
         }
 
-        // Do not reword this message. A handler may pass it to a step or a call, and a replay with
-        // different text would not match that record.
+        // Do not reword this error message. A handler may catch the error and pass its text to a
+        // step or a child task. After an upgrade, a replay with different text would not match the
+        // saved record.
         T::deserialize(&into_record::<QuestionAnswer>(answer).value)
             .map_err(|error| Error::fatal(about(&format!("got an unfit answer: {error}"))))
     }
@@ -283,9 +273,9 @@ impl<T: DeserializeOwned> Question<T> {
         let expired_at = attempt.task.expired_questions.get(&id);
         if let Some(expiry) = expired_at.and_then(|time| parse_timestamp_ms(time)) {
             await_race_order(attempt, &operation.key, RaceAction::Timer(expiry)).await?;
-            // The question has expired, and no other branch of a race won before that. The task
-            // must fail. Park it briefly, because the server fails a task that is parked with an
-            // expired question.
+            // The question has expired without an answer, so the task must fail. The server does
+            // that itself when a task with an expired question is parked (taken off its worker). So
+            // park the task for 1 ms.
             return Err(attempt.park_for(1));
         }
 
@@ -316,9 +306,9 @@ impl<T: DeserializeOwned> Question<T> {
                 // The library only sends well-formed ids. A rejected id therefore means that the
                 // question has already been answered, so fetch the answer.
                 Err(error) if error.known_details().field == Some("questions[0].id") => {
-                    // Save the question's record first, because the server returns answers together
-                    // with their records. The record may not be stored yet if it was converted from
-                    // an older library's checkpoint.
+                    // The server returns an answer only together with the question's record, so
+                    // save the record first. The server may not have the record yet if an older
+                    // library asked the question.
                     operation.save().await?;
                     attempt.refresh().await?;
                 }

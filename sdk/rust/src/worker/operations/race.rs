@@ -1,9 +1,8 @@
-//! Runs several branches, and waits for the first to finish. Each branch is an operation, so a
-//! replay recognises the winner by its finished record.
+//! Implements `task.race`, which runs several branches and returns the result of the first to
+//! finish.
 //!
-//! An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//! sleep or a question. To *commit* is to store records and make the output so far *final*, so that
-//! readers keep that output after a crash.
+//! Each branch has its own step record. Only the winner's record is marked as finished, so a replay
+//! knows which branch won.
 
 use std::sync::Arc;
 
@@ -80,9 +79,10 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
         }
 
         let name = format!("race:{}", id.as_ref().unwrap_or(&label));
-        // If several races have the same name, a replay gives the first race the first record, and
-        // so on. That can go wrong if the races start in a varying order. For races without an id,
-        // `MatchBy::Step` makes the replay fail in that case.
+        // If several races have the same name, a replay matches them to their records by position:
+        // the first race gets the first record, and so on. If the races can start in a different
+        // order, they would get each other's results. `MatchBy::Step` detects this and fails the
+        // replay. Races with an id do not need that check.
         let match_by = if id.is_some() {
             MatchBy::Position
         } else {
@@ -160,7 +160,8 @@ async fn first_of<T: Serialize>(
         let work = attempt.run_in(&branch.key, work);
         Box::pin(async move {
             let outcome = work.await;
-            // Before this branch wins, wait until no other branch can have finished earlier.
+            // This branch has finished, but in a resumed task another branch may have had its
+            // result earlier. Wait until that is ruled out before declaring this branch the winner.
             await_race_order(attempt, &branch.key, RaceAction::Branch)
                 .await
                 .and(outcome)

@@ -1,16 +1,12 @@
-//! Makes the branches of a race continue in time order. An operation's *rivals* are the operations
-//! in the other branches. An operation waits until no rival can end before it.
+//! Makes the branches of a race continue in the order in which their waits really ended.
+//!
+//! When a task resumes late, the waits of several branches may already be over. An operation
+//! therefore pauses until no operation in another branch (a *rival*) can have ended before it.
 //!
 //! `replay::race_clocks` contains the rules. This module does the waiting and the requests.
 //!
-//! Terms used here:
-//!
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * Each branch has a virtual *clock*, which is behind real time if the task resumed late. An
-//!   operation's *position* is its time on that clock. An operation is *held* while it waits for
-//!   its rivals.
+//! To compare operations, each branch has a virtual clock. An operation's *position* is its time on
+//! that clock.
 
 use std::time::Duration;
 
@@ -78,8 +74,8 @@ pub async fn await_race_order(attempt: &Attempt, key: &str, action: RaceAction) 
     Ok(())
 }
 
-/// Marks the operation as waiting for its rivals, and returns its position. Returns `None` outside
-/// a race.
+/// Marks the operation as waiting for the other branches of its race. Returns the virtual time at
+/// which the operation wants to continue, or `None` outside a race.
 fn begin_hold(
     AttemptState { replay, .. }: &mut AttemptState,
     key: &str,
@@ -87,9 +83,9 @@ fn begin_hold(
 ) -> Option<RacePosition> {
     let now = replay.now();
     let started_ms = replay.scope(key).started_ms;
-    // An operation outside a race has nothing to wait for. However, a branch of a race may be
-    // awaiting this operation's future. So if this is a wait that an earlier attempt began,
-    // remember when it ended.
+    // This operation is not in a race, so it need not wait. However, a branch of a race may be
+    // awaiting this operation's future, and then needs to know when the wait ended. Remember that
+    // time if an earlier attempt began the wait.
     let Some(operation) = replay.races.get_mut(key) else {
         if let RaceAction::Outcome {
             stored: Some(stored),
@@ -141,8 +137,9 @@ async fn wait_for_rivals(
                 };
                 let _ = timeout(Duration::from_millis(ms.min(UNPOLLED_MS_MAX)), changed).await;
             }
-            // Steps do not ask the server, because a request before every step would be too slow.
-            // Only the end of a wait or of a branch decides the race.
+            // Before a step, do not ask the server about the other branches. A request before every
+            // step would be too slow. The check is made when a wait or a branch ends, because that
+            // is what decides the race.
             None if action == RaceAction::Step
                 || stale_rivals(&mut attempt.state.lock(), key, known_until).is_empty() =>
             {
@@ -155,7 +152,7 @@ async fn wait_for_rivals(
 
 struct Delay {
     ms: u64,
-    /// Whether the rival could continue as soon as it is polled.
+    /// True if the other branch's operation is ready to continue, but has not been polled yet.
     is_unpolled: bool,
 }
 
@@ -172,19 +169,19 @@ fn delay(
         .rivals(key)
         .into_iter()
         .find_map(|(key, rival)| {
-            // A rival in `state.blocked` is waiting for a step outside the race to finish writing
-            // output. That may take a long time, so such a rival does not delay the start of a
-            // step.
+            // The other branch's operation (`rival`) may be blocked until a step outside the race
+            // has finished writing output. That can take a long time, so a step in this branch may
+            // start without waiting for it.
             let is_blocked =
                 action == RaceAction::Step && rival.end.is_none() && state.blocked.contains(key);
             let is_ready = may_be_over(state, key);
             let is_unpolled = rival.end.is_none()
                 && (is_ready == Some(true) || rival.kind == RecordKind::Message);
 
-            // The rival's branch may still have to replay operations that ended long ago, so it may
-            // turn out to have finished first. This is possible if the branch has records that this
-            // replay has not reached yet. It is also possible if no record shows how far the branch
-            // got (`jumps`).
+            // Work out whether the other branch is still replaying. If so, it may yet turn out to
+            // have finished first. The branch may be replaying if it has records that this replay
+            // has not reached. It may also be replaying if nothing was recorded about its progress
+            // (`jumps`).
             let is_unreached = |record: &Record| {
                 record.kind != RecordKind::Message
                     && record.status != RecordStatus::Withdrawn
@@ -197,7 +194,8 @@ fn delay(
         })?;
 
     if delay.is_unpolled {
-        // Wake the rival, because its timer fires late if the machine was suspended.
+        // Wake the other branch's operation directly. Its own timer may fire late, for example if
+        // the machine was suspended.
         state.wake(&rival);
     }
     Some(delay)
@@ -240,9 +238,11 @@ fn may_be_over(
     })
 }
 
-/// Returns the waiting operations of other branches that were last checked with the server before
-/// `known_until`. Each entry has the operation's key and what it waits for. The second value is
-/// `None` for an operation that waits for a steering message.
+/// Returns the waiting operations in the other branches whose status is out of date. That means
+/// that the server was last asked about them before the time `known_until`.
+///
+/// Each entry has the operation's key and what it waits for, or `None` if it waits for a user's
+/// message.
 fn stale_rivals(
     state: &mut AttemptState,
     key: &str,

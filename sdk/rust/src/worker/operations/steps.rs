@@ -1,20 +1,8 @@
 //! Runs a function as a durable step, with optional retries. A replay returns the step's recorded
 //! result or error.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
-//!   by a key, such as `/step:pay#1`.
-//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
-//!   before.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * A *budget* is a limit on usage, such as tokens or cost.
-//! * To *drain* is to shut down gracefully: the worker takes no new tasks, and finishes or returns
-//!   its current ones.
-//! * A *try* is one run of the step's function. A *dead letter* is a failed task that is listed for
-//!   an operator to inspect.
+//! One run of the step's function is called a *try*. Several tries can happen within one attempt of
+//! the task.
 
 use std::fmt::Display;
 use std::panic::{AssertUnwindSafe, resume_unwind};
@@ -66,7 +54,8 @@ pub struct Step {
     retries: Option<u32>,
     backoff: Duration,
     timeout: Option<Duration>,
-    /// The digest of the arguments, which only the library's own steps have.
+    /// A hash of the step's arguments. It is set only for steps that the library itself creates,
+    /// because the library cannot see the arguments of a user's closure.
     digest: Option<String>,
     match_by: MatchBy,
     is_exempt_from_budget: bool,
@@ -139,8 +128,8 @@ impl Step {
         }
     }
 
-    /// Sets a digest that covers all arguments, so that a replay can match steps that begin in any
-    /// order.
+    /// Sets a hash of all of the step's arguments. A replay finds the step's record by this hash,
+    /// so steps with the same name may begin in any order.
     pub(crate) fn with_arguments(self, digest: String) -> Self {
         Self {
             match_by: MatchBy::Arguments,
@@ -156,8 +145,8 @@ impl Step {
         }
     }
 
-    /// Lets the step begin even if a budget is used up. The library sets this for its own steps
-    /// that only deliver finished work.
+    /// Lets the step begin even if the task's budget is used up. The library uses this for steps
+    /// that only deliver work that is already finished.
     pub(crate) fn exempt_from_budget(self) -> Self {
         Self {
             is_exempt_from_budget: true,
@@ -165,8 +154,8 @@ impl Step {
         }
     }
 
-    /// Marks the step as running user code. Such a step passes through middleware, and a draining
-    /// worker does not start it.
+    /// Marks the step as running user code. Such a step passes through middleware. If the worker is
+    /// shutting down, the step is left for the next worker to start.
     pub(crate) fn with_user_code(self) -> Self {
         Self {
             runs_user_code: true,
@@ -209,9 +198,11 @@ impl Step {
         (has_tries || error.is_retry_later()).then(|| error.retry_after_ms().unwrap_or(backoff))
     }
 
-    /// Runs the step, or replays its recorded outcome. `next_try` returns the future for one try.
-    /// It returns `None` if the step's function cannot be called again, and the next try then
-    /// happens in a new attempt of the task.
+    /// Runs the step, or returns its saved outcome in a replay.
+    ///
+    /// `next_try` creates the future for one try. If the step's function can only be called once,
+    /// `next_try` returns `None` the second time. The task then starts a new attempt for the next
+    /// try.
     pub(crate) async fn run<T, F>(
         &self,
         attempt: &Arc<Attempt>,
@@ -241,7 +232,8 @@ impl Step {
                     check_budget(attempt, &operation.key).await?;
                 }
 
-                // Inside a race, let the branches whose waits ended earlier continue first.
+                // This step may be in one branch of `task.race`. If another branch's wait ended
+                // earlier, let that branch continue first.
                 await_race_order(attempt, &operation.key, RaceAction::Step).await?;
                 if self.runs_user_code {
                     pause_if_draining(&operation).await?;
@@ -321,8 +313,8 @@ impl Step {
         };
 
         let until = attempt.now_ms().saturating_add(delay_ms);
-        // If the failed try has already streamed output, only a new attempt can discard that
-        // output.
+        // Output that the failed try has already streamed must be discarded before the next try.
+        // The only way to discard output is to start a new attempt of the task.
         let needs_new_attempt = attempt.change(|state| {
             let needs_new_attempt = state.replay.restart(key, &error);
             state.replay.scope_mut(key).failures += u32::from(!error.is_retry_later());
@@ -424,8 +416,8 @@ async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: 
 
 /// Returns the recorded result or error of a finished operation.
 pub(crate) async fn replay_outcome(operation: &Operation) -> Result<Value> {
-    // The operation's code does not run again. If this task is a retry, it may therefore lack the
-    // background children that the code started. Make sure that they exist.
+    // The step may have started background children, and its code does not run again. If this task
+    // is a retry of a failed task, those children do not exist for this task yet. Start them now.
     continue_children_in(&operation.attempt, &operation.key).await?;
     operation.replay_output().await?;
     if operation.earlier == Some(RecordStatus::Completed) {
@@ -470,8 +462,8 @@ pub(crate) fn from_json<T: DeserializeOwned>(name: &str, value: Value) -> Result
     serde_json::from_value(value).map_err(|error| not_json(name, &error))
 }
 
-/// Returns the current step's idempotency key. The key is random and is stored before it is used,
-/// so it does not depend on how a replay matches the step.
+/// Returns the current step's idempotency key. The key is generated at random and saved in the
+/// step's record before first use, so every try and every replay of the step gets the same key.
 pub(crate) async fn idempotency_key(attempt: &Attempt) -> Result<String> {
     let scope = attempt.scope()?;
     if scope == ROOT {

@@ -1,13 +1,7 @@
 //! Implements `Task::sleep`, and the timed waits that other operations share.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//!   copies have an `attempt` of 0.
-//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
+//! The end time of a sleep is saved in a step record. A replay therefore sleeps only for the time
+//! that remains.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,8 +16,8 @@ use crate::worker::attempt::handle::Attempt;
 use crate::worker::replay::records::{RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
 
-/// The task's deadline is not extended for a sleep up to this long. Such a sleep does not park the
-/// task, and is too short to justify an extra request.
+/// The longest sleep for which the task's deadline is not extended. Extending the deadline takes a
+/// request to the server, which is not worthwhile for such a short sleep.
 const SHORT_SLEEP_MS: u64 = 2_000;
 
 /// Extends the task's default deadline if a wait of `ms` would come close to it. Returns false if
@@ -38,8 +32,8 @@ pub(crate) async fn extend_deadline(attempt: &Attempt, ms: u64) -> Result<bool> 
     }
 }
 
-/// Extends the task's deadline to cover a wait that was inherited from a failed task. A retry is a
-/// new task with its own deadline, so the failed task's extension does not apply to it.
+/// Extends this task's deadline to cover a wait that began in the failed task that it retries. The
+/// failed task already extended its own deadline, but a retry is a new task with a new deadline.
 pub(crate) async fn extend_inherited_deadline(operation: &Operation) -> Result {
     let until = operation.read(|record| {
         if record.attempt == 0 {
@@ -99,8 +93,9 @@ pub(crate) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
         // A sleep that would end after the deadline is an error, except in a race. There, another
         // branch may finish first, so the sleep may never run to its end.
         if !extend_deadline(attempt, ms).await? && !is_in_race(&operation) {
-            // Do not reword this message. A handler may pass it to a step or a call, and a replay
-            // with different text would not match that record.
+            // Do not reword this error message. A handler may catch the error and pass its text to
+            // a step or a child task. After an upgrade, a replay with different text would not
+            // match the saved record.
             return Err(Error::fatal(format!(
                 "a sleep of {ms} ms would end after the deadline that the task's caller has set"
             )));
@@ -113,7 +108,8 @@ pub(crate) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
 
     let until = operation.read(|record| record.state.until).unwrap_or(0);
     wait_until(&operation, Wait::Sleep(until)).await?;
-    // Inside a race, let the branches whose waits ended before `until` continue first.
+    // This sleep may be in one branch of `task.race`. If another branch's wait ended before
+    // `until`, let that branch continue first.
     await_race_order(attempt, &operation.key, RaceAction::Timer(until)).await?;
     attempt.state.lock().replay.finish(&operation.key, |_| {});
     operation.end(Ok(())).await

@@ -1,18 +1,7 @@
-//! Reports a task's usage, such as tokens or cost, and waits while a rule or a budget does not
-//! allow more usage. For a long wait the task is *parked*: it leaves the worker, and its handler is
-//! replayed later.
+//! Reports a task's usage, such as tokens or cost, and waits if a limit does not allow more usage.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
-//!   by a key, such as `/step:pay#1`.
-//! * `ROOT` is the key of the handler's own scope.
-//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//!   copies have an `attempt` of 0.
-//! * A *rule* limits the usage of all tasks with certain tags, and a *budget* limits one task and
-//!   its children. To *acquire* is to wait until both allow an amount, and then report it.
+//! Much of this module deals with replays. A replay runs the handler's code again, and must not
+//! count the same usage twice.
 
 use std::time::Duration;
 
@@ -30,10 +19,11 @@ use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::ROOT;
 use crate::worker::replay::scope::{Scope, Wait};
 
-/// A task is not parked for a wait up to this long. If the wait is longer but the task cannot be
-/// parked, the task asks the server again at this interval.
+/// The longest wait for which the task stays on its worker instead of being parked. A task that
+/// cannot be parked also uses this as the interval at which it asks the server again.
 const SHORT_WAIT_MS: u64 = 2_000;
-/// How often a step polls while other branches prevent its task from being parked.
+/// How often a step that is waiting for budget asks the server again. This applies while parallel
+/// branches keep the task on its worker.
 const POLL_MS: u64 = 5_000;
 
 #[derive(Serialize)]
@@ -100,14 +90,15 @@ pub(crate) async fn check_budget(attempt: &Attempt, key: &str) -> Result {
 
 /// Returns the key if the task may be parked in this scope, and `None` otherwise.
 ///
-/// A parked task is replayed, and the replay must not repeat work whose usage was already reported.
-/// That forbids parking in two cases. The first is an unfinished step that has reported usage. The
-/// second is a handler that has reported usage since its last operation ended.
+/// Parking leads to a replay, and the replay must not repeat work that has already been paid for.
+/// So a task cannot be parked inside a step that has reported usage, because the step would run
+/// again. It also cannot be parked if the handler itself has reported usage since its last
+/// operation ended.
 fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     let replay = &attempt.state.lock().replay;
-    // `has_paid` is true if a replay would repeat work that this scope has reported. In a step, any
-    // report counts. In the handler (`ROOT`), a report counts only if no operation has ended since,
-    // which an unchanged `last_order` shows.
+    // `has_paid` is true if a replay would repeat work for which this scope has reported usage. An
+    // unfinished step runs again in full, so all of its reports count. For the handler itself
+    // (`ROOT`), only the reports since the last operation ended count.
     let has_paid = |key: &String| {
         let scope = replay.scope(key);
         scope
@@ -118,8 +109,8 @@ fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     (!replay.scope(key).path.iter().any(has_paid)).then_some(key)
 }
 
-/// Returns whether the code at the scope's current position is known to have run before. That run
-/// may have been in an earlier attempt, or in the failed task that this task retries.
+/// Returns whether the code that the step or handler `key` is now running has run before. It may
+/// have run in an earlier attempt, or in the failed task that this task retries.
 fn was_already_run(
     AttemptState {
         replay,
@@ -130,9 +121,9 @@ fn was_already_run(
     attempt: u64,
 ) -> bool {
     let scope = replay.scope(key);
-    // `last_order` identifies the operation that last ended in this scope, and is 0 if none has.
-    // The code after that operation has run before in two cases. Either the operation was copied
-    // from the original task of a retry, or the handler is still replaying an earlier attempt.
+    // `last_order` is the number of the last operation that ended in this scope, or 0 if there is
+    // none. The code after that operation has run before if this task inherited the operation from
+    // a failed task. It has also run before if the handler is still replaying an earlier attempt.
     if scope.last_order > 0 {
         return scope.last_order <= *last_inherited_order || scope.is_replaying && key == ROOT;
     }
@@ -162,9 +153,10 @@ fn build_report(
     } = state.replay.scope_mut(key);
 
     reports.has_acquired |= is_acquiring;
-    // Decide whether the report is certainly new usage. A report that follows another operation may
-    // describe that operation's usage, and a replay skips the operation. A report is therefore
-    // certainly new only in a step that has called `acquire` or has finished no inner operation.
+    // Decide whether this report is for work that has really just run. For example, a handler may
+    // run a step and then report the step's tokens. A replay skips the step but repeats the report,
+    // so that usage is not new. Usage is certainly new only inside a step that has called
+    // `acquire`, or that has not finished any inner operation.
     let is_new_usage = is_step && (reports.has_acquired || *last_order == 0);
     if !is_new_usage && was_passed {
         return None;

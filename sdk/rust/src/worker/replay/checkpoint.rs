@@ -1,17 +1,8 @@
-//! Converts a legacy checkpoint into step records. Older libraries saved one checkpoint when they
-//! parked a task, with an entry for each operation.
+//! Lets this library continue a task that an older library began. Older libraries did not write
+//! step records. They saved one snapshot, called a *checkpoint*, with an entry for each step,
+//! question or call.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
-//!   by a key, such as `/step:pay#1`.
-//! * An operation's `order` is its position in the sequence in which the task's operations ended,
-//!   starting at 1.
-//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
-//!   before.
-//! * An *output mark* is the operation up to which a replay must not resend a scope's output.
+//! This module converts those entries into step records.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -36,7 +27,8 @@ pub struct Checkpoint {
     /// The entries, by the key of their operation.
     #[serde(deserialize_with = "or_default")]
     pub entries: BTreeMap<String, Value>,
-    /// The output marks, by the key of their scope.
+    /// How much output has already been sent. Each entry maps the key of the handler or a step to
+    /// the key of the operation at which its sent output ends.
     #[serde(deserialize_with = "or_default")]
     pub marks: HashMap<String, String>,
 }
@@ -114,8 +106,8 @@ fn fill(record: &mut Record, entry: &Value) {
     }
 }
 
-/// Adds the record for `key`, after the records of its enclosing scopes. An enclosing scope may
-/// have no entry.
+/// Converts the entry `key` to a record. The records of the enclosing steps are added first, even
+/// if the checkpoint has no entries for them.
 fn add(
     records: &mut Records,
     entries: &BTreeMap<String, Value>,

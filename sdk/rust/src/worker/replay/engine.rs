@@ -26,13 +26,7 @@
 //! This file begins and ends operations. [`output`] handles their output, and [`recording`] writes
 //! their records.
 //!
-//! Terms used here:
-//!
-//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
-//!   there were step records.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * `ROOT` is the key of the handler's scope. An operation is *anchored* if it begins right after
-//!   another one began or ended, so that every replay begins it in the same order.
+//! In the code, `ROOT` is the key of the handler's own scope.
 
 mod output;
 mod recording;
@@ -67,18 +61,19 @@ pub struct Replay {
     failures: Failures,
     root: Scope,
     operations: HashMap<String, Scope>,
-    /// The operations that have a result but have not returned it to the handler yet. They must
-    /// return in this sequence, which is sorted by `order`.
+    /// The operations that have a result but have not returned it to the handler yet, as pairs of
+    /// `order` and key. The operation with the lowest `order` must return first.
     end_queue: BTreeSet<(u32, String)>,
     reached: HashSet<String>,
     /// The records that were converted from a legacy checkpoint. They are sent before the first new
     /// record.
     imported: Vec<Value>,
-    /// The key of the scope that wrote the output after the stream's last `step` part.
+    /// The key of the handler or operation that is currently writing to the stream. Any output that
+    /// is not final yet belongs to this writer.
     writer: String,
-    /// Whether a step has failed since the last `step` part.
+    /// Whether a step has failed since the stream's output was last made final.
     has_failed: bool,
-    /// The keys of the records whose output was sent since the last `step` part.
+    /// The keys of the records whose output has been sent, but is not final yet.
     unfinished_records: BTreeSet<String>,
 }
 
@@ -119,8 +114,9 @@ impl Replay {
         (self.clock)() + self.behind_ms
     }
 
-    /// Returns a scope. For an operation that has ended, this returns the handler's scope, because
-    /// work that a step started may outlive the step.
+    /// Returns the scope with this key. If the operation has already ended, this returns the
+    /// handler's scope instead. That can happen because a step may spawn work that continues after
+    /// the step.
     pub fn scope(&self, key: &str) -> &Scope {
         self.operations.get(key).unwrap_or(&self.root)
     }
@@ -218,7 +214,7 @@ impl Replay {
         self.scope_mut(key).wait = wait;
     }
 
-    /// Whether the handler has operations, and all of them wait.
+    /// Whether the handler has at least one open operation, and all open operations are waiting.
     pub fn is_waiting(&self) -> bool {
         self.working.is_empty() && !self.operations.is_empty()
     }
@@ -316,8 +312,8 @@ impl Replay {
             .prepare_retry(&mut self.records, cause, outer, is_replaying)
     }
 
-    /// Flags the records directly inside a scope that the replay has not reached, and returns their
-    /// names.
+    /// Finds the operations directly inside the scope `key` that an earlier attempt ran but this
+    /// replay skipped. Sets `left_behind` on their records, and returns their names.
     pub fn leave_behind(&mut self, key: &str) -> Vec<String> {
         let is_reportable = |record: &&Record| {
             record.kind != RecordKind::Message
@@ -342,9 +338,11 @@ impl Replay {
             .collect()
     }
 
-    /// Checks for lost output when a scope ends. A replay drops the scope's output until it reaches
-    /// the scope's mark, the operation at which the stream's stored output ends. If the scope ends
-    /// before that operation, the dropped output may not be in the stream, so this check fails.
+    /// Fails if a replay may have lost output. Call this when a scope ends.
+    ///
+    /// A replay discards a scope's output up to the point that the stream already has. That point
+    /// is a recorded operation. If the scope ends without reaching that operation, the code took a
+    /// different path, and the discarded output may have been new.
     pub fn check_output(&self, key: &str) -> Result {
         self.scope(key)
             .matchers
@@ -357,9 +355,11 @@ impl Replay {
         }
     }
 
-    /// Checks that the task can safely be parked. This fails if a scope has begun a new wait before
-    /// reaching its mark, the operation at which the stream's stored output ends. Every later
-    /// replay would stop at the same new wait, and would never reach the mark.
+    /// Fails if parking the task could leave it stuck.
+    ///
+    /// A replay discards output until it reaches the recorded operation at which the stream's
+    /// output ends. If the handler begins a new wait before that operation, every later replay
+    /// would stop at the same wait and never get there.
     pub fn check_waits(&self) -> Result {
         self.scopes()
             .flat_map(|scope| scope.matchers.values())

@@ -1,13 +1,13 @@
 //! Tracks the operations that have failed, and decides which of them the next try runs again. This
 //! module does no I/O.
 //!
-//! A *scope* is the handler or one of its steps. A scope's *mark* is the operation at which its
-//! permanent output ends, and a replay does not resend the output before the mark. The next try may
-//! take a different path after a failed step, so a failure may move the mark back.
+//! When the handler or a step fails, the failures inside it that may have caused this are called
+//! *blamed*. Blamed steps run again in the next try. Failures that the code caught and recovered
+//! from are replayed as they were.
 //!
-//! An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//! sleep or a question. `ROOT` is the key of the handler's scope. A *call* runs a child task. A
-//! failure is *blamed* if it may have caused its scope to fail.
+//! This module also adjusts *marks*. A mark is the operation up to which a replay does not resend
+//! output. The next try may take a different path after a failed step, so the mark may have to move
+//! back to before that step.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -40,9 +40,9 @@ fn is_inside(key: &str, outer: &str) -> bool {
         .is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// Returns a name that repetitions of the same operation share. `flag_cleanup` uses it to recognise
-/// loops: an operation with the same name as a failed one is probably the next iteration, not
-/// cleanup code.
+/// Returns a name that is the same for every iteration of an operation in a loop. `flag_cleanup`
+/// uses it to tell loops from cleanup code. An operation that follows a failed one and has the same
+/// name is probably just the next iteration.
 fn repetition_name(record: &Record) -> String {
     if record.kind == RecordKind::Call {
         format!("call {}", record.name)
@@ -110,18 +110,19 @@ impl Failures {
             self.flag_cleanup(records, &blamed);
         }
 
-        // A replay drops a scope's output until it reaches the operation that is the scope's mark.
-        // That operation may be error handling, which the next try never runs. So move the mark
-        // back, to before any operations that began after the scope's last write.
+        // A replay discards the scope's output until it reaches the operation stored as the scope's
+        // mark. If that operation was error handling, a successful next try never reaches it, and
+        // all output would be discarded. So move the mark back to the point of the scope's last
+        // write.
         if let Some(index) = self.last_writes.remove(outer) {
             self.move_mark_back(records, outer, index);
         } else if !is_replaying {
             records.marks.remove(outer);
         }
 
-        // An output mark is normally stored in the record of the operation that set it. No
-        // operation set the marks that were just moved back, so store them in the handler's own
-        // record.
+        // The marks that were just moved back must be saved. A mark is normally saved in the record
+        // of the operation that set it. These marks belong to no operation, so save them in the
+        // handler's own record.
         if !records.all().is_empty() {
             let own = records.change(ROOT);
             own.kind = RecordKind::Handler;

@@ -1,7 +1,4 @@
 //! Buffers a handler's log lines until they are sent. This module does no I/O.
-//!
-//! A *scope* is the handler or one of its running operations. Scopes and records are identified by
-//! a key, such as `/step:pay#1`. `ROOT` is the key of the handler's own scope.
 
 use std::collections::{HashMap, VecDeque};
 

@@ -6,15 +6,8 @@
 //! user's step is a closure, so it has no arguments to compare. If the order of a user's steps can
 //! vary and the steps have no ids, the replay fails.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
-//!   by a key, such as `/step:pay#1`.
-//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
-//!   there were step records.
-//! * An *effect* is a step that pays or sends something, and must never be repeated.
+//! Steps that pay or send something are called *effects*. They must never be repeated, so they are
+//! checked more strictly.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 
@@ -29,7 +22,8 @@ pub struct RecordMatcher {
     /// Whether a replay may start these operations in a different order. This is the case if one of
     /// them began at an unpredictable moment while another was still running.
     pub is_unordered: bool,
-    /// Whether these are unordered steps without ids, which a replay cannot tell apart.
+    /// True if these are steps that have no ids and may start in a different order. A replay cannot
+    /// tell such steps apart.
     pub is_ambiguous: bool,
     /// Whether a recorded operation began before the previous one had ended.
     has_overlapped: bool,
@@ -38,12 +32,13 @@ pub struct RecordMatcher {
     by_digest: HashMap<String, VecDeque<u32>>,
     /// The numbers that have been assigned to operations.
     taken: HashSet<u32>,
-    /// The digests of the records that were matched by position to an operation with different
-    /// arguments. If a later operation has one of these digests, the earlier match may have been
-    /// wrong.
+    /// The digests of records that were given to an operation by position, even though the
+    /// arguments differed. If a later operation turns out to have one of these digests, the record
+    /// may really have belonged to that later operation.
     overruled: HashSet<String>,
     completed: HashSet<u32>,
-    /// Whether an operation began at an unpredictable moment, or while another was still running.
+    /// True if these operations may run in parallel. It is set when one of them begins while
+    /// another is still running, or after a wait that the library does not record.
     may_be_parallel: bool,
     /// Whether an effect (a charge or a message) matched a record at a different position.
     is_reordered: bool,
@@ -76,8 +71,9 @@ impl RecordMatcher {
             };
 
             matcher.is_unordered |= state.unordered;
-            // `order` numbers the operations as they end, and `began` is the latest `order` when an
-            // operation began.
+            // Check whether this operation began before the previous one had ended. Operations get
+            // increasing `order` numbers as they end, and `began` is the highest number that
+            // existed when this operation began.
             matcher.has_overlapped |=
                 std::mem::replace(&mut last_order, *order).is_none_or(|last| *began < last);
             matcher.highest = matcher.highest.max(number);
@@ -120,9 +116,8 @@ impl RecordMatcher {
         self.take(self.count)
     }
 
-    /// Returns the digest of the record with the same position as the newest operation: the nth
-    /// record for the nth operation. Returns `None` if another operation has already taken that
-    /// record.
+    /// If the newest operation is the nth with this name, returns the digest of the nth record.
+    /// Returns `None` if another operation has already taken that record.
     fn digest_at_position(&self) -> Option<&str> {
         if self.taken.contains(&self.count) {
             return None;
@@ -147,10 +142,11 @@ impl RecordMatcher {
         }
     }
 
-    /// Returns the record key for a step, given the digest of its arguments. A record with the same
-    /// digest is preferred. If there is none and the steps begin in a fixed order, the nth step
-    /// gets the nth record anyway. Its arguments may differ only because they contain the current
-    /// time.
+    /// Returns the record key for a step, given the digest (a hash) of its arguments.
+    ///
+    /// A record with the same digest is preferred. If there is none, the arguments may simply
+    /// contain something that changes, such as the current time. So if the steps begin in a fixed
+    /// order, the nth step gets the nth record anyway.
     pub fn key_by_arguments(&mut self, digest: &str, name: &str) -> Result<String> {
         let own = self.digest_at_position().map(str::to_owned);
         if own.as_deref() == Some(digest) {
@@ -190,9 +186,10 @@ impl RecordMatcher {
             return Ok(self.take(number));
         }
 
-        // An earlier operation has taken the record at this position, because their digests
-        // matched. In sequential code the order cannot change, so that match was a coincidence. Use
-        // the record that the earlier operation should have taken.
+        // This is the nth operation, but an earlier operation has already taken the nth record
+        // because the arguments were equal. The code is sequential, so the operations cannot really
+        // have swapped places. Give this operation the record that the earlier operation left
+        // unused.
         if is_taken && !self.may_be_parallel {
             candidate = self
                 .recorded
@@ -222,9 +219,9 @@ impl RecordMatcher {
         Ok(self.take(self.highest))
     }
 
-    /// Fails if a charge or a message may have been repeated. That is suspected if this attempt
-    /// performed a new one, while a completed record matched no operation. The two may be the same
-    /// charge or message with different arguments.
+    /// Fails if a charge or a message may have been sent twice. The sign of this is that this
+    /// attempt sent a new one, while the record of an earlier one was never matched. They may be
+    /// the same charge or message, with arguments that changed between attempts.
     pub fn check_effects(&self) -> Result {
         match &self.new_effect {
             Some(name) if !self.completed.is_subset(&self.taken) => {

@@ -73,7 +73,8 @@ impl Part {
             .map_or_else(|| self.fields.to_string().len(), String::len)
     }
 
-    /// Appends the next part if readers would merge the two anyway, and returns whether it did.
+    /// Appends the text of `next` to this part, if a client would display the two as one part
+    /// anyway. Returns whether the text was appended.
     fn join(&mut self, next: &Self) -> bool {
         let (Some(text), Some(more)) = (&mut self.text, &next.text) else {
             return false;

@@ -9,17 +9,13 @@
 //! too_late:  sleep, which ends at second 15;       step("cancel")
 //! ```
 //!
-//! An operation's *rivals* are the operations in the other branches. The operation is *held* while
-//! a rival may still end earlier. Here, `receive` continues first, and sets the virtual *clock* of
-//! its branch to second 3. The clock advances while "ship" runs, and the sleep ends only if the
-//! clock reaches second 15.
+//! Both waits are over, but `paid` should win because its event came first. So each branch has a
+//! virtual *clock*. `receive` continues first, and sets its branch's clock to second 3. That clock
+//! advances while "ship" runs. The sleep is *held* (kept waiting), and ends only if that clock
+//! reaches second 15.
 //!
-//! A wait's *stored time* is the server's timestamp for the end of the wait. A *timer* is a sleep
-//! or a timeout. `docs/replay-contract.md` specifies the rules.
-//!
-//! A *race* runs several pieces of code (its *branches*) concurrently until one finishes. An
-//! *operation* is a call whose outcome is stored in a record for replays, such as a step, a sleep
-//! or a question.
+//! The time of an event, an answer or a child's result is the time at which the server stored it.
+//! `docs/replay-contract.md` specifies the rules.
 
 #[cfg(test)]
 mod tests;
@@ -36,8 +32,8 @@ const PAUSE_MS: u64 = 100;
 /// start. A tie occurs if two branches begin to wait at the same time for results that have already
 /// arrived.
 const HEAD_START_MS: u64 = 2_000;
-/// The time that a branch may take to reach its next wait without penalty. Within this time, the
-/// wait counts as having begun when the branch's clock was last set.
+/// A branch that begins its next wait within this time is treated as if it had begun the wait
+/// immediately. Small differences in the speed of the branches' code then do not decide the race.
 const START_MS: u64 = 1_000;
 
 /// A point in time within a race. Of two operations, the one with the smaller position continues
@@ -58,8 +54,8 @@ pub struct BranchClock {
     position: RacePosition,
     /// The real time at which the clock starts to run.
     runs_from: u64,
-    /// Whether the clock is set to the real time once `runs_from` is reached. This is needed if no
-    /// record shows how far the branch got in earlier attempts, so that its virtual time is
+    /// True if the clock jumps to the real time when `runs_from` is reached. This is used when the
+    /// records do not show how far the branch got in earlier attempts. Its virtual time is then
     /// unknown.
     pub jumps: bool,
     has_waited: bool,
@@ -73,8 +69,8 @@ pub struct BranchClock {
     /// If the branch's last wait was a timer, the real time at which that timer was set.
     /// Otherwise 0.
     timer_set_at: u64,
-    /// The time at which a wait outside the race ended. The branch may have been awaiting that
-    /// wait's future, and then continues from this time. The field is used only while `jumps` is
+    /// The time at which a wait that began outside the race ended. A branch can await such a wait's
+    /// future, and its clock then continues from this time. This is used only while `jumps` is
     /// true.
     outside_end: Option<u64>,
 }
@@ -135,15 +131,16 @@ pub struct RaceOperation {
     pub clock: BranchClock,
     /// The position at which the operation ends or its function starts, once that is known.
     pub end: Option<RacePosition>,
-    /// Whether the operation is waiting for its rivals.
+    /// True if the operation is ready to continue, but is waiting because another branch may come
+    /// first.
     pub is_held: bool,
     /// The real time at which the server was last asked about this operation's wait.
     pub checked_at: u64,
     pub backoff: Option<StepBackoff>,
     is_timer: bool,
     is_restored: bool,
-    /// Whether the operation's function has ended. Its clock keeps running while its record is
-    /// being stored.
+    /// True if the operation's function has returned, and its record is being stored. The clock
+    /// keeps running in the meantime.
     is_committing: bool,
     parent: Option<String>,
     inner: BTreeSet<String>,
@@ -187,8 +184,8 @@ impl RaceOperation {
         self.is_held = true;
         self.is_timer = timer_set_at.is_some();
         self.backoff = None;
-        // A timer that directly follows a wait only extends that wait, so it does not count as a
-        // new timer.
+        // A sleep right after another wait, as in `receive` followed by `sleep`, counts as a
+        // continuation of that wait. Do not record it as a new timer.
         if self.is_wait && !(self.is_timer && self.clock.follows_wait) {
             self.clock.timer_set_at = timer_set_at.unwrap_or(0);
         }
@@ -206,20 +203,21 @@ impl RaceOperation {
         }
     }
 
-    /// Returns whether `held`, a waiting operation of another branch, must let this branch's
-    /// virtual clock catch up first. `since` is the real time at which this branch's code began to
-    /// run.
+    /// This branch's virtual clock may be behind the real time. Returns whether `held`, an
+    /// operation that is ready in another branch, must wait for this clock to catch up. `since` is
+    /// the real time at which this branch's code began to run.
     fn lag_counts(&self, held: &Self, since: u64) -> bool {
-        // Two conditions must hold. The first is that `held` did not start its timer more than
-        // `START_MS` after this clock was last set. For example, a sleep that began at second 5
-        // does not wait for a branch that is still handling an event from second 3. The second is
-        // that `held` either is a timer, or ended before this branch's code began to run.
+        // `held` does not wait if its timer was set well after this clock started. For example, a
+        // sleep that began at second 5 does not wait for a branch that is still handling an event
+        // from second 3. If `held` is not a timer, it waits only if its result arrived before this
+        // branch's code began to run.
         self.clock.origin + START_MS >= held.clock.timer_set_at
             && (held.is_timer || held.end.is_some_and(|end| end.time < since))
     }
 
-    /// This step may be pausing between two tries. If `held`, an operation of another branch, must
-    /// wait for the next try, this returns the real time until which it waits.
+    /// Returns the real time until which `held`, an operation in another branch, must wait for this
+    /// step's next try. Returns `None` if this step is not between two tries, or if `held` need not
+    /// wait.
     fn backoff_holds_until(&self, held: &Self) -> Option<u64> {
         let (StepBackoff { at, until, since }, end) = self.backoff.zip(held.end)?;
         (at < end.time && self.lag_counts(held, since)).then(|| until.saturating_add(end.time - at))
@@ -276,8 +274,8 @@ impl RaceOperation {
             .saturating_sub(now)
     }
 
-    /// Restores the end of an operation that an earlier attempt finished. A restored operation wins
-    /// every tie.
+    /// Sets this operation's end time from its record, because an earlier attempt already finished
+    /// it. If another branch has exactly the same time, this operation goes first.
     pub fn restore(&mut self, record: &Record) {
         let position = RacePosition {
             time: record.state.at.or(record.ended_ms).unwrap_or(self.began),
@@ -286,9 +284,9 @@ impl RaceOperation {
         self.end = Some(position);
         self.clock = BranchClock::starting(position, 0);
         self.is_restored = true;
-        // An `attempt` of 0 means that a retry copied the record from the original task. A timer
-        // that follows the copied operation must count from real time, so the operation is not
-        // treated as a wait.
+        // An `attempt` of 0 means that this task is a retry, and inherited the record from the
+        // failed task. A sleep after a wait normally counts from the end of the wait, which here
+        // would be long ago. Clear `is_wait`, so that such a sleep counts from now.
         self.is_wait &= record.attempt > 0;
     }
 }
@@ -360,8 +358,9 @@ impl RaceOperations {
             Some(clock) => clock,
         };
 
-        // Clear `follows_wait` for a step, a branch or a race, and for anything directly inside a
-        // step. Timers there count from the real time, and not from the end of the last wait.
+        // When `follows_wait` is set, a new timer counts from the end of the previous wait. That
+        // must not apply to code inside a step, a new branch or a new race, where timers count from
+        // the real time. Clear the flag in those cases.
         clock.follows_wait &= !has_function(kind)
             && outer
                 .as_ref()
@@ -429,9 +428,9 @@ impl RaceOperations {
     /// Returns whether an operation cannot continue until a failed step in another branch is tried
     /// again. The task may be parked during that pause.
     pub fn awaits_backoff(&self, key: &str) -> bool {
-        // Only sleeps, event waits and calls allow parking here. Parking at the end of a branch
-        // would repeat the branch's code in the replay. Parking at an expired question would make
-        // the server fail the task.
+        // Allow parking only if the held operation is a sleep, an event wait or a call. If it is
+        // the end of a branch, the replay would run the branch's code a second time. If it is an
+        // expired question, the server would fail the task when the task is parked.
         let may_park = |held: &&RaceOperation| {
             held.is_held
                 && matches!(
@@ -446,9 +445,10 @@ impl RaceOperations {
         })
     }
 
-    /// Records the end of a wait that was started outside the race. The library cannot see which
-    /// branch awaits that wait. If a branch has no operations yet and continues right afterwards,
-    /// the library assumes that this branch was awaiting it.
+    /// Records that a wait that began outside the race has ended at the time `stored`.
+    ///
+    /// A branch may be awaiting that wait's future, but the library cannot see which branch. It
+    /// assumes that any branch that has not begun an operation yet may be the one.
     pub fn record_outside_end(&mut self, stored: u64, now: u64) {
         for RaceOperation {
             kind, clock, inner, ..
@@ -541,8 +541,8 @@ impl RaceOperations {
         };
     }
 
-    /// Removes an operation. Unless the operation was interrupted, the enclosing operation takes
-    /// over its clock.
+    /// Removes an operation that has ended. If the operation ended normally, the enclosing
+    /// operation's clock is set to this operation's clock.
     pub fn leave(&mut self, key: &str, now: u64) {
         let Some(&RaceOperation {
             end,

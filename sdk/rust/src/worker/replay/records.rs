@@ -1,20 +1,11 @@
 //! A task's step records, each of which stores the progress of one operation. This module holds
 //! both the records of earlier attempts and the changes that are still to be sent. It does no I/O.
 //!
-//! A *scope* is the handler or one of its operations. Output is *final* once a later attempt cannot
-//! discard it.
+//! An operation is a step, a sleep, a question, a call to a child task, or a similar action whose
+//! outcome a replay needs.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * An operation's `order` is its position in the sequence in which the task's operations ended,
-//!   starting at 1.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * A *steering message* is input that a user sends to a task while the task is running.
-//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
-//!   there were step records.
-//! * A *commit* is a request that stores the changed records.
+//! Records also track how much of the task's output is *final*, which means that a later attempt
+//! cannot discard it.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -29,8 +20,8 @@ pub const ROOT: &str = "";
 /// The key prefix of the records that store the ids of children created by `Task::start`. These
 /// records belong to no operation, so the prefix cannot clash with an operation's key.
 pub const STARTED_KEY_PREFIX: &str = "/started:";
-/// The library adds this language to every record that it creates. Naming it in just one record
-/// would not be enough, because a retry may drop that record.
+/// The language that this library writes into every record that it creates. One record would not be
+/// enough, because retrying the task can delete any given record.
 pub const LANGUAGE: &str = "Rust";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -106,7 +97,8 @@ pub struct RecordState {
     /// The step's error as JSON text, from which a replay recreates the error.
     #[serde(skip_serializing_if = "is_default")]
     pub thrown: String,
-    /// The number of parts at the start of a failed step's `output` that are final in the stream.
+    /// For a failed step, how many of the parts at the start of `output` are already permanently in
+    /// the stream.
     #[serde(rename = "final", skip_serializing_if = "is_default")]
     pub final_parts: usize,
     #[serde(skip_serializing_if = "is_default")]
@@ -124,8 +116,8 @@ pub struct RecordState {
     /// copied to this task's stream.
     #[serde(skip_serializing_if = "is_default")]
     pub relayed_text: Option<(usize, String)>,
-    /// For a child of a `map`, a digest of the map's capability and agreement. The record's key
-    /// does not include those two, so a replay uses this digest to tell maps to the same agent
+    /// For a child of a `map`, a hash of the map's capability and agreement. Two maps that differ
+    /// only in these options have the same record keys, so a replay uses this hash to tell them
     /// apart.
     #[serde(skip_serializing_if = "is_default")]
     pub variant: Option<String>,
@@ -145,9 +137,12 @@ pub struct RecordState {
     pub text: Option<String>,
 }
 
-/// Tells a replay how much output the stream already has. `scopes` maps each scope to its *mark*,
-/// the key of the operation up to which the scope's output is final. If several records have a mark
-/// for one scope, the record with the highest `at` is the newest and wins.
+/// Tells a replay how much output the stream already has, so that the replay does not send it
+/// again.
+///
+/// `scopes` maps the key of the handler or a step to the key of the operation at which its
+/// permanent output ends. Several records may have an entry for the same key. The record with the
+/// highest `at` is the newest, and its entry is used.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marks {
     at: u32,
@@ -185,7 +180,8 @@ pub struct Record {
     /// True if a replay skipped this operation, although an earlier attempt ran it.
     #[serde(skip_serializing_if = "is_default")]
     pub left_behind: bool,
-    /// True if the operation completed after a failure, so that it may have undone earlier work.
+    /// True if the operation completed after another operation had failed. It may be cleanup code
+    /// that undid earlier work, such as a refund.
     #[serde(skip_serializing_if = "is_default")]
     pub cleanup: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -257,13 +253,13 @@ pub fn key_stem(key: &str) -> &str {
 
 #[derive(Default)]
 pub struct Records {
-    /// The output marks: for each scope's key, the key of the operation at which that scope's final
-    /// output ends.
+    /// How much output the stream already has. Each entry maps the key of the handler or a step to
+    /// the key of the operation at which its permanent output ends.
     pub marks: HashMap<String, String>,
     /// The number of operations that have ended, which is also the `order` of the latest.
     pub last_order: u32,
-    /// The keys of the records that an older library wrote. Such records are recognised by their
-    /// missing `language`, so this library never adds one to them.
+    /// The keys of the records that an older library wrote. The only sign of such a record is that
+    /// it has no `language`, so this library must not add a language when it updates one.
     pub legacy_keys: HashSet<String>,
     all: Vec<Record>,
     /// This map and the following collections contain indexes into `all`.

@@ -1,16 +1,9 @@
-//! The in-memory state of a scope. A scope is the running handler or one of its open operations,
-//! such as a step. Output is *final* once a later attempt cannot discard it, and a scope's *mark*
-//! is the operation at which its final output ends.
+//! The in-memory state of a *scope*, which is the running handler or one of its unfinished
+//! operations, such as a step.
 //!
-//! Terms used here:
-//!
-//! * A `step` part is a marker in the output stream: readers keep the output before the marker even
-//!   if the attempt crashes.
-//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
-//!   before.
-//! * To *drain* is to shut down gracefully: the worker takes no new tasks, and finishes or returns
-//!   its current ones.
-//! * To *acquire* usage is to wait until the limits allow it, and then report it.
+//! A scope tracks what it waits for, and which of its output has been sent. Sent output becomes
+//! *final* when a marker (a `step` part) follows it in the stream. Only final output survives a
+//! crash.
 
 use std::collections::HashMap;
 
@@ -39,7 +32,7 @@ pub enum Wait {
         until: u64,
         needs_new_attempt: bool,
     },
-    /// The worker is draining, so the next worker will run this operation.
+    /// The worker is shutting down, so the operation has paused and another worker will run it.
     Handover,
 }
 
@@ -59,7 +52,8 @@ pub enum MatchBy {
     /// By their position alone.
     #[default]
     Position,
-    /// By position, but the replay fails if the order can vary.
+    /// The nth operation gets the nth record. If the operations may start in a different order, the
+    /// replay fails.
     Step,
     /// By position, or by duration if the sleeps overlap.
     Sleep,
@@ -99,9 +93,11 @@ impl OperationIdentity {
 #[derive(Default)]
 pub struct UsageReports {
     pub has_acquired: bool,
-    /// The scope's `last_order` at the time of the latest report.
+    /// The number (`order`) of the last operation that had ended in this scope when the latest
+    /// report was made.
     pub last_order: Option<u32>,
-    /// How often each distinct report was made since `last_order` changed.
+    /// How many times each distinct report has been made since the last operation in this scope
+    /// ended.
     pub counts: HashMap<String, u32>,
 }
 

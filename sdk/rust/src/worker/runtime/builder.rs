@@ -1,10 +1,6 @@
 //! Defines [`Worker`], with the methods that register handlers and set options. `serving` runs it.
 //!
-//! Terms used here:
-//!
-//! * A *capability* is a named kind of task that an agent can run.
-//! * A *slot* is a worker's capacity to run one task.
-//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
+//! Each handler serves one *capability*, which is a named kind of task.
 
 use std::io::Write;
 use std::sync::Arc;
@@ -215,8 +211,9 @@ impl Worker {
     /// stopped, the middleware is dropped with the handler and receives no error. A panic is
     /// treated as an error of the handler.
     ///
-    /// If you wrap a handler's `next` in a span or a task-local value, the steps of the handler
-    /// also see it. If you wrap a step's `next`, the code of that step does not see it.
+    /// You can wrap `next` in a tracing span or a task-local value. For a handler, the span or
+    /// value is then also visible inside the handler's steps. For a step, it is not visible to the
+    /// step's code.
     pub fn middleware<F>(
         mut self,
         middleware: impl Fn(Invocation, Next) -> F + Send + Sync + 'static,

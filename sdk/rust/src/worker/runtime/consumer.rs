@@ -1,17 +1,7 @@
-//! Receives the tasks of one capability on one connection, and runs an attempt for each task. A
-//! *slot* is the capacity to run one task. A *claim* is this worker's exclusive right to run a
-//! task.
+//! Receives tasks from the server for one handler, and runs an attempt for each task.
 //!
-//! Terms used here:
-//!
-//! * A *capability* is a named kind of task that an agent can run.
-//! * To *drain* is to shut down gracefully: the worker takes no new tasks, and finishes or returns
-//!   its current ones.
-//! * A *raw* handler works directly with the claim on its task, and writes no step records.
-//! * A *steering message* is input that a user sends to a task while the task is running.
-//! * A *budget* is a limit on usage, such as tokens or cost.
-//! * *Sticky* tasks prefer the worker that ran their previous attempt. The *supervisor* of an
-//!   attempt sends its output and reports its outcome.
+//! A consumer has its own connection. It tells the server how many tasks it can run at once (its
+//! *slots*), and passes the server's notifications on to the running attempts.
 
 use std::collections::HashMap;
 use std::future::poll_fn;
@@ -46,7 +36,8 @@ use crate::worker::replay::records::ROOT;
 use crate::worker::task::handle::{Handler, Task};
 
 const UPGRADE_POLL: Duration = Duration::from_secs(2);
-/// How long a draining worker that has no tasks waits for the server to respond.
+/// How long a worker that is shutting down waits for the server's reply, if the worker has no tasks
+/// left.
 const IDLE_EXIT_WITHIN: Duration = Duration::from_secs(1);
 
 /// The payload of `work.ready`, with which a worker offers its slots.
@@ -55,15 +46,17 @@ struct SlotOffer<'a> {
     slots: usize,
     capabilities: [&'a str; 1],
     name: &'a str,
-    /// How long a task waits for this worker if this worker ran it before. The field is null if
-    /// tasks have no such preference. It is omitted while the worker takes no tasks.
+    /// How long the server keeps a task for this worker, if this worker ran the task before. The
+    /// field is null if tasks may go to any worker at once. It is omitted while the worker takes no
+    /// tasks.
     #[serde(skip_serializing_if = "Option::is_none")]
     sticky_ms: Option<Option<u64>>,
-    /// The versions of step records that the handler can replay. A raw handler uses no records.
+    /// The handler versions whose step records this handler can replay. It is omitted for a raw
+    /// handler, which does not use step records.
     #[serde(skip_serializing_if = "Option::is_none")]
     records: Option<RecordVersions<'a>>,
-    /// The attempts that the worker is still running. If the server thinks that this worker has any
-    /// other task, it releases that task.
+    /// The attempts that the worker is still running. If the server has assigned this worker a task
+    /// that is not in this list, the server puts that task back in the queue.
     #[serde(skip_serializing_if = "Option::is_none")]
     holding: Option<Vec<Value>>,
 }
@@ -130,8 +123,9 @@ pub struct Consumer {
     pub options: HandlerOptions,
     pub process: Arc<WorkerProcess>,
     pub slots: usize,
-    /// Limits the number of running handlers. The server may assign a new task as soon as a claim
-    /// ends, but the previous handler keeps its permit until it has exited.
+    /// Limits the number of running handlers. The server may assign a new task while the previous
+    /// task's handler is still exiting. The new handler then waits here until the previous handler
+    /// releases its permit.
     pub free_slots: Semaphore,
     pub attempts: watch::Sender<Vec<Arc<Attempt>>>,
 }
@@ -261,8 +255,8 @@ impl Consumer {
         json!(offer).to_string()
     }
 
-    /// Sends `work.ready`. Each try rebuilds the payload, so that an outdated payload cannot
-    /// replace a newer one.
+    /// Tells the server how many tasks this worker can take, and retries on failure. The payload is
+    /// rebuilt for each try, so that a late retry cannot overwrite newer values with old ones.
     async fn update_offer(&self) -> Result {
         let mut backoff = Backoff::default();
         loop {
@@ -364,8 +358,9 @@ impl Consumer {
                 });
             }
             "task.completed" | "task.failed" | "task.cancelled" => {
-                // If the event is unreadable, the parent gets the child's result with its next
-                // assignment.
+                // An event that cannot be parsed is ignored. The parent task still gets the child's
+                // result, because the server includes it when the parent is next assigned to a
+                // worker.
                 if let Ok(child) = ChildTask::deserialize(take_field(&mut payload, "task")) {
                     self.announce(&child.parent_task_id, |state| state.child_ended(&child));
                 }
@@ -524,31 +519,33 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, saved: SavedProgress)
         return Ok(Value::Null);
     }
 
-    // Check the budget before the handler starts, but only if the task has no records yet. A replay
-    // may only reuse recorded results, which costs nothing.
+    // Check the budget only before the task's first run, when it has no records yet. A replay may
+    // get all of its results from records, which costs nothing, so it is not checked here.
     if attempt.state.lock().replay.records.all().is_empty() {
         check_budget(&attempt, ROOT).await?;
     }
 
     let mut running = pin!(attempt.run_in(ROOT, consumer.call_with_middleware(task)));
-    // Count down `anchored_polls`, which is reset whenever a step or a wait begins or ends. An
-    // operation that begins before the count reaches 0 follows directly on the previous one, so
-    // every replay begins it in the same order.
+    // Decrease `anchored_polls` with each poll of the handler. The count is reset whenever a step
+    // or a wait begins or ends. If the next operation begins before the count reaches 0, the
+    // handler did not wait for anything else in between. That operation then begins in the same
+    // order in every replay.
     let counted = poll_fn(|context| {
         let polled = running.as_mut().poll(context);
         let polls = &mut attempt.state.lock().anchored_polls;
         *polls = polls.saturating_sub(1);
         if *polls > 0 {
-            // Request the remaining polls right away. Otherwise the count would still be above 0
-            // when a timer or I/O wakes the handler much later.
+            // Poll again at once, until the count reaches 0. Otherwise the handler could wait a
+            // long time for a timer or I/O with the count still above 0. Its next operation would
+            // then wrongly seem to follow the previous one directly.
             context.waker().wake_by_ref();
         }
         polled
     });
 
     tokio::select! {
-        // The end of the attempt is checked first, so that the handler never sees it as an error
-        // that it might act on.
+        // When the attempt ends, the handler's pending operations return errors. Check for the end
+        // first, so that the handler is dropped before it can react to those errors.
         biased;
         () = attempt.ended.cancelled() => Ok(Value::Null),
         outcome = counted => outcome,

@@ -1,6 +1,4 @@
 //! Runs the worker's middleware around each handler and each try of a step.
-//!
-//! A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
 
 use std::fmt;
 use std::future::pending;
@@ -71,9 +69,9 @@ pub fn step_wrapper(middleware: &Arc<[Middleware]>) -> Option<StepWrapper> {
 pub fn wrap(middleware: &[Middleware], call: &Invocation, work: Next) -> Next {
     let attempt = call.task.0.clone();
     let mut next: Next = Box::pin(async move {
-        // The middleware may have awaited something, but the first steps of `work` still begin in a
-        // predictable order. `anchor` records that, so that a replay can match those steps to their
-        // records by position.
+        // The middleware may have awaited something, which would make the next step's timing look
+        // unpredictable. `anchor` resets that. A replay can then still match the first steps of
+        // `work` to their records by position.
         attempt.state.lock().anchor();
         let outcome = work.await;
 

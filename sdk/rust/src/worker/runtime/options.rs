@@ -1,10 +1,6 @@
-//! The options with which a worker serves one capability.
+//! The options of one handler, such as its number of slots, its version and its price.
 //!
-//! Terms used here:
-//!
-//! * A *capability* is a named kind of task that an agent can run.
-//! * A *turn* is a task that answers one message of a conversation.
-//! * A *handoff* is a message that offers a task to another agent.
+//! A handler serves one *capability*, which is a named kind of task.
 
 use std::time::Duration;
 
@@ -119,7 +115,8 @@ impl HandlerOptions {
         }
     }
 
-    /// Accepts handoffs for this capability automatically, and runs them as ordinary tasks.
+    /// Automatically accepts handoffs for this capability, and runs them as ordinary tasks. A
+    /// handoff is a message in which another agent offers this agent a task.
     pub fn handoffs(self) -> Self {
         Self {
             handoffs: true,
@@ -127,8 +124,8 @@ impl HandlerOptions {
         }
     }
 
-    /// The handler takes a [`RawClaim`](crate::worker::RawClaim), so it cannot continue a task that
-    /// has step records.
+    /// Marks the handler as using a [`RawClaim`](crate::worker::RawClaim) instead of steps. Such a
+    /// handler cannot continue a task that has step records.
     #[doc(hidden)]
     pub fn raw(self) -> Self {
         Self {

@@ -1,7 +1,7 @@
-//! The state that all handlers of one worker share: its name, its health, and the handlers that are
-//! *unwinding*, which means that they were stopped but have not exited yet.
+//! The state that all handlers of one worker share, such as the worker's name and health.
 //!
-//! A *slot* is a worker's capacity to run one task.
+//! This module also tracks handlers that were stopped but have not exited yet. They are called
+//! *unwinding*.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -90,9 +90,9 @@ impl WorkerProcess {
     /// Waits for the stopped handlers that may still use the same resources as the attempt `next`.
     /// Their cleanup code could otherwise undo the new attempt's work.
     pub async fn await_predecessors(&self, next: &Attempt) {
-        // An earlier attempt may share resources with `next` in three cases. It ran the same task,
-        // or `next` is its cleanup task, or both belong to the same conversation of the same end
-        // user.
+        // An earlier attempt may share resources with `next` if both run the same task. The same is
+        // true if `next` is the cleanup task of the earlier task, or if both tasks belong to the
+        // same user's conversation.
         let precedes = |earlier: &&Arc<Attempt>| {
             earlier.id() == next.id()
                 || next.task.outcome.task_id.as_deref() == Some(earlier.id())

@@ -1,13 +1,8 @@
 //! Registers a worker's handlers and their prices with the server, and wraps the handlers that need
 //! payment checks, negotiation or voting.
 //!
-//! Terms used here:
-//!
-//! * A *capability* is a named kind of task that an agent can run.
-//! * A *slot* is a worker's capacity to run one task.
-//! * A *raw* handler works directly with the claim on its task, and writes no step records.
-//! * A *trigger* handler (`is_trigger`) runs for incoming messages, offers or votes, and not for
-//!   submitted tasks.
+//! Most handlers run submitted tasks. A *trigger* handler (`is_trigger`) runs for incoming
+//! messages, offers or votes instead.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -190,9 +185,9 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
             .input_schemas
             .insert(name.clone(), options.input_schema.clone());
 
-        // Remove any earlier settings that this handler no longer declares. Skip this for raw
-        // handlers. They come from `muster connect`, which cannot declare such settings and must
-        // therefore leave them unchanged.
+        // Add an empty entry, which tells the server to remove any settings that this handler no
+        // longer declares. Raw handlers are skipped. They belong to `muster connect`, which has no
+        // way to declare settings, and must not erase the existing ones.
         if !options.is_raw {
             changes.handlers.entry(name.clone()).or_default();
             changes

@@ -1,11 +1,7 @@
-//! Runs a worker on its own thread, from its registration until it has drained.
+//! Runs a worker on its own thread, from its registration until it has shut down.
 //!
-//! Terms used here:
-//!
-//! * To *drain* is to shut down gracefully: the worker takes no new tasks, and finishes or returns
-//!   its current ones.
-//! * A *slot* is a worker's capacity to run one task.
-//! * A `Consumer` is one connection that receives the tasks of one handler.
+//! The worker starts one or more connections (a `Consumer` each) for every handler. To shut down,
+//! it *drains*: it takes no new tasks, and finishes or returns its current ones.
 
 use std::pin::pin;
 use std::sync::{Arc, OnceLock};
@@ -90,7 +86,8 @@ impl Worker {
                     }
 
                     let result = runtime.block_on(self.work(&process));
-                    // Dropping the runtime would wait for a DNS lookup that hangs.
+                    // Do not simply drop the runtime. Dropping waits for all blocking threads, and
+                    // one of them may be stuck in a DNS lookup.
                     runtime.shutdown_background();
                     result
                 });

@@ -2,18 +2,8 @@
 //! task, and finally completes, fails, parks or releases the task. A *parked* task gives up its
 //! worker slot while it waits, and is replayed when the wait ends.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
-//!   by a key, such as `/step:pay#1`.
-//! * `ROOT` is the key of the handler's own scope.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * To *drain* is to shut down gracefully: the worker takes no new tasks, and finishes or returns
-//!   its current ones.
-//! * A *budget* is a limit on usage, such as tokens or cost.
-//! * The *outbox* queues the output and the records that are not sent yet.
+//! Much of this file decides when to park a task. Parking too early causes needless replays, and
+//! parking too late keeps other tasks from using the slot.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -45,17 +35,20 @@ const KEEP_SLOT_MS: u64 = 2_000;
 /// every 200 records, it waits one more period of `KEEP_SLOT_MS`, up to one minute in total.
 const RECORDS_PER_PERIOD: usize = 200;
 const KEEP_SLOT_PERIODS_MAX: usize = 30;
-/// A short delay that lets branches that start together reach their operations.
+/// A short delay that gives parallel branches time to begin their next step or wait, before the
+/// worker decides what to do with the task.
 const SETTLE_MS: u64 = 20;
-/// How long a task sleeps when it has too many unfinished children to create another. The task must
-/// poll for free capacity, because it is not woken when a child that it does not await ends.
+/// How long a task sleeps when it has too many unfinished children to create another. The server
+/// wakes the task only for children that the task awaits. Other children may also end and make
+/// room, so the task has to poll.
 const CAPACITY_POLL_MS: u64 = 5_000;
 /// The worker renews its claim on a task after this long without a request. The server takes a task
 /// away if its worker is silent for the task's `quiet_ms`. This interval is well below the lowest
 /// allowed `quiet_ms`.
 const RENEW_AFTER: Duration = Duration::from_secs(3);
-/// A task that frees its worker slot for a child must sleep, or it would take the slot back before
-/// the child could start. The sleep grows by this much with each attempt.
+/// When a task gives up its worker slot so that its child can run, the task sleeps for a while.
+/// Otherwise it would take the slot back before the child could start. The sleep is this long,
+/// multiplied by the number of attempts.
 const YIELD_MS_PER_ATTEMPT: u64 = 1_000;
 const YIELD_MS_MAX: u64 = 30_000;
 const DELAY_MS_MAX: u64 = 30 * 86_400_000;
@@ -186,7 +179,8 @@ impl Supervisor<'_> {
         error
     }
 
-    /// Stops the handler of a draining worker once it is between two steps.
+    /// Waits until the worker is shutting down and the handler is between two steps. Then stops the
+    /// handler, so that another worker can continue the task.
     async fn hand_over(&self) {
         let attempt = self.attempt;
         attempt.drain.cancelled().await;
@@ -194,8 +188,9 @@ impl Supervisor<'_> {
             attempt
                 .until(|state| handover::is_due(&state.replay).then_some(()))
                 .await;
-            // A branch whose step has just ended may be about to call `Task::defer`, so give it a
-            // moment.
+            // One branch may just have finished a step that created a resource, and be about to
+            // register its cleanup with `Task::defer`. Wait briefly, so that the handler is not
+            // stopped between the two.
             sleep(Duration::from_millis(SETTLE_MS)).await;
             let state = attempt.state.lock();
             if handover::is_due(&state.replay) {
@@ -297,9 +292,9 @@ impl Supervisor<'_> {
                 return;
             }
             if period > 0 {
-                // When a child ends, the server notifies only the agent that created it. That may
-                // be another agent, which ran an earlier attempt of this task. So fetch the
-                // children's results instead of relying on notifications.
+                // Fetch the children's results instead of relying on notifications. The server
+                // notifies only the agent that created a child. If a different agent ran the
+                // earlier attempt that created the child, this worker gets no notification.
                 self.attempt.change(|state| state.outcomes.refresh_soon());
             }
             sleep(Duration::from_millis(KEEP_SLOT_MS)).await;
@@ -382,8 +377,9 @@ impl Supervisor<'_> {
         let attempt = self.attempt;
         attempt.state.lock().replay.check_output(ROOT)?;
         if attempt.has_earlier_output && attempt.state.lock().replay.outbox.sent_chunks == 0 {
-            // Send an empty chunk, because only a chunk makes readers discard an earlier attempt's
-            // unfinished output.
+            // An earlier attempt may have left unfinished output in the stream. Readers discard
+            // that output only when this attempt sends its first chunk. The handler has written
+            // nothing, so send an empty chunk.
             attempt
                 .send(
                     "stream_chunk",
@@ -425,8 +421,9 @@ impl Supervisor<'_> {
     }
 }
 
-/// Returns whether the handler is only waiting. Listening for steering messages (user input for a
-/// running task) counts as waiting only if a child needs this task's slot.
+/// Returns whether the handler is doing nothing but waiting, so that the task could be parked. A
+/// handler that is listening for a user's messages counts as waiting only if a child needs this
+/// task's slot.
 fn is_idle(state: &AttemptState) -> bool {
     let listeners = || state.outcomes.message_listeners.values();
     let replay = &state.replay;
@@ -438,10 +435,10 @@ fn is_idle(state: &AttemptState) -> bool {
             && listeners().any(|listener| listener.scope == *key)
     };
     let awaits_backoff = |key: &String| replay.races.awaits_backoff(key);
-    // `working` contains the operations that are running and not waiting. The handler counts as
-    // waiting in three cases, one on each line below. First, no operation is working. Second, all
-    // working operations are in a race, and wait for another branch to retry a step. Third, they
-    // all just listen for messages, and a child needs this task's slot.
+    // `working` has the operations that are not waiting. The task can be parked if there are none.
+    // It can also be parked if they are all held up in a race until another branch retries a step.
+    // Finally, it can be parked if they all just listen for messages while a child needs this
+    // task's slot.
     let waits = replay.is_waiting()
         || (!replay.working.is_empty() && replay.working.iter().all(awaits_backoff))
         || (state.blocks_child() && replay.working.iter().all(listens));

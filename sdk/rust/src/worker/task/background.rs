@@ -1,14 +1,7 @@
-//! The task's methods that start work without waiting for it: background child tasks, schedules and
-//! posted instructions. To *post an instruction* is to add a conversation turn whose message the
-//! end user does not see. Each call is recorded as a step.
+//! The task's methods that start work without waiting for it. They start background child tasks,
+//! create schedules, and post instructions to a conversation.
 //!
-//! Terms used here:
-//!
-//! * A *turn* is a task that answers one message of a conversation.
-//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//!   copies have an `attempt` of 0.
-//! * A *budget* is a limit on usage, such as tokens or cost.
-//! * A *deal* is a price that two agents have agreed on in a negotiation.
+//! Each call is recorded as a step, so a replay does not start the work again.
 
 use futures_util::future::BoxFuture;
 use http::Method;
@@ -174,8 +167,9 @@ impl Task {
     pub async fn schedules(&self) -> Result<Vec<Value>> {
         let path = task_path(self.id(), "/schedules");
         let listing = async { schedules::list(&self.0.api, &path).await.map(Value::Array) };
-        // The step has an id, so that a replay accepts parallel calls that start in a different
-        // order. The nth call then simply gets the nth recorded list.
+        // Without an id, a replay fails if parallel calls to this method start in a different
+        // order. That check is not needed here, because it does not matter which call gets which
+        // recorded list.
         let listed =
             run_as_step(self, Step::new("list schedules").id("schedules"), listing).await?;
         Ok(serde_json::from_value(listed)?)
@@ -234,8 +228,9 @@ impl Start {
         let step = Step::new(&format!("start {target}")).id(format!("{id}{ID_SUFFIX}"));
         let started = run_as_step(&task, step, create(&task, request)).await?;
 
-        // Do not return the child id in the step's result. If this task is a retry, that id belongs
-        // to the original task's child. Look up this task's own child instead.
+        // The step's result contains a child id, but do not return that id. If this task is a
+        // retry, the result was inherited, and the id is that of the failed task's child. Look up
+        // this task's own child instead.
         let started: StartResult = into_record(started);
         ensure_child(&task.0, &started.request).await
     }
@@ -315,8 +310,9 @@ async fn send(task: &Task, path: &str, mut turn: Value, has_custom_key: bool) ->
 
     resolve_provider(&task.0.api, &mut turn).await?;
     match task.0.api.post(path, &turn).await {
-        // An earlier attempt posted a different text under this key, and crashed before it recorded
-        // the step. The turn exists, so this counts as a success.
+        // An earlier attempt already posted the turn with this idempotency key, and crashed before
+        // it recorded the step. The server reports a mismatch because the text has changed since.
+        // The turn exists, so treat this as a success.
         Err(error) if error.code() == Some("idempotency_mismatch") && !has_custom_key => {
             Ok(Value::Null)
         }

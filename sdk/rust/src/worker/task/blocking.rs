@@ -57,8 +57,9 @@ impl Task {
     ///
     /// Call it in [`Self::run_blocking`] or on a thread of your own, never in async code.
     pub fn wait_for_stop(&self, timeout: Duration) -> Option<StopReason> {
-        // Inside `run_blocking`, the `ABANDONED` token is cancelled once nothing awaits the thread.
-        // Any other thread waits for the end of the attempt.
+        // Choose the token to wait for. A `run_blocking` thread has its own token (`ABANDONED`),
+        // which is cancelled when the handler stops waiting for the thread. Any other thread waits
+        // for the end of the attempt.
         let ended = ABANDONED
             .try_with(Clone::clone)
             .unwrap_or_else(|_| self.0.ended.clone());

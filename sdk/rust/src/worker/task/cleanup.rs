@@ -1,7 +1,5 @@
 //! Registers and withdraws cleanups. A *cleanup* is a separate task that the server submits when
 //! the handler's own task ends, for example to release a resource.
-//!
-//! A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -127,8 +125,8 @@ impl Defer {
             other => other,
         };
 
-        // The input is part of the step's key, because a repeated step may create a second resource
-        // that needs its own cleanup.
+        // Include the input in the step's id. If a step that creates a resource runs twice, it
+        // creates two resources. The two inputs then differ, so each resource gets its own cleanup.
         let step = Step::new(&format!("defer {capability}")).id(digest(json!([input, when])));
         let request = json!({ "capability": capability, "input": input, "when": when });
         let deferring = async { parse_id("a cleanup", send(&task.0, "/cleanups", request).await?) };
@@ -177,9 +175,10 @@ impl Cleanup {
     }
 }
 
-/// Warns if a step registers a cleanup that an earlier try of the same step withdrew. The cleanup
-/// will not run, although the step may have acquired its resource again. The library does not
-/// restore the cleanup, because the handler withdrew it on purpose.
+/// Logs a warning if this cleanup will not run because an earlier try of the same step withdrew it.
+///
+/// The step may have acquired the resource again, and the resource would then leak. The library
+/// only warns, because the handler withdrew the cleanup on purpose.
 fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     // The record key of the enclosing step, or `ROOT` if the handler called `defer` directly.
     let scope = attempt.scope()?;
@@ -203,8 +202,8 @@ fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
     Ok(())
 }
 
-/// Sends a request with the key of the current step. The server uses the key to decide whether the
-/// request also applies to a retry of the task.
+/// Sends a cleanup request, and adds the key of the current step to it. If the task is retried
+/// later, the server uses this key to decide whether the request carries over to the retry.
 async fn send(attempt: &Attempt, path: &str, mut request: Value) -> Result<Value> {
     request["attempt"] = attempt.number.into();
     request["step"] = attempt.scope()?.into();

@@ -1,6 +1,4 @@
 //! The task's methods for reading and uploading files.
-//!
-//! A *turn* is a task that answers one message of a conversation.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,13 +1,7 @@
 //! The [`Task`] that a handler receives, with its basic methods. The other modules of this folder
 //! add further methods.
 //!
-//! Terms used here:
-//!
-//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
-//! * A *turn* is a task that answers one message of a conversation.
-//! * A *part* is one item of a task's output stream, such as text or a tool call.
-//! * A *capability* is a named kind of task that an agent can run.
-//! * A *deal* is a price that two agents have agreed on in a negotiation.
+//! Most methods are thin wrappers around the modules in `operations`.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -223,8 +217,9 @@ impl Task {
 
     /// Like [`Self::keep`], but saves the state under the given name.
     pub fn keep_named(&self, name: &str, state: impl Serialize) -> Result {
-        // Do not reword this message. A handler may pass it to a step or a call, and a replay with
-        // different text would not match that record.
+        // Do not reword this error message. A handler may catch the error and pass its text to a
+        // step or a child task. After an upgrade, a replay with different text would not match the
+        // saved record.
         let not_json = |error| Error::fatal(format!("a state must be JSON: {error}"));
         turn_states::keep(
             &self.0,

@@ -1,8 +1,7 @@
-//! Gives direct access to an attempt, without step records. `muster connect` uses it, because that
-//! command resumes from the task's history and forwards JSON unparsed.
+//! Gives a handler direct access to its attempt, without step records.
 //!
-//! A *turn* is a task that answers one message of a conversation. `muster connect` is the command
-//! that serves tasks by forwarding them to an existing agent.
+//! This exists for `muster connect`, the command that forwards tasks to an existing agent. That
+//! command does not need steps, because it resumes a task from the conversation's history.
 
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
 //! Runs the library's own requests as steps.
-//!
-//! A *budget* is a limit on usage, such as tokens or cost.
 
 use futures_util::future::BoxFuture;
 use serde::Serialize;

@@ -1,21 +1,16 @@
-//! Creates the background child tasks of `Task::start`. A retry of the parent task does not repeat
-//! the steps that started those children. This module therefore also continues the children's work
-//! on behalf of the retry.
+//! Creates the background child tasks of `Task::start`.
+//!
+//! A failed parent can be retried as a new task. The retry skips the finished steps that started
+//! the children, so this module also restarts the children's work for the retry.
 //!
 //! Each child has two records:
 //!
-//! * The step's record contains the request for the child. A retry keeps or drops this record
-//!   together with the enclosing steps.
-//! * A waiting call record, at the top level of the handler, contains the child's id. A retry
-//!   reopens this record, and the server uses it to find the child to continue.
+//! The first is the record of the step that started the child. It contains the request that created
+//! the child. The second is a call record at the top level of the handler. It contains the child's
+//! id, which the server uses to find the child that a retry should continue.
 //!
-//! Terms used here:
-//!
-//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//!   copies have an `attempt` of 0.
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
+//! The step's record is dropped if a retry runs the enclosing steps again. The call record is
+//! always kept.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -71,9 +66,9 @@ fn recorded_child(attempt: &Attempt, request: &Value) -> Option<String> {
     }
 }
 
-/// Returns the id of this task's child for a request. If there is no such child yet, this asks the
-/// server to create one, or to continue the original task's child in a retry. The request has an
-/// idempotency key, so it is safe to repeat.
+/// Returns the id of the child for a request, and asks the server to create the child if necessary.
+/// If this task is a retry, the new child continues the work of the failed task's child. The
+/// request has an idempotency key, so it is safe to repeat.
 pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> {
     if let Some(child) = recorded_child(attempt, request) {
         return Ok(child);
@@ -110,9 +105,11 @@ pub async fn ensure_child(attempt: &Attempt, request: &Value) -> Result<String> 
     Ok(child)
 }
 
-/// Ensures that the background children of a finished step also exist for this task. A replay skips
-/// the step, so its code cannot start them again. Any error here fails the whole task, because the
-/// handler would otherwise mistake it for the step's own error.
+/// Starts the background children of the finished step `key`, unless this task already has them.
+/// This is needed because a replay skips the step, so the step's code does not start them.
+///
+/// An error fails the whole task. If the error were returned normally, the handler would mistake it
+/// for an error of the step.
 pub async fn continue_children_in(attempt: &Attempt, key: &str) -> Result {
     for request in requests_to_continue(attempt, key)? {
         if let Err(error) = Box::pin(ensure_child(attempt, &request)).await {

@@ -1,19 +1,8 @@
 //! Runs one child task and waits for its result. A replay finds the same child through the call's
 //! step record.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
-//!   before.
-//! * A *part* is one item of a task's output stream, such as text or a tool call.
-//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
-//!   output after a crash.
-//! * A *checkpoint* is the single snapshot in which older libraries saved a task's progress, before
-//!   there were step records.
-//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//!   copies have an `attempt` of 0.
+//! If the child had already ended in an earlier attempt, the call returns the saved result without
+//! waiting.
 
 use std::marker::PhantomData;
 use std::sync::{Arc, Once};
@@ -213,9 +202,9 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         }
     };
 
-    // Older libraries saved a finished child's text and its `order` in a checkpoint, but did not
-    // save the child's result. This branch handles a record that was converted from such a
-    // checkpoint.
+    // Older libraries saved all progress in one snapshot, which this library converts to records.
+    // For a finished child, the snapshot has the child's text but not its result. A record that has
+    // `state.text` is such a converted record.
     if let Some((known_text, order)) = operation
         .read(|record| record.state.text.clone().zip(Some(record.order)))
         .flatten()
@@ -231,8 +220,9 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         return Ok(());
     }
 
-    // A record without a digest was converted from an older library's checkpoint. The server does
-    // not send the child's result with such a record, so fetch the child.
+    // A record without a digest (a hash of the arguments) was converted from the progress that an
+    // older library saved. The server does not attach the child's result to such a record, so fetch
+    // the child.
     if operation.read(|record| record.digest.is_none()) == Some(true) {
         let child = fetch_child(attempt, &id).await?;
         if child.has_ended() {
@@ -247,9 +237,10 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         .listen(format!("child:{id}"), key);
     if is_streamed {
         if *earlier == Some(RecordStatus::Waiting) {
-            // An earlier attempt already wrote the child's `task` part to the stream. Add that part
-            // to the record's output too. A retry writes the recorded output to a new stream, where
-            // the `task` part must come before the parts that are nested under it.
+            // An earlier attempt already wrote the `task` part that announces the child in this
+            // task's stream. Save that part in the record too. If this task is retried, the saved
+            // output is written to a new stream, and the child's output must again come after the
+            // announcement.
             let mut part = fetch_child(attempt, &id).await?.part();
             part["status"] = "pending".into();
             attempt
@@ -268,7 +259,8 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
     let child = operation
         .wait(wait(), listener.until(|inbox| inbox.ended.pop_front()))
         .await?;
-    // Inside `task.race`, wait for the other branches whose waits ended before this child did.
+    // This call may be in one branch of `task.race`. If another branch's wait ended before this
+    // child did, let that branch continue first.
     operation
         .await_outcome_order(&format!("child:{id}"))
         .await?;
@@ -398,9 +390,9 @@ pub(crate) fn build_creation_request(
         if is_withdrawn {
             idempotency_key += &format!("-{}", record.tries);
         }
-        // Tell the server to continue the earlier child's work in two cases. In the first
-        // (`Pending`), this task is a retry that inherited the call and has not run it yet. In the
-        // second, this same task cancelled the call earlier.
+        // Ask the server to let the new child continue where the earlier child stopped. There are
+        // two such cases. Either this task is a retry, and inherited the call from the failed task
+        // (`Pending`). Or this task made the call earlier and then cancelled it.
         if record.status == RecordStatus::Pending || (is_withdrawn && record.attempt > 0) {
             continued_record = Some(record.number);
         }

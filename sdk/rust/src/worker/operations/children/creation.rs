@@ -1,14 +1,11 @@
 //! Creates a task's children in batches, without exceeding the server's limit on open children. The
 //! supervisor runs this module's loops alongside the handler.
 //!
-//! A task that waits for its children may be *parked*, which frees its worker slot. A *listener* is
-//! the call or map that waits for a child.
+//! This module also checks whether the children are able to start. A child may need the worker slot
+//! that its waiting parent occupies. The parent is then *parked*, which means that it leaves the
+//! worker until its wait is over.
 //!
-//! Terms used here:
-//!
-//! * A *call* runs one child task, and a *map* runs one child task for each of many inputs.
-//! * A *budget* is a limit on usage, such as tokens or cost.
-//! * A *rule* is a limit that the operator sets, for example on how many tasks run at once.
+//! Both `task.call` and `task.map` queue their children here.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -30,18 +27,23 @@ use crate::worker::replay::scope::Wait;
 const BATCH_MAX: usize = 100;
 /// No more children are added to a batch once its requests exceed this total size.
 const BATCH_BYTES: usize = 128 * 1024;
-/// The cancellation reason for a child whose call was dropped before the call had a record. If a
-/// later try repeats the call, the server returns the cancelled child. The library then recognises
-/// this reason, and creates a new child instead.
+/// The reason with which the library cancels a child when the handler drops the call before the
+/// call was recorded.
+///
+/// If the handler makes the same call again, the idempotency key makes the server return the
+/// cancelled child. The library recognises this reason, and creates a new child instead.
 const ABANDONED_CALL_REASON: &str = "its call was abandoned";
 /// How often a waiting parent asks the server whether its children are able to start. Most parents
 /// are parked before the first check, and so never ask.
 const WATCH_MS: u64 = 2_500;
-/// The delay before the first check in a replay. It is short because a parent that polls in a loop
-/// is replayed often. With the usual delay, such a parent would keep occupying the worker slot that
-/// its children need.
+/// In a replay, the delay before a waiting parent first asks whether its children are able to
+/// start.
+///
+/// The delay is short because a parent that polls in a loop is replayed often. With the usual
+/// delay, that parent would spend most of its time in the worker slot that its children need.
 const FIRST_WATCH_MS: u64 = 100;
-/// How often a task that cannot be parked retries a child whose price exceeded the budget.
+/// How often to try again to create a child whose price exceeded the budget. This applies only
+/// while the parent stays on its worker.
 const BUDGET_POLL: Duration = Duration::from_secs(5);
 
 /// The server's response for one child. It has either `child` or `refusal`.
@@ -68,7 +70,8 @@ struct QueuedChildren {
     /// The children that wait for a free worker slot.
     #[serde(deserialize_with = "or_default")]
     for_worker: Vec<String>,
-    /// The children that wait because of a rule's limit.
+    /// The children that wait because of a limit that the operator set, such as a concurrency
+    /// limit.
     #[serde(deserialize_with = "or_default")]
     for_rule: Vec<String>,
 }
@@ -141,9 +144,12 @@ fn child_or_error(response: CreationResponse) -> Result<ChildTask> {
     Err(error.with_details(response.refusal))
 }
 
-/// Returns whether a child's price exceeds a budget, and waiting cannot help. The caller must then
-/// fail the task instead of passing the error to the handler. A later refund could make the same
-/// call succeed in a replay, and the handler would then take a different path.
+/// Returns whether a child was rejected because its price exceeds a budget, and waiting cannot
+/// help.
+///
+/// The caller must then fail the task, and must not let the handler catch the error. After a
+/// refund, the same call could succeed in a replay, and the handler would behave differently from
+/// its first run.
 pub fn is_final_budget_refusal(error: &Error) -> bool {
     error.code() == Some("budget_spent") && error.known_details().wait_ms.is_none()
 }

@@ -1,23 +1,11 @@
 //! Runs one child task for each of many inputs.
 //!
-//! A map stores records only while the handler waits for more results. Each such wait is one
-//! operation, called a *pull*. The handler can therefore write output and run other operations
-//! between two results.
+//! The handler reads the results by calling `next`. When no result is ready, `next` waits for more
+//! children to end. Each such wait is called a *pull*, and is recorded like a step. The map saves
+//! nothing between pulls, so the handler is free to write output or run steps between two results.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * A *scope* is the handler or one of its running operations. Scopes and records are identified
-//!   by a key, such as `/step:pay#1`.
-//! * An operation's `order` is its position in the sequence in which the task's operations ended,
-//!   starting at 1.
-//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
-//!   output after a crash.
-//! * A *digest* is a hash by which a replay checks that an operation has the same arguments as
-//!   before.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * A *DID* is an agent's decentralized identifier.
+//! A replay repeats the recorded pulls, so the handler sees the results in the same order as
+//! before.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
@@ -213,8 +201,9 @@ struct MapProgress {
     ended: Vec<(usize, ChildEnd)>,
     /// The inputs whose results are recorded, and can be returned to the handler.
     ready: VecDeque<usize>,
-    /// The indexes of the inputs whose results an earlier attempt recorded. They are grouped by the
-    /// number of the pull that returned them, and sorted by `order` within each pull.
+    /// The inputs whose results an earlier attempt saved. The outer key is the number of the pull
+    /// (the wait for results) that returned them. The inner key is the result's `order`, and the
+    /// value is the input's index.
     recorded: BTreeMap<u32, BTreeMap<Option<u32>, usize>>,
     /// The number of children that are running or being created.
     unfinished: usize,
@@ -231,9 +220,9 @@ struct RunningMap {
     label: String,
     limit: usize,
     digests: Vec<String>,
-    /// The digest of the `capability` and `agreement_id` fields, if the map targets an agent. The
-    /// map's key omits those fields. The records store this digest, so that a replay can tell two
-    /// maps to the same agent apart.
+    /// A hash of the `capability` and `agreement_id` fields, if the map targets a specific agent.
+    /// Two maps that differ only in these fields have the same key. The hash is saved in the
+    /// records, so that a replay can tell such maps apart.
     variant: Option<String>,
     capability: Option<String>,
     progress: MapProgress,
@@ -321,7 +310,8 @@ impl RunningMap {
         Ok(output.map(|output| MapResult { index, output }))
     }
 
-    /// Replays one pull of an earlier attempt, with the same results in the same order.
+    /// Replays one wait for results (a pull) that an earlier attempt finished. The handler gets the
+    /// same results in the same order.
     async fn replay(&mut self, pull: &Operation) -> Result {
         self.progress.pulls += 1;
         let mut unwritten = Vec::new();
@@ -368,7 +358,7 @@ impl RunningMap {
         }
     }
 
-    /// Runs a new pull, which ends when at least one child has ended.
+    /// Waits until at least one more child has ended. One such wait is called a pull.
     async fn run(&mut self, pull: &Operation) -> Result {
         self.attempt
             .state
@@ -403,7 +393,8 @@ impl RunningMap {
         pull.commit(|state| self.record_ended(state, pull)).await
     }
 
-    /// Resolves the target's DID once, for all children that are still to be created.
+    /// If the target agent was given as a decentralized identifier (DID), looks up its agent id.
+    /// One lookup serves all children that are still to be created.
     async fn resolve_provider(&mut self) -> Result {
         let not_started = &mut self.progress.not_started;
         let provider = not_started
@@ -531,7 +522,7 @@ impl RunningMap {
             pull.await_outcome_order(&first).await?;
         }
 
-        // In a race, a pull takes only one child, so that another branch can continue between two
+        // In a race, read only one child at a time, so that another branch can run between two
         // results. A limit of 1 byte ends the loop after the first child.
         let bytes_max = if is_in_race { 1 } else { PULL_BYTES };
         let mut bytes = 0;
@@ -576,7 +567,8 @@ impl RunningMap {
                 .scope_mut(&pull.key)
                 .buffered
                 .push(end.part.clone().into());
-            // Inside a race, this is the time that the branch has reached. Otherwise it is `None`.
+            // Each branch of a race has its own clock, which decides the winner. `at` is the time
+            // on this branch's clock, or `None` outside a race.
             let at = replay.races.finish(&pull.key, replay.now());
             let record = replay.put(&self.parent, &key);
             record.state.at = at;

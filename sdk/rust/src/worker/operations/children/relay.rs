@@ -1,21 +1,14 @@
 //! Copies a child's output into its parent's stream exactly once, for a streamed call.
 //!
-//! Output is *final* once a later attempt can no longer discard it. The parent's copy of a chunk
-//! becomes final only after the child's original has. The call's record stores the sequence number
-//! of the last chunk whose copy is final. A new attempt of the parent discards the copies of all
-//! later chunks, and copies those chunks again.
+//! When a task starts a new attempt, its most recent output may be discarded. Output that can no
+//! longer be discarded is called *final*. The parent therefore makes its copy of a chunk final only
+//! after the child's original is final.
 //!
-//! Terms used here:
+//! The call's record stores the sequence number of the last such chunk. A new attempt of the parent
+//! continues copying from there.
 //!
-//! * A *parked* task has left its worker during a long wait, and is replayed when the wait ends.
-//! * A *slot* is a worker's capacity to run one task.
-//! * To *commit* is to store records and make the output so far *final*, so that readers keep that
-//!   output after a crash.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//!   copies have an `attempt` of 0.
-//! * A child's stream *restarts* when the child begins a new attempt, which discards its output
-//!   that was not final.
+//! If the child discards output that the parent has already copied, the parent starts a new attempt
+//! to discard its copy too.
 
 use std::time::Duration;
 
@@ -38,7 +31,8 @@ use crate::worker::replay::scope::Wait;
 /// not running may need the parent's worker slot.
 const FIRST_SILENCE: Duration = Duration::from_secs(1);
 const SILENCE: Duration = Duration::from_secs(5);
-/// How long a deadlocked parent is parked, so that its child can take its slot.
+/// A parent may be waiting for a child that needs the parent's worker slot. The parent then leaves
+/// the worker for this long, so that the child can take the slot.
 const YIELD_MS: u64 = 1_000;
 
 struct Relay<'a> {
@@ -59,8 +53,9 @@ struct Relay<'a> {
 /// result has arrived in `listener`.
 pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> Result {
     let attempt = &operation.attempt;
-    // Ignore a record that was copied from the original task of a retry (`attempt` is 0). Its
-    // progress refers to that task's stream, and this task has a new stream.
+    // If this task is a retry, the record may have been copied from the failed task (`attempt` is
+    // 0). Ignore such a record. It describes what was copied to the failed task's stream, and this
+    // task has a new stream.
     let own = |record: &Record| (record.attempt > 0).then(|| record.state.clone());
     let RecordState {
         relayed,
@@ -98,9 +93,9 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
 }
 
 impl Drop for Relay<'_> {
-    /// Records how much output has been copied if the handler drops the call, for example after a
-    /// timeout. Otherwise, the handler's next commit would make the copied output final, and a
-    /// replay would not know that it had been copied.
+    /// Saves how much output has been copied, in case the handler drops the call early, for example
+    /// after a timeout. The copied output stays in the stream, so a replay must know not to copy it
+    /// again.
     fn drop(&mut self) {
         let Operation { attempt, key, .. } = self.operation;
         attempt.change(|state| {
@@ -225,8 +220,8 @@ impl Relay<'_> {
         has_unfinished && !state.blocked.is_empty() && state.blocks_child()
     }
 
-    /// Returns whether the call's output is sent immediately. It is buffered while other operations
-    /// run in parallel.
+    /// Returns whether the call's output is sent immediately. If other operations are running in
+    /// parallel, the output is buffered instead.
     fn sends_at_once(&self) -> bool {
         self.operation
             .attempt
@@ -236,7 +231,8 @@ impl Relay<'_> {
             .sends_at_once(&self.operation.key)
     }
 
-    /// Sets whether the call counts as active work, which prevents the task from being parked.
+    /// Sets whether this call keeps the task on its worker. If `keeps` is false, the task may be
+    /// parked while the call waits.
     fn keep_slot(&self, keeps: bool) {
         let Operation { attempt, key, .. } = self.operation;
         attempt.change(|state| {
@@ -249,8 +245,9 @@ impl Relay<'_> {
         });
     }
 
-    /// Writes the available parts. While parallel branches run, parts stay in the buffer until the
-    /// child's stream ends, so that a restart can still discard them.
+    /// Writes the child's parts to the parent's stream. If other branches are running in parallel,
+    /// the parts stay in the buffer until the child's stream ends. They can then simply be dropped
+    /// if the child starts over.
     async fn write(&mut self) -> Result {
         let Operation { attempt, key, .. } = self.operation;
         while (self.parts.has_ended || self.sends_at_once())

@@ -4,12 +4,7 @@
 //! Output is *final* once a later attempt can no longer discard it. When the child starts a new
 //! attempt, its stream *restarts* and discards the output that was not final.
 //!
-//! Terms used here:
-//!
-//! * A *part* is one item of a task's output stream, such as text or a tool call.
-//! * A `step` part is a marker in the output stream: readers keep the output before the marker even
-//!   if the attempt crashes.
-//! * A *turn* is the server's stored copy of the child's response, which outlives the stream.
+//! The child marks its final output with `step` parts. Everything before a `step` part is final.
 
 use std::collections::VecDeque;
 
@@ -34,9 +29,9 @@ pub struct RelayedParts {
     /// The items that the parent has not taken yet, each with its sequence number in the child's
     /// stream.
     buffer: VecDeque<(u64, RelayedItem)>,
-    /// The sequence number of the last chunk that the server is known to have stored. `take`
-    /// returns nothing until this chunk has been read, because the stored chunks may include a
-    /// restart that discards earlier ones.
+    /// The sequence number of the newest chunk that the server is known to have. `take` returns
+    /// nothing until the reader has caught up to this chunk. One of the unread chunks may be a
+    /// restart, which would discard the chunks before it.
     buffer_to: u64,
     /// The sequence number of the last chunk that was read.
     read_to: u64,
@@ -128,8 +123,8 @@ impl RelayedParts {
     ///
     /// # Errors
     ///
-    /// Fails unless the turn's text starts with the text that is already final in the parent's
-    /// stream.
+    /// Fails if the stored response does not start with the text that the parent has already
+    /// permanently copied.
     pub fn finish_from(
         &mut self,
         turn: &Turn,
@@ -140,8 +135,8 @@ impl RelayedParts {
         let (mut relayed_bytes, relayed_digest) =
             relayed_text.unwrap_or_else(|| (0, digest(json!(""))));
 
-        // If the server did not store the parts, the turn has only the task's output, with the
-        // sequence number 0.
+        // The server does not always store the individual parts of a response. In that case, `turn`
+        // contains only the task's output, and its sequence number is 0.
         let has_stored_parts = turn.parts.iter().any(|part| PartView::new(part).seq > 0);
         let has_answer = turn.status == "completed" && (!full_text.is_empty() || has_stored_parts);
         let continues_relayed_text =
@@ -175,8 +170,9 @@ impl RelayedParts {
                 final_items.extend(item().map(|item| (relayed, item)));
             }
 
-            // The status in a `task` part may have changed, so that part is written again and
-            // replaces the earlier one.
+            // A `task` part shows the status of a child task, and that status may have changed.
+            // Write the part again, even if it was already copied. The new part replaces the old
+            // one.
             if !is_final || fields.kind == "task" {
                 new_items.extend(item().map(|item| (seq, item)));
             }

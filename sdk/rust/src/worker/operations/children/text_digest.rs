@@ -30,9 +30,11 @@ impl TextDigest {
         self.length += text.len();
     }
 
-    /// Hashes the buffered text, except for a possibly incomplete URL at its end. A URL's signature
-    /// must be removed before hashing, which needs the whole URL. URLs start with `h` and contain
-    /// no spaces, so the text from the first `h` of the last word stays in the buffer.
+    /// Moves the buffered text into the hash, to free memory.
+    ///
+    /// The text may end in the middle of a URL, and a URL's signature can only be removed once the
+    /// URL is complete. So if the last word contains an `h` (as in `http`), the text from that `h`
+    /// on stays in the buffer.
     pub fn compact(&mut self) {
         let word = self.unhashed.rfind(' ').unwrap_or(0);
         let end = self.unhashed[word..]

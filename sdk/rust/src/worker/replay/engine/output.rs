@@ -5,15 +5,8 @@
 //! earlier output *final*, so that a later attempt cannot discard it. See the parent module for an
 //! example.
 //!
-//! Terms used here:
-//!
-//! * A *part* is one item of a task's output stream, such as text or a tool call.
-//! * A scope's *mark* is the operation at which its final output ends. A replay does not resend the
-//!   output before the mark.
-//! * A *retry* is a new task that continues a failed task and inherits copies of its records. The
-//!   copies have an `attempt` of 0.
-//! * `ROOT` is the key of the handler's scope. A scope's output is `buffered` (not sent),
-//!   `unfinished` (sent but not final) or in `final_parts`.
+//! Output passes through three stages. It is `buffered` until it is sent, `unfinished` until it is
+//! committed, and then in `final_parts`.
 
 use std::mem::take;
 
@@ -67,8 +60,8 @@ impl Replay {
         );
     }
 
-    /// Restores the output of a finished record into its scope. Returns whether the stream lacks
-    /// that output, in which case the caller must commit it.
+    /// Loads the saved output of the finished operation `key`. Returns true if the stream does not
+    /// have all of that output yet. The caller must then commit, which sends the missing output.
     pub fn restore_output(&mut self, key: &str) -> Result<bool> {
         let Some(record) = self.records.get(key) else {
             return Ok(false);
@@ -84,7 +77,8 @@ impl Replay {
             record.state.final_parts
         };
 
-        // A record has `marks` once all of its output is final in the stream.
+        // If the record has `marks`, the stream already has all of its output, and nothing is
+        // missing.
         let missing = output.split_off(if record.marks.is_some() {
             output.len()
         } else {
@@ -108,8 +102,9 @@ impl Replay {
         Ok(false)
     }
 
-    /// Records a steering message (user input for a running task) that the handler has read. This
-    /// writes no `step` part, because a handler may read messages in the middle of other output.
+    /// Records a message that a user sent to the running task, once the handler has read it. This
+    /// does not make earlier output final, because the handler may be in the middle of writing
+    /// other output.
     pub fn take_message(&mut self, scope: &str, key: &str, id: &str, text: &str) {
         let now = self.now();
         let at = self.races.finish(key, now);
@@ -123,7 +118,7 @@ impl Replay {
         self.send_message_part(key);
     }
 
-    /// Sends a message's part, unless that part is already final in the stream.
+    /// Writes a user's message to the output stream, unless the stream already has it permanently.
     pub fn send_message_part(&mut self, key: &str) {
         if let Some(record) = self
             .records
@@ -136,8 +131,9 @@ impl Replay {
         }
     }
 
-    /// Returns whether a scope may commit now. A commit makes all output in the stream final, so it
-    /// must wait while a parallel branch has sent output that is not final yet.
+    /// Returns whether a scope may commit now. A commit makes all output in the stream permanent,
+    /// including the output of other branches. It must therefore wait while a parallel branch is in
+    /// the middle of writing.
     pub fn may_commit(&self, key: &str) -> bool {
         self.scope(key).path.contains(&self.writer)
     }
@@ -154,8 +150,9 @@ impl Replay {
             RecordKind::Step | RecordKind::Branch | RecordKind::Race
         );
         if self.has_failed && is_silent && is_step {
-            // A step has failed, and its error may be about to end the current try. Write no `step`
-            // part, so that the next try can still discard the failed step's output.
+            // Another step has failed, and the handler may be about to fail with that error. A
+            // `step` part would make the failed step's partial output permanent. Save the records
+            // without one, so that the next try can still discard that output.
             return self.save();
         }
 
@@ -173,8 +170,8 @@ impl Replay {
             );
         }
 
-        // Each enclosing scope's output is now final up to the operation that is committing. Store
-        // that operation as the scope's mark, so that a replay does not send the output again.
+        // For each enclosing scope, note that its output is now final up to this operation. A
+        // replay uses these marks to avoid sending the same output again.
         for (outer, inner) in path.iter().zip(&path[1..]) {
             if !self.scope(outer).is_replaying {
                 self.records.marks.insert(outer.clone(), inner.clone());

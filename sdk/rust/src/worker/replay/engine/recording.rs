@@ -1,16 +1,7 @@
-//! Writes the step record of each scope when its operation waits, ends or fails. A *scope* is the
-//! handler or one of its operations, and output is *final* once a later attempt cannot discard it.
+//! Updates an operation's step record when the operation waits, ends or fails.
 //!
-//! Terms used here:
-//!
-//! * An *operation* is a call whose outcome is stored in a record for replays, such as a step, a
-//!   sleep or a question.
-//! * An operation's `order` is its position in the sequence in which the task's operations ended,
-//!   starting at 1.
-//! * A scope's *mark* is the operation at which its final output ends. A replay does not resend the
-//!   output before the mark.
-//! * A *race* runs several pieces of code (its *branches*) concurrently until one finishes.
-//! * A *commit* is a request that stores the changed records. A *part* is one item of output.
+//! The changes are made in memory. They reach the server with the next request that stores records,
+//! which is called a *commit*.
 
 use serde_json::{Value, json};
 
@@ -97,8 +88,8 @@ impl Replay {
         record
     }
 
-    /// Marks the record `key` as the latest one to end, by giving it the next `order`. The scope
-    /// that wrote the record gets the same `order`.
+    /// Gives the record `key` the next `order` number, which records that its operation is the
+    /// latest to end. The running operation `scope` gets the same number.
     pub fn end(&mut self, scope: &str, key: &str) {
         self.records.last_order += 1;
         let order = Some(self.records.last_order);
@@ -156,15 +147,16 @@ impl Replay {
         let scope = self.operations.get(key).unwrap_or(&self.root);
         let record = self.records.change(key);
         if !record.output.is_empty() {
-            // Keep the final parts and the other parts separate, instead of merging adjacent text.
-            // A replay can then skip the final parts and write only the rest.
+            // Store the parts that are already permanent in the stream first, and the other parts
+            // after them. Do not merge adjacent text across that boundary. A replay can then skip
+            // the first group and write only the second.
             record.output = [&scope.final_parts[..], &scope.unfinished].concat();
         }
 
         record.state.final_parts = scope.final_parts.len();
-        // A wait for an event makes the earlier output final when the wait begins, and stores that
-        // fact in the record's `marks`. Keep those marks, or a replay would not know that the
-        // output is final.
+        // A record's `marks` tell a replay which output is already permanent. An event wait sets
+        // its marks when the wait begins, so they are still correct after the wait has failed. Keep
+        // them.
         let marks = record.marks.take();
         if marks.is_some() && scope.identity.kind == RecordKind::Event {
             record.marks = marks;
