@@ -1,4 +1,5 @@
-//! Client addresses: networks in CIDR form, and the real origin of a proxied request.
+//! Parses networks in CIDR form, and finds the real IP address of a client that connects through a
+//! proxy.
 //!
 //! Loopback is exempt from per-address limits by default (`limits.ip_limit_exempt`), because local
 //! proxies and tests connect from there.

@@ -26,8 +26,8 @@ const READS_PER_TENANT: usize = 16;
 /// How many write requests of one tenant may use the store at once. The limit is high enough that
 /// several writes can share one commit, and low enough to keep the store's queue short.
 const WRITES_PER_TENANT: usize = 64;
-/// A write request needs more permits the larger it is. It takes one extra permit for each block of
-/// this size in its body.
+/// A larger write request needs more permits. The request takes one extra permit for each block of
+/// this many bytes in its body.
 const BYTES_PER_WRITE: usize = 256 * 1024;
 /// A tenant can run only one write above this size at a time. While such a write runs, no other
 /// tenant can use the store.
@@ -38,7 +38,8 @@ const LARGE_WRITE_BYTES: usize = 1024 * 1024;
 const BYTES_PER_PAUSE_MS: usize = 40 * 1024;
 /// How long a tenant counts as active after it took a permit.
 const ACTIVE_MS: u64 = 5_000;
-/// A waiting request fails if its tenant's queue for permits has not advanced for this long.
+/// A tenant's requests wait in a queue for permits. If that queue has not advanced for this long, a
+/// waiting request fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A pool of permits that is divided among tenants, and the limit that sets its size.
@@ -86,9 +87,9 @@ pub struct AdmissionControl {
     /// Limits the total bytes of large request bodies and socket messages that have not been
     /// handled yet.
     pub large_bytes: TenantPool,
-    /// Limits the total bytes of large responses. Responses do not use the pool `large_bytes`. With
-    /// one shared pool, requests could hold all the permits while waiting for permits for their
-    /// responses, which would be a deadlock.
+    /// Limits the total bytes of large responses. This pool is separate from `large_bytes` to
+    /// prevent a deadlock. If the two shared a pool, request bodies could take all the permits.
+    /// Each of those requests would then wait forever for a permit for its response.
     response_bytes: FairSemaphore<Tenant>,
     /// Bytes of task output that the protocol endpoints (OpenAI, A2A and so on) buffer for their
     /// open streams.

@@ -31,7 +31,8 @@ pub struct AuditChange {
     pub on_behalf_of: Option<String>,
     /// A JSON object with the main values, such as a new status.
     pub details: Option<String>,
-    /// Whether it is unknown if the change was stored. That is the case after a server error.
+    /// True if the change may or may not have been stored. This happens when the request ends with
+    /// a server error.
     pub is_uncertain: bool,
 }
 

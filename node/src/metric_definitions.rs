@@ -1,9 +1,9 @@
 //! Defines the metrics of the HTTP server and the store, each with its name, unit, labels and help
 //! text.
 //!
-//! A capability is a named kind of work, and each capability has its own queue. A rule is a user's
-//! limit on running tasks or on their usage. "The ownerless" are the agents that belong to no user,
-//! which share one storage quota.
+//! Some help texts use terms of this project. A *capability* is a named kind of work, and each
+//! capability has its own task queue. A *rule* is a limit that a user sets on tasks. *The
+//! ownerless* means all agents that belong to no user. Those agents share one storage quota.
 
 use std::sync::atomic::AtomicU64;
 

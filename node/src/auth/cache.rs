@@ -23,8 +23,9 @@ pub(super) struct CheckedCredential {
     pub user: Option<UserId>,
     /// False if the owning agent is suspended or banned.
     pub may_act: bool,
-    /// How many revocations of credentials and agents this node had seen at the time of the lookup.
-    /// The lookup already reflects those revocations, so only later ones need to be checked.
+    /// The number of credential and agent revocations that this node had seen when the lookup was
+    /// made. When this cached result is reused, only the revocations after that number need to be
+    /// checked.
     pub revocation_count: u64,
     /// The node's count of changes to agents at the time of the lookup. If the count has grown
     /// since, `agent` may be stale.
@@ -84,9 +85,10 @@ pub(super) struct CredentialCache {
     /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real
     /// credentials.
     unknown_secrets: Cache<[u8; 32], u64>,
-    /// Records that a user owns an agent, so that the user's token may act as that agent. The key
-    /// is the pair of token and agent. The value identifies one lookup of the token, and the entry
-    /// becomes invalid when the token is looked up again.
+    /// Caches which agents a user's token may act as, because the user owns them. The key is the
+    /// token's id and the agent's id. The value identifies the store lookup of the token that was
+    /// current when ownership was checked. Once the token is read from the store again, the value
+    /// no longer matches and the entry is ignored.
     verified_ownerships: Cache<(CredentialId, AgentId), LookupId>,
 }
 
@@ -142,9 +144,9 @@ impl CredentialCache {
         });
     }
 
-    /// Returns whether the cache confirms that the token's user owns the agent. The confirmation
-    /// counts only if it was stored for the same lookup of the token (`lookup_id`). It therefore
-    /// expires together with that lookup.
+    /// Returns whether the cache confirms that the token's user owns the agent. Each confirmation
+    /// is saved with the id of the token's store lookup, and that id must equal `lookup_id`. So
+    /// whenever the token is read from the store again, ownership has to be checked again too.
     pub fn is_ownership_verified(
         &self,
         ownership_key: (CredentialId, AgentId),

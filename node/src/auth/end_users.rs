@@ -43,8 +43,9 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug)]
 pub struct EndUserCaller {
     pub user: EndUser,
-    /// Identifies the end user for limits and in the list of connections. This principal has no
-    /// agent and no user, so it grants no access by itself.
+    /// Identifies the end user when limits are applied and when connections are listed. The
+    /// principal is not linked to an agent or to a Muster account, so it grants no access by
+    /// itself.
     pub principal: Principal,
 }
 
@@ -280,8 +281,9 @@ impl EndUserAuthenticator {
         Ok(caller)
     }
 
-    /// Builds the caller for a verified identity. The caller may not call any capability or agent
-    /// until its `targets` are set.
+    /// Builds the `EndUserCaller` for an end user whose identity has been verified. The end user
+    /// starts without permission to call any capability or agent. Set `targets` on the result to
+    /// grant that permission.
     pub async fn caller_for_identity(
         &self,
         identity: EndUserIdentity,

@@ -74,8 +74,9 @@ impl KeySet {
     }
 
     fn replace(&mut self, keys: PublicKeys, now: Timestamp) {
-        // If this fetch only refreshed stale keys, allow the next fetch at once. A token with a new
-        // `kid` may arrive soon, and should not have to wait.
+        // Fetches are rate-limited, but a routine refresh of stale keys does not count against the
+        // limit. A token with a new key id (`kid`) may arrive right after the refresh, and must be
+        // able to trigger another fetch at once.
         if !self.is_fresh(now) {
             self.next_fetch_at = now;
         }

@@ -3,10 +3,10 @@
 //! Generated secrets have 256 random bits and cannot be guessed. A lockout therefore has only two
 //! purposes: to protect the store from load, and to protect short secrets that people chose.
 //!
-//! A lockout must not affect valid clients at the same address. Their secrets are usually in the
-//! cache. A request whose secret is not cached waits in a bounded queue for a permit to read the
-//! store. If the request gets no permit, the client is asked to retry in a second, since its secret
-//! may be valid.
+//! Valid clients at a locked-out address must keep working. Their secrets are usually in the cache,
+//! and need no store read. If a secret is not cached, the request waits in a bounded queue for a
+//! permit to read the store. A request that gets no permit is not treated as a wrong secret. The
+//! client is asked to retry in a second.
 
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -4,10 +4,10 @@
 //! is locked out. Valid credentials from that address are still accepted during the lockout. A
 //! missing secret, or a secret that was once valid, does not count as a guess.
 //!
-//! A successful check is cached for a second. The cache serves new connections, stream chunks and
-//! every request from a locked-out address. Many agents that connect at once with one key therefore
-//! cost a single store read. Revocations are checked every time, so the cache never admits a
-//! revoked credential.
+//! A successful check is cached for one second. The cached result is used for new connections, for
+//! requests that send stream chunks, and for every request from a locked-out address. If many
+//! agents connect at once with the same key, the store is therefore read only once. Every request
+//! is still checked for revocation, so a revoked credential is never accepted from the cache.
 //!
 //! A user is a developer's account, and an agent is the account of a program. A user can own
 //! agents, and can act as any of them. A `Principal` is the authenticated identity with its
@@ -45,8 +45,9 @@ pub struct Caller {
     pub principal: Principal,
     /// The agent the caller acts as.
     pub agent: Option<Arc<Agent>>,
-    /// If this caller creates a key or a webhook, this credential is recorded as the creator. If
-    /// the caller uses a session token, this is the key that opened the session.
+    /// The credential to record as the creator when this caller creates a key or a webhook. It is
+    /// normally the caller's own credential. If the caller uses a session token, it is the key that
+    /// opened the session.
     pub creator_credential_id: CredentialId,
 }
 
@@ -136,9 +137,9 @@ impl Authenticator {
                     .is_some())
     }
 
-    /// Returns whether the secret is the operator's token, ignoring any lockout. The result must
-    /// not grant access. Its purpose is to find the token in a request, so that the token is not
-    /// forwarded.
+    /// Returns whether the secret is the operator's token, even if the client is locked out. Do not
+    /// use the result to grant access. This method only detects the token in a request, so that the
+    /// node can avoid forwarding the token.
     #[must_use]
     pub fn matches_operator_token(&self, secret: &Secret) -> bool {
         secret.hash() == self.operator.hash
@@ -189,9 +190,10 @@ impl Authenticator {
             .await
     }
 
-    /// Like [`Self::authenticate`], but uses the cache if this node is the only node. This is safe
-    /// because a single node sees every revocation and every change to an agent's profile. Only the
-    /// agent's task counts can be stale, by up to a second. Use it for frequent requests.
+    /// Works like [`Self::authenticate`], but is cheaper for frequent requests. If the server has
+    /// only one node, this method uses the cache. A single node sees every revocation and every
+    /// change to an agent's profile, so the node knows when a cache entry is outdated. Only the
+    /// agent's task counts can be stale, by up to a second.
     pub async fn authenticate_cached(
         &self,
         secret: Option<&Secret>,
@@ -217,8 +219,9 @@ impl Authenticator {
             .await
     }
 
-    /// Like [`Self::authenticate`], but does not return the agent's record, so the cache can serve
-    /// the entire check.
+    /// Works like [`Self::authenticate`], but does not return the agent's record. Since the record
+    /// is not needed, a recently checked secret can be authenticated from the cache without reading
+    /// the store.
     pub async fn authenticate_principal(
         &self,
         secret: Option<&Secret>,
@@ -251,9 +254,9 @@ impl Authenticator {
             .and_then(|requested_agent| requested_agent.parse().ok());
         let lookup_id = (checked.checked_at_ms, checked.revocation_count);
 
-        // A user's token may act only as an agent that the user owns. If the cache confirms that
-        // ownership, the store is not read. This is safe even if the agent has since been suspended
-        // or banned, because `may_be_revoked` detects both.
+        // A user's token may act only as an agent that the user owns. If the cache already confirms
+        // that the user owns this agent, the store is not read. The agent may have been suspended
+        // or banned since the entry was cached, but `may_be_revoked` detects that.
         let cached_principal = self.build_principal(&checked, agent_id, client_ip);
         let ownership_key = agent_id.map(|agent_id| (credential.id, agent_id));
         if ownership_key
@@ -393,8 +396,9 @@ impl Authenticator {
                 );
                 return Err(lockout.refusal(self.now_ms()));
             }
-            // The lookup finds nothing for the operator's token, because that token is not a stored
-            // credential. Sending it must not count towards a lockout of the address.
+            // The operator's token is not a stored credential, so the lookup reports it as unknown.
+            // The token is not a guess, though, so this request must not count towards a lockout of
+            // the client's address.
             (SecretLookup::Unknown, None) if self.is_operator(Some(secret), client_ip) => {
                 self.log_rejection(client_ip, None, "the operator token is not valid here");
             }
@@ -407,8 +411,9 @@ impl Authenticator {
         Err(unauthenticated(INVALID_CREDENTIAL_MESSAGE))
     }
 
-    /// Looks a secret up in the cache, and then in the store. An address with too many failed
-    /// attempts must first wait for a permit to read the store, unless its secret is in the cache.
+    /// Looks a secret up in the cache first, and then in the store. An address that has sent too
+    /// many wrong secrets is locked out. If a locked-out address sends a secret that the cache has
+    /// never seen, the request must wait for a permit before it reads the store.
     async fn look_up(
         &self,
         secret: &Secret,
@@ -444,9 +449,9 @@ impl Authenticator {
         };
 
         let now_ms = self.now_ms();
-        // Read the counters before reading the store. If the credential is revoked during the
-        // lookup, the revocation then appears to be newer than the lookup. The connection that is
-        // being opened is therefore closed.
+        // Read the counters before reading the store. A revocation that happens during the store
+        // read then has a higher count than the one saved here. The node therefore notices that
+        // revocation later, and closes the new connection.
         let revocation_count = self.core.connections.revocation_count();
         let agent_change_count = self.core.online.change_count();
         let (credential, agent) = match Box::pin(self.core.accounts.caller_by_hash(hash)).await {
@@ -486,8 +491,9 @@ impl Authenticator {
             checked_at_ms: now_ms,
         };
 
-        // Agent records are large, so this lookup caches the record only if the client's address is
-        // locked out.
+        // Agent records are large, so this lookup normally does not cache them. The exception is a
+        // client whose address is locked out, because all requests from such an address are served
+        // from the cache.
         let cached_agent = if lockout.is_some() {
             checked.agent.clone()
         } else {
@@ -571,8 +577,8 @@ impl Authenticator {
         }
     }
 
-    /// Counts a wrong secret towards a lockout of the address. This is for code that has looked the
-    /// secret up by other means, and found nothing. Fails if the address is locked out.
+    /// Counts a wrong secret towards a lockout of the client's address. Call this method if you
+    /// looked a secret up yourself and found no match. Fails if the address is locked out.
     pub fn record_guess(&self, client_ip: IpAddr, why: &'static str) -> Result<(), Refusal> {
         self.log_rejection(client_ip, None, why);
         let now_ms = self.now_ms();

@@ -1,9 +1,9 @@
 //! `muster bench`: streams chunks from provider agents to readers over real sockets, and reports
 //! throughput and latency.
 //!
-//! Each stream has only one chunk in flight, so a slow node receives less load and no backlog
-//! builds up. `MUSTER_URL` is ignored, so that only an explicit `--url` puts load on an existing
-//! node.
+//! Each stream sends its next chunk only after the previous chunk has arrived. A slow node
+//! therefore receives less load, and no backlog builds up. The command ignores `MUSTER_URL`, so
+//! that nobody puts load on a real node by accident. To measure an existing node, pass `--url`.
 //!
 //! A *chunk* is one piece of a task's streamed output, and a *provider* is the agent that runs the
 //! task. A `Join` is a WebSocket that has joined one Phoenix topic.
@@ -289,8 +289,9 @@ impl Benchmark {
             });
 
             let provider = Join::open(&agent, "/socket/agent", &format!("agent:{id}")).await?;
-            // The reader uses the provider's key, because joins are rate-limited per agent. If all
-            // readers used the one client agent's key, they would exceed that limit.
+            // The reader connects with the provider's key. Each agent may join only so many topics
+            // per second, and every stream has its own provider. All streams share one client
+            // agent, so readers that used the client's key would exceed that agent's limit.
             let reader =
                 Join::open(&agent, "/socket/agent", &format!("task_stream:{task}")).await?;
             streams.push(BenchStream {

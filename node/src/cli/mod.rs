@@ -276,8 +276,9 @@ enum ClusterCommand {
 }
 
 impl ServerArguments {
-    /// Returns a client that waits for the node to start. Users often paste two commands at once:
-    /// one that starts the node, and one that calls it.
+    /// Returns a client that waits for the node to start. Users often paste the command that starts
+    /// the node together with a command that calls the node. The second command can then run before
+    /// the node is listening.
     fn client(&self) -> Result<HttpClient, RunError> {
         Ok(self.client_without_waiting()?.waiting())
     }

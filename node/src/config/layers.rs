@@ -46,9 +46,10 @@ const CLIENT_VARIABLES: [&str; 14] = [
 ];
 /// An unknown variable within this edit distance of a setting's variable is treated as a typo.
 const TYPO_DISTANCE_MAX: usize = 2;
-/// An empty variable normally counts as unset. These variables are applied even if they are empty,
-/// so that validation rejects them. An empty value here usually means that a secret failed to load.
-/// Ignoring it would make the node open the wrong store or run without TLS.
+/// An empty environment variable normally counts as unset. The variables in this list are an
+/// exception: an empty value is kept, and validation then rejects it. For these variables, an empty
+/// value usually means that a secret failed to load. If the node used the default instead, it would
+/// open the wrong store or run without TLS.
 const APPLIED_EVEN_IF_EMPTY: [&str; 6] = [
     "MUSTER_STORE_URL",
     "MUSTER_STORE_SCHEMA",
@@ -188,8 +189,9 @@ fn check_retention_periods(table: &mut Table) -> Result<(), ConfigError> {
     Ok(())
 }
 
-/// Returns whether a variable has Muster's prefix and no other known purpose, so that it was
-/// probably meant as a setting.
+/// Returns whether an environment variable was probably meant as a setting. That is the case if its
+/// name starts with `MUSTER_`, and it is not one of the variables that are known to have another
+/// purpose.
 fn may_be_a_setting(variable: &str, text: &str) -> bool {
     variable.starts_with(PREFIX)
         && !OTHER_VARIABLES.contains(&variable)

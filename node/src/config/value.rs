@@ -154,9 +154,10 @@ fn parse_number(path: &[String], text: &str) -> Option<Value> {
 
     let name = path.last()?;
     if name.ends_with("_ms") {
-        // In most durations, `M` is read as `m` (minutes), because existing configurations rely on
-        // that. In a retention period, `M` is rejected. The operator might mean months, and reading
-        // months as minutes would delete nearly all data.
+        // The unit `M` is ambiguous. Most durations read `M` as minutes, because existing
+        // configurations rely on that. A retention period (how long data is kept) rejects `M`. An
+        // operator who writes `6M` might mean six months, and keeping data for six minutes would
+        // delete nearly all of it.
         let is_retention_period = RETENTION_PERIODS
             .iter()
             .any(|period| period.setting == path.join("."));

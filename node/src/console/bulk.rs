@@ -37,8 +37,9 @@ const FIELDS: [&str; 11] = [
 /// How long one submission of the form processes tasks before the page shows the progress.
 const TIME_BUDGET_MS: u64 = 3_000;
 
-/// Returns the fields that are filled in. A link from the task list passes its search text as `q`,
-/// which is used as the end user's name.
+/// Returns the form fields that are not empty. If the user came here from the task list, the link
+/// has that list's search text in the field `q`. The search text is then used as the end user's
+/// name (`external_client`).
 fn filled_fields(form: &FormFields) -> Map<String, Value> {
     let field_value = |name| match (name, form.field(name)) {
         ("external_client", None) => form.field("q"),

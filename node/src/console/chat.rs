@@ -1,13 +1,12 @@
 //! The console pages that show a conversation as a chat, and the playground, where a user starts a
 //! test conversation.
 //!
-//! Workers take tasks only from agents that have the same owner as the worker. The playground
-//! therefore registers an agent for that owner, and sends messages as this agent. It never writes
-//! to any other agent's conversation.
+//! A worker accepts a task only if the agent that sent the task has the same owner as the worker.
+//! The playground therefore registers its own agent under the worker's owner, and sends the test
+//! messages as that agent. The playground never writes to another agent's conversation.
 //!
-//! Each message in a conversation creates a task, called a *turn*. The turn's *client* is the agent
-//! (a program's account) that sent it, and its *provider* is the agent that runs it. A *capability*
-//! names a kind of work, and a *pool* is the group of connected workers that offer a capability.
+//! Each message in a conversation creates a task, called a *turn*. The agent that sent the message
+//! is the turn's *client*, and the agent that answers is its *provider*.
 
 use muster_actors::ports::store::{PageRequest, StoreError};
 use muster_actors::tasks::access::{TaskRequester, TurnSender};
@@ -222,8 +221,9 @@ pub async fn start_conversation(
 
     let mut request = turn_request(message);
     request.capability = Some(capability.into());
-    // If workers are connected, the capability is enough to route the task. Otherwise the task is
-    // addressed to the agent that was found.
+    // `has_pool` means that workers are connected and claim tasks from this capability's queue. In
+    // that case the task goes to the queue, and needs no specific agent. Otherwise the task is sent
+    // directly to the agent that was found above.
     request.provider_agent_id = (!has_pool).then_some(provider.id);
     let client = playground_agent(app, provider.owner).await?;
     let name = format!("playground-{}", hex(&app.core.environment.random::<6>()));

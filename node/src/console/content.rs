@@ -40,9 +40,10 @@ fn display_text(json: &Json) -> String {
     }
 }
 
-/// Converts the last `PARTS_MAX` output parts (text, tool calls and so on) for the templates. Each
-/// gets a `kind`, a `text` and `documents`, which are labelled blocks of JSON. A tool result is
-/// merged into its call.
+/// Converts a task's output to JSON for the page templates. The output is a list of parts, such as
+/// text and tool calls, and only the last `PARTS_MAX` parts are converted. Each converted part has
+/// the fields `kind`, `text` and `documents` (labelled blocks of JSON). A tool call and its result
+/// become a single part.
 pub fn parts(app: &App, list: Option<&Json>) -> Vec<Value> {
     let all: Vec<Json> = list.and_then(|list| list.parse().ok()).unwrap_or_default();
     let omitted = all.len().saturating_sub(PARTS_MAX);
@@ -168,8 +169,9 @@ fn part_json(kind: &str, text: &str, documents: &[(&str, Option<String>)]) -> Va
     json!({ "kind": kind, "text": truncate_middle(text, TEXT_CHARS_MAX), "documents": documents })
 }
 
-/// Adds a part of a task's output to `visible`. If the new part and the last visible part are both
-/// text, they are joined. This also happens if a hidden part, such as a step, lay between them.
+/// Appends a piece of a task's output to `visible`, the list of parts that the page shows. If the
+/// new piece and the last entry of the list are both text, they are joined into one entry. They are
+/// joined even if a part that the page does not show came between them.
 fn push_text(visible: &mut Vec<Value>, kind: &str, text: &str) {
     let before = visible
         .pop_if(|last| kind == "text" && last["kind"] == kind)

@@ -2,10 +2,12 @@
 //! origin.
 //!
 //! The console is the server's web interface. The signed-in `Administrator` is either a user, who
-//! manages only their own agents, or the operator of the server, for whom `user()` is `None`. Most
-//! forms call a REST handler. `caller_on_behalf_of(agent)` supplies the caller for that handler,
-//! and lets the operator act for the agent. A task's client is the agent that submitted it, and its
-//! provider is the agent that runs it.
+//! manages only their own agents, or the operator of the server. For the operator, `user()` is
+//! `None`.
+//!
+//! Most forms do their work by calling a REST handler. Those handlers expect an agent or its owner
+//! as the caller. `caller_on_behalf_of(agent)` builds such a caller, so that the operator can use
+//! the forms too.
 
 use axum::response::{IntoResponse, Redirect, Response};
 use bytes::Bytes;
@@ -168,8 +170,8 @@ async fn apply_change(
             .into_response());
         }
         ["tasks", id, "reassign"] => {
-            // Access is checked before the provider is looked up, so that the response does not
-            // reveal to others whether an agent exists.
+            // Check access to the task before looking up the new provider. Otherwise someone
+            // without access could use the error message to find out whether an agent exists.
             let client = administrator
                 .caller_on_behalf_of(app.core.tasks.queries.get(path_id(id)?).await?.client);
             let task = require_role(&app, &client, path_id(id)?, TaskRole::Client).await?;

@@ -1,9 +1,9 @@
 //! The WebSocket that keeps a console page up to date. The node periodically renders the page's
 //! live part again, and sends the HTML if it has changed.
 //!
-//! Rendering on a timer, rather than on events, makes the cost independent of the traffic, and adds
-//! no work to the delivery of chunks and messages. The slower a page renders, the longer the pause
-//! between renderings.
+//! The page is rendered on a timer, and not whenever its data changes. The cost of an open page
+//! therefore does not grow with the server's traffic, and the code that delivers messages does no
+//! extra work. A page that is slow to render is rendered less often.
 //!
 //! The console is the server's web interface, and an `Administrator` is the person who is signed
 //! in. A `Sink` is the socket's queue of outgoing frames.
@@ -78,8 +78,9 @@ pub async fn connect<B>(
     }
 
     let principal = session.limit_expiry(administrator.caller().principal.clone());
-    // Sockets are counted per credential id. Inverting the bits of the id gives live pages their
-    // own counter, so that they do not count against the token's limit for other sockets.
+    // The node limits the open sockets of each credential id. A live page should not use up the
+    // token's limit for ordinary sockets. Live pages are therefore counted under a made-up id,
+    // which is the token's id with all bits inverted.
     let page_counter_id =
         CredentialId::from_bytes(principal.credential.as_bytes().map(|byte| !byte));
     let connection_permit = app
@@ -122,9 +123,11 @@ pub async fn connect<B>(
 }
 
 impl LivePage {
-    /// Renders and sends the page repeatedly, until the socket closes. A rendering that has started
-    /// always runs to its end, because it holds the lock that makes database queries run one at a
-    /// time. Cancelling the rendering would release that lock while its query was still running.
+    /// Renders and sends the page repeatedly, until the socket closes.
+    ///
+    /// A rendering is never cancelled halfway. It holds a lock that allows only one database query
+    /// at a time. Cancelling the rendering would release the lock but not stop its query, so a
+    /// second query could start.
     async fn keep_current(&self) -> Result<(), Refusal> {
         let clock = &self.app.core.environment;
         let mut last_sent_html = String::new();
@@ -141,9 +144,9 @@ impl LivePage {
                 last_sent_html = html;
             }
 
-            // Slow renderings make the pause longer, but the pause can at most double each time. A
-            // single slow rendering may be an outlier, for example because it waited for a node
-            // that had just died.
+            // The pause grows with the rendering time, but at most doubles in each round. That
+            // keeps one unusually slow rendering from causing a long pause. For example, a
+            // rendering may be slow only because it waited for a node that had just died.
             let target_pause =
                 Duration::from_micros((clock.monotonic_us() - started_us) * PAUSE_TO_RENDER_RATIO);
             pause = target_pause.min(pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);

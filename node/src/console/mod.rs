@@ -107,8 +107,8 @@ pub fn routes(routes: Routes) -> Routes {
         },
     );
 
-    // Metrics label a request with the name of its area, which is a group of routes. Each page gets
-    // its own area, named after its path.
+    // Request metrics have a label for the *area*, which is a named group of routes. To measure
+    // each console page separately, every page gets its own area, named after the page's path.
     let mut routes = routes
         .current_area("/", RouteOptions::PLAIN)
         .route("/", any(boxed(root)));
@@ -191,8 +191,9 @@ async fn stream(
     let (task, roles) = tasks::visible_task(&app, &caller, id).await?;
     let mut principal = session.limit_expiry(caller.principal);
 
-    // Streaming requires the `connect` scope, so that scope is granted here. This is safe, because
-    // the caller's `read` scope already allows fetching the same chunks as JSON.
+    // The stream endpoint requires the `connect` scope, which the signed-in user may not have.
+    // Granting that scope here exposes nothing new, because the user's `read` scope already allows
+    // fetching the same output as JSON.
     principal.scopes = Scopes::from_list(&[Scope::Read, Scope::Connect]);
 
     // The user may own the agent that runs the task (the provider), but not the agent that
@@ -240,8 +241,9 @@ fn render_page(
     administrator: Option<&Administrator>,
     mut page: Value,
 ) -> Response {
-    // Scripts are allowed by nonce rather than by `'self'`, because hosted agents can serve scripts
-    // from this origin.
+    // The content security policy allows only scripts that have this nonce. Allowing all scripts
+    // from this origin (`'self'`) would be unsafe, because users' hosted agents can serve their own
+    // scripts from the same origin.
     let nonce = hex(&app.core.environment.random::<12>());
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; img-src data:; connect-src 'self'; \

@@ -176,8 +176,9 @@ impl PageLoader<'_> {
         )
     }
 
-    /// Adds rows for the capabilities that have workers but no open task. It does so only if the
-    /// whole list fits on one page and is not filtered by agent.
+    /// Adds a row to the list of queues for each capability that has connected workers but no open
+    /// task. The rows are added only if the whole list fits on one page, and the user has not
+    /// filtered the list by agent.
     async fn add_idle_queues(
         &self,
         query: &ListQuery,

@@ -128,8 +128,9 @@ impl ConsoleSession {
         Administrator::authenticate(app, Some(&self.token), client_ip, scope).await
     }
 
-    /// Shortens the principal's expiry time to this session's expiry time, if that is earlier. The
-    /// principal's connections then close when the session ends.
+    /// Returns the principal (the signed-in identity) with an expiry time that is no later than the
+    /// end of this session. The node closes a connection when its principal expires, so connections
+    /// opened with the result close when the session ends.
     pub fn limit_expiry(&self, principal: Principal) -> Principal {
         let expires_at = principal
             .expires_at
@@ -153,8 +154,10 @@ fn cookie_key(app: &App) -> Option<LessSafeKey> {
         .map(LessSafeKey::new)
 }
 
-/// Accepts only requests from the console's own pages, regardless of `http.origins`. Pages of
-/// hosted agents have the same host, but they are sandboxed and so have the origin `null`.
+/// Accepts a request only if it comes from one of the console's own pages. The setting
+/// `http.origins` has no effect on this check. Users' hosted agents can serve pages from the same
+/// host as the console, but those pages are rejected too. They are sandboxed, so the browser sends
+/// `Origin: null` for them.
 pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
     let host = header(headers, &HOST).or_else(|| uri.authority().map(http::uri::Authority::as_str));
     let origin = header(headers, &ORIGIN).and_then(|origin| origin.split_once("://"));

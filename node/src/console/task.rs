@@ -1,9 +1,10 @@
 //! The console page of one task, and the form that answers the task's questions.
 //!
-//! The signed-in `Administrator` is either a user or the operator of the server, for whom `user()`
-//! is `None`. A task's client is the agent that submitted it. A question is a request for a
-//! person's input, for which the task waits. A cleanup is a separate task that runs after this task
-//! has ended. Usage is what the task has consumed, such as tokens or cost.
+//! A task can ask a person a question, and then waits for the answer. The page shows such questions
+//! together with the task's output, timeline, child tasks and usage (such as tokens or cost).
+//!
+//! The signed-in `Administrator` is either a user or the operator of the server. For the operator,
+//! `user()` is `None`.
 
 use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::admin::stored::TaskRow;
@@ -24,7 +25,9 @@ use crate::rest::admin::report;
 use crate::rest::tasks::TaskRole;
 use crate::typed_answer::read_answer;
 
-/// After a page has read this many timeline entries of child tasks, it omits the older children.
+/// Limits the work of showing a task with many child tasks. The page reads the children's timeline
+/// entries from the newest child to the oldest. After this many entries, the page leaves out the
+/// remaining children.
 const CHILD_ENTRIES_MAX: usize = 20_000;
 
 pub async fn page(

@@ -1,5 +1,6 @@
-//! Lays out the timeline of a task on a common time axis. There is one bar for each child task,
-//! each step and each period (a span in which the task was queued, running or waiting).
+//! Computes the timeline chart that the console shows for a task. The chart has one horizontal bar
+//! for each child task and each step. It also has one bar for each period in which the task itself
+//! was queued, running or waiting. All bars share one time axis.
 //!
 //! A bar consists of segments, so that the time spent waiting is distinct from the time spent
 //! working.
@@ -165,8 +166,8 @@ pub fn layout(
     json!({ "rows": rows, "ticks": ticks(total_ms) })
 }
 
-/// Removes each waiting segment that overlaps the previous segment. This happens if a question was
-/// open while the handler continued to run.
+/// Removes each "waiting" segment that starts before the previous segment has ended. Such an
+/// overlap occurs when a task asks a question, and keeps running while the question is unanswered.
 fn without_overlaps(mut segments: Vec<BarSegment>) -> Vec<BarSegment> {
     segments.dedup_by(|next, previous| {
         next.phase == TimelinePhase::Waiting && next.start < previous.end
@@ -214,8 +215,9 @@ fn child_bar(child: &TaskRow, periods: &[TaskPeriod], now: Timestamp) -> Bar {
     }
 }
 
-/// Returns the segments of a step's bar. `task` holds the segments of the whole task. A step cannot
-/// run while its task is waiting, so each of the task's waits interrupts the step's bar.
+/// Returns the segments of one step's bar. `task` contains the segments of the whole task. While
+/// the task is waiting, none of its steps can run. The step's bar is therefore interrupted wherever
+/// the task was waiting.
 fn step_segments(step: &StepView, task: &[BarSegment]) -> Vec<BarSegment> {
     let phase = match step.status {
         StepStatus::Pending => return Vec::new(),
@@ -228,9 +230,9 @@ fn step_segments(step: &StepView, task: &[BarSegment]) -> Vec<BarSegment> {
 
     let mut start = step.started_at.unix_ms();
     let end = start + step.duration_ms;
-    // Only two kinds of step run code: plain steps, and branches that race against each other.
-    // Every other kind, such as a sleep, only waits. Such a step is drawn as one wait, followed by
-    // a mark for its outcome.
+    // Only a plain step and a branch of a race run the user's code. All other kinds of step, such
+    // as a sleep, only wait for something. Their bar is a single "waiting" segment, followed by a
+    // mark that shows how the step ended.
     if !matches!(step.kind, StepKind::Step | StepKind::Branch) {
         let mut segments = vec![BarSegment {
             phase: TimelinePhase::Waiting,

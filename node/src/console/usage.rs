@@ -1,9 +1,9 @@
-//! The console's usage page. It charts each meter (a named counter, such as tokens or cost) by day,
-//! and totals the meters for each value of a tag.
+//! Builds the console's usage page. Tasks report what they use in named counters, called meters,
+//! such as `tokens` or `cost`. The page has a daily chart for each meter, and a table of totals.
 //!
-//! A tag is a label on a task, such as `org=acme`. `per` names the tag by which the totals are
-//! grouped, and defaults to the task's capability (its kind of work). Amounts are in millionths
-//! (`micros`).
+//! The totals are grouped by a tag, which is a label on a task. For example, `per=org` shows one
+//! total for the tasks with `org=acme`, and one for each other `org` value. By default, the totals
+//! are grouped by capability (the kind of work). Amounts are in millionths (`micros`).
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

@@ -1,8 +1,9 @@
 //! Generates the AsyncAPI document and the error reference from the catalogs in the code. The node
 //! serves the same bytes that are checked in under `docs/`, and a test compares them.
 //!
-//! AsyncAPI messages are named by direction (`receive.offer`, `send.offer`), because an event that
-//! goes both ways has two payloads.
+//! The name of each AsyncAPI message includes its direction, as in `receive.offer` and
+//! `send.offer`. The same event can have a different payload in each direction, so it needs two
+//! messages.
 
 pub mod settings;
 

@@ -148,8 +148,9 @@ fn describe_bounds(name: &str, default: Option<&Value>) -> String {
     }
 
     let lower_bound = violated_bound(name, 0);
-    // The setting's integer type is unknown, so try the maximum of each type. A value that is too
-    // large for the type fails to parse, and that error does not reveal the bound.
+    // To find the upper bound, validate a very large value and read the bound from the error. The
+    // value must still fit the setting's integer type, or the error is only a parse error without a
+    // bound. The type is unknown here, so try one large value for each possible type.
     let largest = [BOUND_MAX, u64::from(u32::MAX), u64::from(u16::MAX)];
     let upper_bound = largest
         .into_iter()

@@ -120,9 +120,9 @@ impl Drop for EventLoops {
     }
 }
 
-/// Wakes the connection that is stored under `key` in the event loop's slab. The waker may outlive
-/// that connection, and a new connection may reuse the key. The new connection is then polled once
-/// without need, which is harmless.
+/// Wakes the connection that is stored under `key` in the event loop's slab. The waker may still be
+/// used after that connection has closed, when a new connection has the same key. The only effect
+/// is one unnecessary poll of the new connection.
 struct ConnectionWaker {
     inbox: Arc<LoopInbox>,
     key: u32,
@@ -174,15 +174,16 @@ impl EventLoop {
             }
 
             if !has_slept {
-                // If the loop had work without sleeping, yield now. Otherwise a busy loop would
-                // starve the actors that it has woken on this thread.
+                // The loop found work at once, so it has not given up this thread. Yield now.
+                // Otherwise a busy loop would keep the thread forever, and the actors to which it
+                // has sent messages could never run there.
                 tokio::task::yield_now().await;
             }
 
-            // Disable tokio's cooperative budget, which makes a task yield after a number of
-            // operations. A message handler runs directly in this loop, and is moved to an actor
-            // only if it has to wait. A forced yield would look like a wait, and would move the
-            // handler needlessly.
+            // Tokio normally forces a task to return `Pending` after a number of operations.
+            // `unconstrained` turns that off. This loop runs message handlers directly, and moves a
+            // handler to an actor if the handler returns `Pending`. A forced `Pending` would cause
+            // that move even though the handler had nothing to wait for.
             tokio::task::unconstrained(async { self.run_round() }).await;
         }
     }

@@ -1,9 +1,10 @@
-//! Restricts the paths and sizes of the cookies that a hosted agent sets. A cookie may apply only
-//! to the classes of the agent's owner.
+//! Restricts the paths and sizes of the cookies that a hosted agent sets. A browser must send such
+//! a cookie only to hosted agents that have the same owner.
 //!
-//! All classes and the console share one origin. Without these restrictions, a cookie for `/` would
-//! reach other owners' code, and large cookies would make the node reject all requests from that
-//! browser.
+//! The hosted agents of all users share one web origin with the console. Without the path
+//! restriction, a cookie with the path `/` would be sent to other users' code. Without the size
+//! restriction, one hosted agent could set such large cookies that the node would reject every
+//! request from that browser.
 //!
 //! A hosted agent is an object that a user writes as a class, and that serves HTTP requests at
 //! `/agents/{class}/{name}`. `PREFIX` is `/agents/`.
@@ -15,9 +16,9 @@ use smol_str::SmolStr;
 
 use super::PREFIX;
 
-/// If a hosted agent sets a cookie whose name starts with `__Host-`, the browser receives this
-/// prefix instead. Browsers accept a `__Host-` cookie only with the path `/`, and hosted agents may
-/// not use that path.
+/// Replaces the prefix `__Host-` in the names of cookies that a hosted agent sets. Browsers accept
+/// a `__Host-` cookie only if its path is `/`, but hosted agents are not allowed to use that path.
+/// Without the new prefix, the browser would drop the cookie.
 const HOST_PREFIX_SUBSTITUTE: &str = "__Secure-Host-";
 const HOST_PREFIX: &str = "__Host-";
 
@@ -54,8 +55,9 @@ pub struct CookieScope<'a> {
     pub owner_classes: &'a [SmolStr],
     /// The cookies that the browser sent with the request.
     pub request_cookies: Vec<&'a str>,
-    /// The maximum total size of a class's cookies. The `Set-Cookie` headers of one response are
-    /// limited to 7/4 of this size, so that Node.js clients can still read the response.
+    /// The maximum total size of a class's cookies. This value also limits the `Set-Cookie` headers
+    /// of one response, which may total 1.75 times this size. Larger headers could exceed what
+    /// Node.js clients accept.
     pub bytes_max: usize,
 }
 

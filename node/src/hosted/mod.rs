@@ -4,10 +4,11 @@
 //! A hosted agent is a long-lived object that users write as a class. Each named object of a class
 //! is an instance, and its code runs in a user's process, called a host.
 //!
-//! Each host declares the classes that it runs, and `hosted.offers` holds those declarations,
-//! including who may access each class. The query parameters `_pk` (the client's own connection id)
-//! and `__agents_transport` come from the client library of Cloudflare's Agents SDK, whose protocol
-//! these sockets speak.
+//! Each host declares which classes it runs, and who may access each class. `hosted.offers` holds
+//! those declarations.
+//!
+//! The sockets use the protocol of Cloudflare's Agents SDK. That SDK's client library sends the
+//! query parameters `_pk` (a connection id that the client chooses) and `__agents_transport`.
 
 mod cookies;
 pub mod hosts;
@@ -74,9 +75,9 @@ pub fn is_hosted_path(path: &str) -> bool {
     path.starts_with(PREFIX)
 }
 
-/// Parses the class and the instance name from a path, and percent-decodes both. The server later
-/// reports the name to the client, which expects it to equal the unencoded name in its
-/// configuration.
+/// Parses the class and the instance name from a path, and percent-decodes both. Decoding matters
+/// because the server later sends the instance name back to the client. The client compares that
+/// name with the unencoded name in its own configuration.
 fn parse_instance_key(path: &str) -> Option<InstanceKey> {
     let mut parts = path.strip_prefix(PREFIX)?.split('/');
     // Clients do not escape a literal %, so a name that does not decode to UTF-8 is used verbatim.
@@ -170,10 +171,10 @@ async fn check_access(
             if access == Access::Owner {
                 return Err(AccessDenial::NotOwner);
             }
-            // The caller is authenticated, but the rate at which its address creates instances is
-            // still limited. On some servers, anyone can register an agent and get a key. The
-            // class's own access check cannot prevent the creation, because it runs only after the
-            // instance has started.
+            // Limit how fast this address can create new instances, even though the caller is
+            // authenticated. On some servers, anyone can register an agent and get a valid key. The
+            // class's own code cannot reject such a caller in time, because that code runs only
+            // after the instance has been created.
             if app.is_limited(client_ip) && hosted.is_new(key).await {
                 app.may_create_instance(client_ip)?;
             }
@@ -183,8 +184,9 @@ async fn check_access(
     }
 
     if app.is_limited(client_ip) && hosted.is_new(key).await {
-        // The owner is exempt from the rate limit, because its backend may create an instance for
-        // each of its users from one address.
+        // The rate limit on new instances does not apply to the owner of the class. The owner's
+        // backend has a single IP address, and may need to create one instance for each of its many
+        // users.
         let caller = match secret.filter(|secret| secret.has_muster_format()) {
             Some(secret) => Some(
                 app.auth
@@ -238,8 +240,9 @@ async fn prepare_client(
     key: InstanceKey,
     client_ip: IpAddr,
 ) -> Result<HostedClientAdmission, AccessDenial> {
-    // A "raw" class handles its clients' messages in its own code. Its clients may therefore use
-    // features that the server itself does not support.
+    // A class is "raw" if its own code parses its clients' messages, and the server only passes the
+    // messages on. A client of a raw class may therefore ask for protocol features that the server
+    // does not implement.
     let is_raw = || app.hosted.offers.is_raw(&key.class);
     if query_parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb")
         && !is_raw()
@@ -300,9 +303,10 @@ async fn connect(
     };
     let (head, body) = request.into_parts();
 
-    // Clients retry a failed handshake forever. The handshake therefore fails only for errors that
-    // can go away, such as an expired session. For other errors, the server accepts the socket and
-    // then closes it with a close code. A code of 4000 or above tells the client not to retry.
+    // The client library retries a failed handshake forever. So fail the handshake only if a retry
+    // could succeed, for example after an expired session is renewed. For a permanent error, accept
+    // the socket and then close it with a code of 4000 or above. Such a code tells the client to
+    // stop retrying.
     let new_client = match prepare_client(app, &head, key, client_ip).await {
         Ok(new_client) => Ok(new_client),
         Err(AccessDenial::Refused(refusal)) => return error_response(app, refusal),

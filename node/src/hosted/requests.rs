@@ -54,8 +54,9 @@ const RESERVED_HEADERS: [&str; 11] = [
     "x-accel-redirect",
 ];
 
-/// Marks a response if the hosted agent may already have handled the request. The node must not ask
-/// a load balancer to retry that request.
+/// A response extension which says that the hosted agent may already have handled the request, even
+/// though the response is an error. The node must not ask a load balancer to retry such a request,
+/// because the request could then run twice.
 #[derive(Clone, Copy)]
 pub struct MayHaveRun;
 

@@ -128,9 +128,10 @@ impl ApiResponse {
         })
     }
 
-    /// Returns a 200 response with one page of a ranked list. `all` must contain the items of all
-    /// earlier pages and of this page. If another page follows, `all` must also contain at least
-    /// one item of that page.
+    /// Returns a 200 response with one page of a list that was sorted in memory. `all` is the list
+    /// from its first item on. The page starts after `skipped` items, and has at most `limit`
+    /// items. If more pages exist, `all` must include at least one item beyond this page, or the
+    /// response reports no next page.
     pub fn ranked_page<T: Serialize>(mut all: Vec<T>, skipped: usize, limit: usize) -> ApiResult {
         let total = all.len();
         let end = skipped.saturating_add(limit);
@@ -217,9 +218,9 @@ impl ApiResponse {
         }
     }
 
-    /// Filters the records of a list response by the query parameters that the handler did not use.
-    /// Such a parameter is applied only if `is_field` says that the records have a field of that
-    /// name.
+    /// Uses the query parameters that the handler ignored as filters on a list response. For
+    /// example, `?status=open` keeps only the records whose `status` is `open`. A parameter is used
+    /// only if `is_field` confirms that the records have a field of that name.
     pub fn apply_list_filters(&mut self, request: &RawRequest, is_field: impl Fn(&str) -> bool) {
         let Ok(content) = self.content.as_mut() else {
             return;
@@ -241,8 +242,9 @@ impl ApiResponse {
         let unfiltered_count = records.len() as u64;
         records.retain(|record| filters.matches(record));
 
-        // Correct the total only if this page held the entire list. Otherwise it is unknown how
-        // many records on the other pages match.
+        // Adjust `total_count` to the filtered records only if the whole list was on this page. If
+        // there are other pages, the correct total is unknown, because their records have not been
+        // filtered.
         if let Some(pagination) = &mut content.pagination
             && pagination.total_count == unfiltered_count
         {

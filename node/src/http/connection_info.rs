@@ -30,8 +30,8 @@ pub struct ConnectionInfo {
 /// Counts a connection in the metrics until it is dropped.
 pub struct OpenConnection {
     pub app: Arc<App>,
-    /// The IP address from whose rate limit this connection took a token. It is `None` once the
-    /// token has been refunded.
+    /// Each new connection takes one token from the rate limit of its IP address. This field is
+    /// that address, so that the token can be refunded. It is `None` after the refund.
     charged_address: Mutex<Option<IpAddr>>,
 }
 

@@ -70,10 +70,11 @@ pub fn contains_credential(app: &App, text: &str) -> bool {
     let text = percent_decode_str(text).decode_utf8_lossy();
     let mut words = text.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
 
-    // The operator's token has no fixed format, so it cannot be found by a pattern. Compare it with
-    // the whole text, and with the part after the first space or `=`. A token that is short enough
-    // to guess never counts as a match. Otherwise an attacker could test guesses here without being
-    // locked out.
+    // The operator's token has no fixed format, so no pattern can find it. Instead, compare the
+    // token with the whole text, and with the part after the first space or `=`.
+    //
+    // Skip a token that is short enough to guess. Wrong guesses are not counted here, so an
+    // attacker could otherwise use this check to try guesses without limit.
     let mut values = [
         Some(&*text),
         text.split_once([' ', '=']).map(|(_, value)| value),

@@ -1,8 +1,9 @@
 //! A handler together with its part of the OpenAPI document.
 //!
-//! axum instantiates several types for each handler, and for each type the compiler proves again
-//! that the handler's future is `Send`. That can take half of this crate's compile time, so
-//! handlers are passed to axum as a [`BoxedHandler`].
+//! Handlers are passed to axum as a type-erased [`BoxedHandler`], to save compile time. If axum
+//! sees a handler's concrete type, it instantiates several generic types for that handler. For each
+//! of those types, the compiler checks again that the handler's future is `Send`. These checks can
+//! take half of this crate's compile time.
 
 use std::sync::Arc;
 

@@ -143,8 +143,9 @@ struct EventStreamConnection {
     cancellation: CancellationToken,
     abort: Option<Arc<ConnectionAbort>>,
     stall_timeout_ms: u64,
-    /// When the last chunk was passed to the connection, on the monotonic clock. It is 0 once the
-    /// connection has asked for more.
+    /// The time on the monotonic clock at which the last chunk was handed to the HTTP connection.
+    /// It is reset to 0 when the connection asks for the next chunk. An old time therefore means
+    /// that the client has stopped reading.
     chunk_pending_since_ms: AtomicU64,
 }
 

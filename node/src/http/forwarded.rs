@@ -18,9 +18,9 @@ fn first_value(headers: &HeaderMap, name: &str) -> String {
         .to_ascii_lowercase()
 }
 
-/// Returns the two values that proxies can report for `name`. For `host`, these are the header
-/// `X-Forwarded-Host`, and the `host` parameter of the header `Forwarded`. A missing value is an
-/// empty string.
+/// Returns what proxies report for `name`, in each of the two header formats. For example, if
+/// `name` is `host`, the values come from the header `X-Forwarded-Host` and from `host=` in the
+/// header `Forwarded`. A missing value is an empty string.
 fn forwarded_values(headers: &HeaderMap, name: &str) -> [String; 2] {
     let standard = first_value(headers, "forwarded").replace('"', "");
     let value = standard

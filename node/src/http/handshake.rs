@@ -2,8 +2,9 @@
 //! credential, authenticating it, and reporting a rejection. A mount is one of the URL paths at
 //! which the server accepts Phoenix sockets.
 //!
-//! `Main` accepts agent keys and session tokens, `User` accepts a user's token, and `Agent` and
-//! `Hirer` accept only agent keys. A hirer is an agent that gives paid work to other agents.
+//! Each mount accepts different credentials. `Mount::Main` accepts agent keys and session tokens.
+//! `Mount::User` accepts a user's token. `Mount::Agent` and `Mount::Hirer` accept only agent keys.
+//! (A hirer is an agent that gives paid work to other agents.)
 
 use std::net::IpAddr;
 
@@ -89,8 +90,9 @@ pub(crate) fn find_credential(
         .or_else(|| secret_from_fallback_headers(headers))
 }
 
-/// Like [`find_credential`], but ignores parameters with an alternative name, such as `apiKey`. The
-/// client therefore certainly meant the result as a Muster credential.
+/// Works like [`find_credential`], but ignores alternative parameter names such as `apiKey`. An
+/// application may use those names for its own values. Without them, any secret that is found was
+/// certainly meant as a Muster credential.
 pub(crate) fn find_explicit_credential(
     mount: Mount,
     params: &ConnectionParams,

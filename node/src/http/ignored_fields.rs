@@ -44,7 +44,8 @@ impl IgnoredFields {
     pub fn record_body<T: DeserializeOwned>(&self, names: Vec<String>) {
         let mut state = self.0.lock();
         state.find_body_alias = Some(alias_used::<T>);
-        // The idempotency key is not ignored, because the idempotency layer has used it.
+        // Do not report the idempotency key as an ignored field. The handler did not use the key,
+        // but the idempotency middleware did.
         for name in names
             .into_iter()
             .filter(|name| !is_idempotency_key_field(name))

@@ -26,9 +26,10 @@ use super::route_options::BodyLimit;
 use crate::admission::SMALL_BYTES;
 use crate::app::App;
 
-/// The total size of the small request bodies that one connection may send at once. Browsers open
-/// either six HTTP/1.1 connections or one HTTP/2 connection. The factor of six gives both cases the
-/// same capacity.
+/// Limits the total size of the small request bodies that one connection may be sending at once. A
+/// browser opens either six HTTP/1.1 connections, each with one request at a time, or a single
+/// HTTP/2 connection. The limit is six small bodies, so that an HTTP/2 client can send as much at
+/// once as an HTTP/1.1 client.
 const SMALL_BODY_BYTES_PER_CONNECTION: usize = 6 * SMALL_BYTES;
 /// How long the rest of a rejected body is read and discarded.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
@@ -105,8 +106,9 @@ pub async fn read(
             .as_mut()
             .is_some_and(|memory_permit| memory_permit.resize(limit.value))
     {
-        // Release the old permit first, because requests that wait while holding permits could
-        // deadlock.
+        // Release the old permit before waiting for the larger one. If several requests waited
+        // while holding their old permits, each could be waiting for memory that another one holds,
+        // which is a deadlock.
         drop(memory_permit);
         memory_permit = Some(app.admission.large_bytes.take(tenant, limit.value).await?);
     }

@@ -16,8 +16,8 @@ use serde_json::Value;
 /// The fields of the records that each route lists.
 pub type RecordFields = HashMap<String, BTreeSet<String>>;
 
-/// Pairs of a field name and its required value. A field that is listed twice may have either
-/// value.
+/// The filters of a request, as pairs of a field name and a required value. If the same field
+/// appears in several pairs, a record matches when the field has any of those values.
 pub struct ListFilters(Vec<(String, String)>);
 
 impl ListFilters {

@@ -1,10 +1,10 @@
 //! The Phoenix long-poll transport: GET and POST on `…/longpoll` in place of a WebSocket on
 //! `…/websocket`.
 //!
-//! A response normally has the HTTP status 200, and reports the real outcome in the `status` field
-//! of its JSON body. For a GET, that field must be 200, 204, 403 or 410, because the npm client
-//! hangs forever on any other value. A transient error is therefore sent as an HTTP error without a
-//! body, which every client retries.
+//! A response normally has the HTTP status 200. The real outcome is in the `status` field of the
+//! JSON body. For a GET, that field must be 200, 204, 403 or 410, because Phoenix's JavaScript
+//! client hangs forever on any other value. None of those values means "try again later". A
+//! transient error is therefore sent as a real HTTP error with no body, which every client retries.
 //!
 //! A long-poll *session* takes the place of one socket, and the client names it with a token in
 //! each request. A `Mount` is one of the URL paths at which the server accepts Phoenix sockets. A
@@ -53,9 +53,9 @@ struct PollRequest {
     /// The credential for a new session. It may come from any accepted parameter, including
     /// aliases.
     credential: Option<Secret>,
-    /// The credential to compare with the credential of an existing session. Parameters with an
-    /// alternative name such as `apiKey` are ignored here, because applications may use those names
-    /// for their own values. Clients send a credential only with GET requests.
+    /// The credential that must match the one that opened the session. Clients send it only with
+    /// GET requests. Unlike `credential`, it never comes from an alternative parameter name such as
+    /// `apiKey`, because an application may use that name for an unrelated value.
     explicit_credential: Option<Secret>,
 }
 
@@ -247,8 +247,9 @@ async fn open_session(
     Ok(app.longpolls.open(opening))
 }
 
-/// Builds the response to a rejected request. A transient error gets an empty body, because
-/// long-poll clients retry only if the response has no body with a `status` field.
+/// Builds the response to a rejected request. The response to a transient error has an empty body,
+/// so that the client retries. A long-poll client would not retry if it found a `status` field in
+/// the body.
 fn rejection_response(refusal: &Refusal) -> Response<Body> {
     match refusal.code {
         ErrorCode::RateLimited | ErrorCode::StoreUnavailable | ErrorCode::Overloaded => {
@@ -322,8 +323,9 @@ async fn forward_post(
                     return json_response(Body::from(format!("{{\"status\":{status}}}")));
                 }
             }
-            // The body is too large to forward. On `Gone`, the client opens a new session and sends
-            // the body again.
+            // The session is on another node, and the body is too large to forward there. Fall
+            // through and report the session as gone. The client then opens a new session, and
+            // sends the body again.
             Err(StatusCode::PAYLOAD_TOO_LARGE) => {}
             Err(status) => return empty(status),
         }

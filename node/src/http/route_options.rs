@@ -47,7 +47,8 @@ type FastPathHandler = for<'a> fn(
 ) -> BoxFuture<'a, ApiResponse>;
 
 /// The kinds of credential that a route accepts. The router uses this value only to decide whose
-/// quotas the request counts against. The handler's extractor is what rejects other credentials.
+/// quotas the request counts against. The router does not enforce it. The handler's extractor
+/// rejects the other kinds of credential.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum AcceptedCredential {
     /// A user token or an agent key. The operator's token is also accepted, but only for reading.
@@ -101,8 +102,9 @@ pub enum IdempotencyMode {
     /// The function inspects the request body. If it returns true, the handler deduplicates the
     /// request, as in `ByHandler`. Otherwise the response is stored, as in `Stored`.
     StoredUnless(fn(&[u8]) -> bool),
-    /// Like `StoredUnless`, except for a large request. If the client repeats a large request, the
-    /// handler runs again and returns the record that the first request created.
+    /// Works like `StoredUnless`, but handles a large request differently. If the client repeats a
+    /// large request, no stored response is replayed. Instead, the handler runs again, and returns
+    /// the record that the first request created.
     StoredOrRunAgain(fn(&[u8]) -> bool),
 }
 
@@ -112,9 +114,9 @@ pub enum IdempotencyMode {
 pub enum RequestDuration {
     /// The request holds one of its tenant's store permits.
     Short,
-    /// The request is short, but takes no store permit. This is for requests that need no permit,
-    /// and for requests that may wait for other requests. A waiting request must not hold a permit
-    /// that those other requests need.
+    /// The request is short, but takes no store permit. Use this if the request needs no permit, or
+    /// if it may wait for other requests. If a waiting request held a permit, the requests that it
+    /// waits for might get no permit, and none of them could finish.
     ShortWithoutPermit,
     /// The request is meant to wait, as in long polling. It takes no store permit, and is left out
     /// of the latency metric.
@@ -136,8 +138,9 @@ pub enum ErrorFormat {
     Unchanged,
 }
 
-/// Says which task a request uploads output for. If the request is rejected, the error is recorded
-/// on that task. If the worker then gives up, the agent that submitted the task can see why.
+/// Marks a route through which workers upload a task's output, and says how to find that task. If
+/// the router rejects an upload, the router records the error on the task. The worker may then give
+/// up on the task, and the recorded error tells the task's submitter why.
 #[derive(Clone, Copy)]
 pub enum OutputTarget {
     TaskInPath,

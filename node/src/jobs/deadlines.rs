@@ -1,10 +1,9 @@
-//! The periodic job that expires payment proposals, negotiations, votes and interventions at their
-//! deadlines. It also starts scheduled tasks.
+//! A periodic job that handles everything that has a deadline. It starts scheduled tasks that are
+//! due. It also expires overdue payment proposals, negotiations, team votes and interventions
+//! (requests for a person's decision).
 //!
-//! A payment proposal is a transfer that the other agent has yet to accept, and a vote is a
-//! decision of a team of agents. An intervention is a request for a person's decision, which is
-//! sent over a realtime channel. `deal_waits` tracks the tasks that are waiting for the outcome of
-//! a negotiation or a vote.
+//! A task can be waiting for the outcome of a negotiation or a vote. `deal_waits` tracks those
+//! tasks, and this job wakes them when the outcome is known.
 
 use muster_platform::error::RunError;
 

@@ -1,8 +1,9 @@
 //! The table of all periodic jobs: maintenance work that a node runs on a timer.
 //!
-//! Some jobs work on the shared store, so one node can run them for the whole cluster. That node is
-//! the "first node" in the cluster's member list. The other nodes run those jobs only occasionally.
-//! A job's `skipping` function returns how many periods a node skips between runs.
+//! Some jobs work on the database that all nodes share, so one node can do them for the whole
+//! cluster. The first node in the cluster's member list (the "first node") runs those jobs in every
+//! period. The other nodes skip most periods. `.skipping(...)` gives a job the function that
+//! decides how many periods this node skips between two runs.
 //!
 //! Each job's name appears in the log.
 
@@ -70,8 +71,9 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
             .skipping(skips_unless_first_node),
         // Wakes the tasks that wait for the outcome of a negotiation or a vote.
         job!("deal news", On(|app| Box::pin(app.core.deal_waits.wait_for_change())), |app| app.core.deal_waits.sweep().await?),
-        // A handoff offers a task to another agent. This job cancels the task if that agent has
-        // declined it, in case a node crashed before it could cancel the task.
+        // A handoff offers a task to another agent. If that agent declines, the task is normally
+        // cancelled at once. This job cancels the declined tasks that were missed because a node
+        // crashed.
         job!("declined handoffs", EveryMs(1_000), |app| app.core.handoffs.cancel_declined().await?)
             .skipping(skips_unless_first_node),
         // Adds old entries of the teams' histories to the search index. These entries were written
@@ -147,8 +149,8 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
         // Checks for claimed tasks whose worker has sent nothing within the inactivity timeout.
         job!("silent workers", EveryMs(1_000), |app| app.core.sweeper.check_silent_workers())
             .during_drain(has_connections),
-        // A claim is a worker's right to run a task. This job releases the claims of dead nodes,
-        // and of agents that may no longer run their tasks.
+        // A claim records which worker is running a task. This job releases a claim if the worker's
+        // node has died, or if the worker's agent is no longer allowed to run the task.
         job!("claims", EveryMs(1_000), |app| app.core.sweeper.check_claims().await?)
             .during_drain(has_connections),
         // Refreshes the data that the task queues cache, such as their counts.
@@ -191,9 +193,10 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
     jobs
 }
 
-/// Returns how many periods this node skips between runs of a job. The first node in the cluster's
-/// member list skips none. In a cluster of N nodes, each other node runs the job once every N
-/// periods. Together, those nodes add about one run per period.
+/// Returns how many periods this node skips between two runs of a job. The first node in the
+/// cluster's member list skips none. In a cluster of N nodes, every other node runs the job only
+/// once in N periods. The whole cluster therefore runs the job about twice per period, however
+/// large the cluster is.
 fn skips_to_share_load(app: &App) -> usize {
     if app.core.presence.runs_singleton_jobs() {
         0
@@ -208,9 +211,9 @@ fn skips_to_share_load(app: &App) -> usize {
     }
 }
 
-/// Returns how many periods this node skips between runs of a job that every node must run. In a
-/// cluster of fewer than five nodes, no node skips any. In a larger cluster, every node except the
-/// first skips up to nine.
+/// Returns how many periods this node skips between two runs of a job that every node has to run.
+/// With fewer than five nodes, the result is 0. In a larger cluster, the result grows with the
+/// number of nodes, up to 9. The first node in the cluster's member list never skips a period.
 fn skips_in_large_cluster(app: &App) -> usize {
     (skips_to_share_load(app) / 2).saturating_sub(1).min(9)
 }
@@ -221,9 +224,10 @@ fn skips_unless_first_node(app: &App) -> usize {
     10 * skips_to_share_load(app)
 }
 
-/// Like [`skips_unless_first_node`], but skips no periods while this node believes that the
-/// deletion of expired data is behind schedule. The node reports that backlog in a metric, and
-/// learns that the backlog is gone only by running the job itself.
+/// Works like [`skips_unless_first_node`], but returns 0 if this node's last run found a backlog of
+/// expired data to delete. Each node reports the backlog in a metric, and updates that metric only
+/// by running the job. A node that skipped runs would keep reporting a backlog that is already
+/// gone.
 fn skips_unless_first_node_or_behind(app: &App, kind: ExpiringData) -> usize {
     if app.core.expiry.is_behind(kind) {
         0
@@ -233,8 +237,9 @@ fn skips_unless_first_node_or_behind(app: &App, kind: ExpiringData) -> usize {
 }
 
 pub fn start(app: &Arc<App>, stop: &CancellationToken) {
-    // All timers are created before any job is spawned. They then fire together, which minimizes
-    // wake-ups, the main cost of an idle node.
+    // Create the timers of all jobs before spawning any job, so that the timers start at the same
+    // moment and fire together. The process then wakes up less often. Wake-ups are the main CPU
+    // cost of an idle node.
     let jobs: Vec<_> = job_table(app)
         .into_iter()
         .map(|job| job.run_until(app.clone(), stop.clone()))

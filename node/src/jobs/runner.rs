@@ -84,8 +84,9 @@ impl<S> PeriodicJob<S> {
         };
 
         let failures = FailureLog::new(self.name);
-        // Counts the periods skipped since the last run. Setting it to `usize::MAX` forces a run,
-        // which happens at startup and whenever the future of `EveryMsOrOn` resolves.
+        // Counts the periods that were skipped since the last run. The job runs when the count is
+        // high enough, so `usize::MAX` forces a run. The count is set to that value at startup, and
+        // whenever the future of `EveryMsOrOn` resolves.
         let mut skipped = usize::MAX;
         while is_needed() {
             let tick = OptionFuture::from(timer.as_mut().map(Interval::tick));

@@ -1,15 +1,14 @@
-//! Forwards a long-poll request over the cluster link to the node that has its session. Clients
-//! therefore work behind a round-robin load balancer, at the cost of one hop. The receiving node
-//! checks the token and the credential itself.
+//! Forwards a long-poll request to the node that holds the request's session. A round-robin load
+//! balancer may send each request of a session to a different node. Forwarding makes that work, at
+//! the cost of one extra hop between nodes. The node that holds the session checks the session
+//! token and the credential.
 //!
 //! The session token contains the node's name. The name is looked up among the cluster's members,
 //! so a forged token cannot direct a request to an arbitrary address. If the node is gone, the
 //! client gets status 410 and a new session, in which it rejoins its topics and resumes its
 //! streams. A client that keeps getting 410 is throttled to one response a second.
 //!
-//! A `Mount` is one of the URL paths at which the server accepts Phoenix sockets. A *poll window*
-//! is the longest time for which a GET waits for messages. A member is `suspect` if it has recently
-//! missed its heartbeats.
+//! A *poll window* is the longest time for which a GET waits for messages.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};

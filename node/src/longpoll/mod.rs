@@ -5,13 +5,14 @@
 //! Output waits as frames in the socket's sink (its bounded output queue) until a GET collects it.
 //! Fan-out, backpressure, slow readers and overload therefore work as for any other socket.
 //!
-//! Each message is delivered at most once, because clients do not acknowledge responses. The server
-//! could treat a new session token in each response as an acknowledgement. However, a client that
-//! kept using its first token would then receive the same messages forever.
+//! Each message is delivered at most once, because clients do not acknowledge responses. In theory,
+//! the server could send a new session token with each response, and treat the use of that token as
+//! an acknowledgement. This is not done, because a client that kept using its first token would
+//! receive the same messages forever.
 //!
-//! Losing a response does little harm. The npm clients start a new session after any failed GET,
-//! and streams resume by sequence number. If a client abandons a GET before the response, the
-//! messages stay queued.
+//! A lost response does little harm. After any failed GET, the JavaScript clients start a new
+//! session, and resume each stream from the last sequence number that they saw. If a client
+//! abandons a GET before the server has responded, the messages stay queued.
 //!
 //! A session ends after one and a half windows without a GET, or on anything that would close a
 //! WebSocket. A waiting GET then returns at once. The remaining output is kept for two seconds, so
@@ -76,9 +77,9 @@ pub struct LongPollSessions {
     unknown_session_limiter: RateLimitBuckets<[u8; 32]>,
 }
 
-/// How often one client can get an immediate "session gone" response. Further responses are
-/// delayed. Otherwise a client whose requests keep reaching the wrong node would retry in a tight
-/// loop.
+/// Limits how often one client gets an immediate "session gone" response. Beyond this rate, the
+/// responses are delayed. A client reconnects as soon as it gets that response. Without the delay,
+/// a client whose requests keep reaching the wrong node would reconnect in a tight loop.
 const UNKNOWN_SESSION_RATE: Rate = Rate {
     tokens: 1,
     period_ms: 1_000,
@@ -402,10 +403,11 @@ impl PollSession {
         }
 
         drop(lifetime);
-        // A pong proves that the client has received all output before the ping. Long-poll clients
-        // send no pongs, so the server simulates them. A ping that comes before all messages of
-        // this response is answered now. A ping that follows one of the messages is answered when
-        // the next GET arrives.
+        // The socket sends pings, and takes each pong as proof that the client has received all
+        // output before that ping. Long-poll clients send no pongs, so the server simulates them.
+        // If no message of this response precedes the ping, the client already has all earlier
+        // output, and the pong is simulated now. Otherwise the pong is simulated when the next GET
+        // arrives.
         if let Some(ping) = response.ping_before.take() {
             self.socket
                 .liveness()
@@ -454,8 +456,9 @@ async fn run_session(polls: Arc<LongPollSessions>, session: Arc<PollSession>) {
     let closed = loop {
         let closed = poll_fn(|context| {
             let sink = session.socket.sink();
-            // Call `poll_work` only so that the sink wakes this task again. Its result is not
-            // needed, because the waiting GET requests collect the output themselves.
+            // `poll_work` registers this task's waker with the sink (the socket's output queue), so
+            // that new output wakes this task. The result is ignored, because this task does not
+            // send the output. It only notifies the waiting GET requests, which collect the output.
             let _ = sink.poll_work(context);
             session.changed.notify_waiters();
             if sink.is_closed() {

@@ -1,9 +1,10 @@
 //! Long-poll POSTs: passes their messages to the socket in order, with backpressure.
 //!
-//! If the server cannot accept all messages of a POST, it ends the session with the status 408,
-//! because the client cannot tell which messages were accepted. The server processes every line of
-//! a POST, whereas Phoenix silently drops the lines after the first 100. A session reads one POST
-//! at a time, which is also how clients send them.
+//! If the server cannot accept all messages of a POST, the client cannot tell which of them were
+//! accepted. The server therefore ends the session, with the status 408.
+//!
+//! The server processes every line of a POST. This differs from the Phoenix framework, which
+//! silently drops the lines after the first 100. A session handles one POST at a time.
 //!
 //! A long-poll session takes the place of a WebSocket: the client sends messages with POSTs, and
 //! receives them with GETs. The poll *window* is the longest time for which a request waits. The
@@ -31,7 +32,9 @@ impl PollSession {
         self.socket.principal.tenant
     }
 
-    /// Waits up to one window for earlier POSTs. On timeout, ends the session and returns `None`.
+    /// Takes the lock that allows one POST at a time. Waits for earlier POSTs for at most one poll
+    /// window (`limits.longpoll_window_ms`). If that time runs out, ends the session and returns
+    /// `None`.
     pub async fn lock_posts(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         let guard = tokio::time::timeout(self.window, self.post_lock.lock()).await;
         if guard.is_err() {

@@ -1,5 +1,6 @@
-//! The arguments of the MCP tools. The tools that emit a chunk or end a task are not covered here,
-//! because they reuse the request types of the REST and WebSocket APIs.
+//! Types into which the arguments of MCP tool calls are parsed. The tools that write a task's
+//! output or end a task have no types here, because they reuse the request types of the REST and
+//! WebSocket APIs.
 //!
 //! A capability is a named kind of work. `external_client` names the end user on whose behalf a
 //! task was submitted. A hiring is a paid task that one agent has given to another.

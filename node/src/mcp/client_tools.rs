@@ -1,10 +1,9 @@
 //! The MCP tools for an agent that submits tasks. They discover agents, manage conversations, and
 //! wait for, answer or cancel tasks.
 //!
-//! The agent that submits a task is its *client*, and the agent that runs it is its *provider*. A
-//! *capability* is a named kind of work. Each message in a conversation creates a task, called a
-//! *turn*, and the conversation's *head* is the turn that the next turn will follow. A task's
-//! output is a stream of *parts*, such as text, tool calls and questions for the client.
+//! The agent that submits a task is called the task's *client*, and the agent that runs the task is
+//! its *provider*. Each message in a conversation creates one task, called a *turn*. A new turn is
+//! added after the conversation's *head*, which is normally the latest turn.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -275,8 +274,9 @@ async fn until_end_or_question(
     };
     let mut batches = app.core.streams.follow(options, task_id).await?.boxed();
 
-    // A question appears in the stream as a `Wait` part. It may also have been asked before this
-    // reader joined.
+    // Two events can mean that the task has a question. A new question arrives as a chunk of the
+    // kind `Wait`. A question that was asked before this reader subscribed sends no new chunk, so
+    // the `Joined` event triggers a check too.
     let may_signal_question = |event: &StreamEvent| match event {
         StreamEvent::Chunk { body, .. } => ChunkHeader::parse(body).kind == PartKind::Wait,
         other => matches!(other, StreamEvent::Joined { .. }),

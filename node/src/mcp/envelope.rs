@@ -1,6 +1,6 @@
 //! Validates JSON-RPC messages before the `rmcp` crate parses them, and builds JSON-RPC errors.
-//! Left alone, `rmcp` would reject some invalid messages in plain text, or with an error that the
-//! protocol does not allow.
+//! Without this validation, `rmcp` would answer some invalid messages with plain text, or with an
+//! error that the MCP specification does not allow.
 
 use std::borrow::Cow;
 
@@ -128,8 +128,9 @@ pub struct RejectedMessage {
     pub message: &'static str,
 }
 
-/// The request body as the client sent it. This copy is kept only if the body contained unpaired
-/// UTF-16 surrogates, which must be removed because `rmcp` rejects them.
+/// The request body as the client sent it. `rmcp` rejects JSON that contains an unpaired UTF-16
+/// surrogate (half of a character), so such surrogates are removed from the body first. This copy
+/// is kept only in that case, for handlers that need the original text.
 #[derive(Clone)]
 pub(super) struct OriginalBody(Bytes);
 
@@ -355,8 +356,8 @@ pub(super) fn unknown_session_response(refusal: &Refusal) -> Response<Body> {
     )
 }
 
-/// A JSON-RPC error with HTTP status 200, because some clients end the session on any other status.
-/// `None` if the body is not a request.
+/// Builds a JSON-RPC error response with the HTTP status 200. Some clients end their session on any
+/// other status. Returns `None` if `body` is not a JSON-RPC request.
 pub(super) fn in_session_error_response(body: &[u8], refusal: &Refusal) -> Option<Response<Body>> {
     let message: JsonRpcMessage<'_> = serde_json::from_slice(body).ok()?;
     let id = message

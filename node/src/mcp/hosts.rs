@@ -21,9 +21,10 @@ pub(super) struct AllowedHosts {
 }
 
 impl AllowedHosts {
-    /// Allows the configured host names. If none are configured, a node that listens on loopback
-    /// allows only loopback names, and any other node allows every host. That is safe because a DNS
-    /// rebinding attacker would still lack a credential.
+    /// Allows the host names in `configured`. If that list is empty, the default depends on the
+    /// `listen` address. A node on a loopback address allows only local names, such as `localhost`.
+    /// Any other node allows all names. Allowing all names is safe, because every request still
+    /// needs a credential, which a DNS rebinding attack does not provide.
     pub fn new(configured: &[String], listen: &str) -> Self {
         let on_loopback = listen
             .parse::<std::net::SocketAddr>()

@@ -3,8 +3,9 @@
 //! session lasts as long as its stream, but a client that opens a new stream can continue without
 //! initialising again.
 //!
-//! The endpoint is an absolute path, because SDKs resolve relative ones differently. A proxy that
-//! serves the node under a prefix passes it in `X-Forwarded-Prefix`.
+//! The endpoint in that first event is an absolute path, because the client SDKs disagree on how to
+//! resolve a relative path. If a proxy serves the node under a path prefix, the proxy must send
+//! that prefix in `X-Forwarded-Prefix`.
 //!
 //! `rmcp` is the crate that implements MCP. The caller is an agent (the account of a program),
 //! which other agents see as online while its stream is open.
@@ -62,8 +63,9 @@ struct LegacySession {
     /// Whether rmcp has received the session's opening message.
     is_initialized: Arc<Mutex<bool>>,
     inbound: mpsc::Sender<ClientJsonRpcMessage>,
-    /// Sends the responses that do not come from rmcp. The sender is weak, so that the stream ends
-    /// when rmcp drops its own sender.
+    /// Sends the responses that this module creates itself, without `rmcp`. This is a weak sender,
+    /// which does not keep the channel open. The event stream therefore ends as soon as `rmcp`
+    /// drops its own sender.
     outbound: mpsc::WeakSender<ServerJsonRpcMessage>,
 }
 

@@ -59,8 +59,8 @@ pub(super) const TOOLS: &[ToolDefinition] = &[
                 },
             })
         },
-        // Reading counts as a write, because it marks the messages as delivered. A message with
-        // at-most-once delivery is then never returned again.
+        // This tool counts as a write, because reading the mailbox marks its messages as delivered.
+        // If a message was sent with at-most-once delivery, the mailbox never returns it again.
         is_write: true,
     },
     ToolDefinition {

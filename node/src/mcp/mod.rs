@@ -110,8 +110,10 @@ pub fn routes(routes: Routes, app: &Arc<App>) -> Routes {
             "mcp",
             RouteOptions {
                 error_format: route_options::ErrorFormat::Unchanged,
-                // If the router rejects a request, for example because it is too large, the error
-                // is recorded on the tasks that the caller has claimed.
+                // The router may reject a request before any tool runs, for example because the
+                // request is too large. That request may have carried a task's result. The error is
+                // therefore recorded on the tasks that the caller is working on, so that their
+                // submitters can see it.
                 output_target: Some(OutputTarget::AnyClaimedTask),
                 ..RouteOptions::PLAIN
             },
@@ -185,8 +187,9 @@ impl McpServer {
             .classify_streamable_request(&mut request, generation, &caller)
             .await
         {
-            // Report an unknown method only within a session. Without a session, the next arm
-            // passes the request to rmcp, which rejects it.
+            // Send the "unknown method" error only if the request has a session. A request without
+            // a session falls to the next match arm, which passes it to the `rmcp` crate. `rmcp`
+            // then rejects it.
             Ok((JsonRpcKind::Unknown, Some(_))) => envelope::unknown_method(request.body()),
             Ok((kind, session)) => {
                 return self
@@ -312,8 +315,9 @@ impl McpServer {
             response = response_format::convert_response(response, format).await;
         }
 
-        // Only the event stream of a GET counts as an open stream of the session. That stream is
-        // long-lived, so it shows that the client is still connected.
+        // A session with an open stream counts as connected. Only the event stream of a GET counts
+        // for this, because it stays open for as long as the client is there. The stream of a POST
+        // carries just one response.
         let stream_session = if method == Method::GET {
             session.as_ref()
         } else {

@@ -1,17 +1,19 @@
 //! Continues MCP sessions after a restart. The specification tells a client to initialise again if
 //! its session is not found, but most clients keep sending the old session id.
 //!
-//! A session id identifies the process that issued it, and includes a hash of the agent's id. Once
-//! that process is gone, any node can adopt the session. To adopt a session, the node recreates it
-//! under the old id, with a synthetic `initialize` request. Sessions therefore do not have to be
-//! stored.
+//! Each session id identifies the server process that issued it, and contains a hash of the agent's
+//! id. If that process has exited, any node can take the session over, which is called adopting it.
+//! The node generates an `initialize` request on the client's behalf, and registers the resulting
+//! session under the old id. Sessions therefore never have to be stored.
 //!
 //! A request for a session on another live node gets a 404 and is not forwarded. Load balancers
 //! must therefore route MCP requests by credential.
 //!
-//! `initialize` always starts a new session, even if the client sends an old session id with it.
-//! Clients of the HTTP+SSE transport reopen their stream without initialising again, so those
-//! sessions get a synthetic `initialize` too.
+//! If a client sends `initialize` itself, it always gets a new session, even if the request has an
+//! old session id.
+//!
+//! The server also generates an `initialize` request for clients of the older HTTP+SSE transport,
+//! because those clients reopen their stream without initialising again.
 
 use std::sync::Arc;
 
@@ -106,9 +108,9 @@ fn split_session_id(id: &str) -> Option<(&str, &str, &str)> {
     (has_valid_lengths && is_hex(id)).then_some((process, owner, rmcp_id))
 }
 
-/// Computes the part of a session id that ties the session to its agent. The hash needs no secret
-/// key. An agent could forge a session id for itself, but would gain nothing that `initialize` does
-/// not give it.
+/// Computes the part of a session id that ties the session to its agent. The hash uses no secret
+/// key, so an agent could forge a session id for itself. That is harmless, because the agent can
+/// get a session anyway by sending `initialize`.
 fn owner_hash(process: &str, rmcp_id: &str, agent: AgentId) -> String {
     short_hash(format!("{process}-{rmcp_id}-{agent}").as_bytes())
 }

@@ -1,5 +1,6 @@
-//! Tracks the online status of agents that use MCP without a session. Each request keeps its agent
-//! online for as long as an idle WebSocket would stay open.
+//! Shows agents as online when they use MCP without a session. Such an agent has no open
+//! connection, so only its requests show that it is running. After each request, the agent stays
+//! online for the same time as the idle timeout of a WebSocket.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -44,8 +45,9 @@ pub(super) async fn mark_online(app: &App, agent: AgentId) -> Option<OnlineGuard
     Some(online_guard)
 }
 
-/// Returns the agent that a request proves to be online, which requires the agent's own key. A user
-/// who acts as the agent does not prove that the agent is running.
+/// Returns the agent that should be shown as online because of this request. Returns `None` unless
+/// the request uses the agent's own credential. A user can send requests on behalf of an agent, but
+/// those requests do not show that the agent is running.
 pub(super) fn agent_to_mark_online(principal: &Principal) -> Option<AgentId> {
     if principal.user.is_some() {
         return None;

@@ -1,14 +1,15 @@
-//! MCP sessions: ownership, expiry, and their effect on presence.
+//! Tracks MCP sessions: which agent owns each session, when the session expires, and whether its
+//! agent is shown as online.
 //!
-//! A session keeps its agent online while the session has an open event stream, or until the
-//! WebSocket idle timeout has passed since its last request. The session itself lasts longer
-//! (`limits.mcp_session_idle_ms`).
+//! An agent is shown as online while its session has an open event stream. Without a stream, the
+//! agent stays online after each request for the same time as the idle timeout of a WebSocket. The
+//! session itself remains usable for longer (`limits.mcp_session_idle_ms`).
 //!
 //! A session whose node has exited can be adopted, which means that this node recreates the session
 //! under its old id.
 //!
-//! An agent is the account of a program, and its *presence* is whether others see it as online.
-//! `rmcp` is the crate that implements MCP, and it has its own session ids.
+//! `rmcp` is the crate that implements MCP. It has its own session ids, which differ from the ids
+//! that clients see.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -147,8 +148,9 @@ impl Drop for McpStreamGuard {
     }
 }
 
-/// Carries a new session from the `initialize` handler back to the HTTP layer. Only the HTTP layer
-/// sees the id that rmcp assigns, so it has to register the session.
+/// Passes a new session from the `initialize` handler to the HTTP code that called the handler. The
+/// handler creates the session, but never sees the id that `rmcp` assigns to it. The HTTP code does
+/// see that id, and registers the session under it.
 #[derive(Clone, Default)]
 pub(super) struct NewSessionSlot(pub Arc<OnceLock<Arc<McpSession>>>);
 
@@ -330,9 +332,9 @@ impl McpSessions {
         }
     }
 
-    /// Closes the sessions that have expired or lost their credential. This method also applies a
-    /// second, shorter timeout, which is the idle timeout of WebSockets. After that timeout, a
-    /// session stays open but no longer keeps its agent online.
+    /// Closes the sessions that have been idle for too long, or whose credential is no longer
+    /// valid. This method also marks agents as offline. If a session has been idle for longer than
+    /// the WebSocket idle timeout, the session stays open but no longer keeps its agent online.
     async fn expire_idle(&self) {
         let limits = &self.app.config.limits;
         let now_ms = self.app.core.environment.monotonic_ms();

@@ -2,10 +2,8 @@
 //! or an agent). Calling a tool submits a task to its target. The handler also implements MCP's
 //! Tasks extension, with which a client polls a call that takes long.
 //!
-//! A capability is a named kind of work. A *turn* is a task that answers one message of a
-//! conversation. A task can pause to ask *questions*, and `respondent()` is the role in which this
-//! caller may answer them. A store permit limits how many of one user's requests use the database
-//! at once.
+//! A capability is a named kind of work. A task can pause to ask its caller questions. The handler
+//! passes those questions on to the MCP client, and submits the client's answers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -224,8 +222,9 @@ async fn call_target(
             .is_none_or(|ending| ending.status != TaskStatus::Completed)
     {
         let task = client.get_task(task_id).await?;
-        // Return a handle if the task is still running. Do the same if the task has run out of
-        // tries or time, because only `tasks/get` can report that kind of failure.
+        // Return a task handle, which the client polls with `tasks/get`, if the task is still
+        // running. Also return a handle if the task failed because it ran out of attempts or time.
+        // A tool result cannot express that kind of failure, but `tasks/get` can.
         if output.ending().is_none()
             || task
                 .queue

@@ -41,8 +41,9 @@ use crate::rest::realtime::response::SkipEnvelope;
 type Service = StreamableHttpService<TargetTools, NeverSessionManager>;
 
 pub(super) fn routes(routes: Routes, mcp: &Arc<McpServer>) -> Routes {
-    // Give rmcp a cancellation token that is never cancelled, so that a shutdown does not truncate
-    // responses. During a shutdown, each call ends by itself and tells its client how to continue.
+    // `rmcp` cuts off its responses when its cancellation token is cancelled, so it gets a token
+    // that is never cancelled. A shutdown does not need that token. Each running call notices the
+    // shutdown, ends, and tells its client how to continue.
     let config = service_config(&mcp.app)
         .with_legacy_session_mode(false)
         .with_cancellation_token(CancellationToken::new());
@@ -121,8 +122,9 @@ async fn serve(
         caller.require_targets().await?;
     }
 
-    // Dropping the request's extensions releases its admission permits, which must not be held
-    // while a call waits.
+    // The request's extensions hold permits that count against the caller's limits on requests and
+    // memory. A tool call may wait for a long time, and must not hold those permits while it waits.
+    // Dropping the extensions releases the permits.
     let arguments = std::mem::take(request.extensions_mut()).remove::<envelope::RawToolArguments>();
     request
         .extensions_mut()

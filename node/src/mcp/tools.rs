@@ -283,8 +283,9 @@ impl AgentTools {
             return Some(Err(refusal.into()));
         }
 
-        // As in the REST API, a tool that waits or has its own rate limit takes no permit for store
-        // access.
+        // A tool call normally takes a permit, which limits how many of the caller's requests use
+        // the database at once. As in the REST API, two kinds of tool take no permit: tools that
+        // wait for something, and tools that have their own rate limit.
         let admission = &self.app.admission;
         let tenant = caller.principal.tenant;
         let written_bytes = entry.is_write.then_some(arguments.len());
@@ -360,9 +361,9 @@ impl AgentTools {
         }
 
         if let (Ok(json), Some(response_permit)) = (&outcome, response_permit) {
-            // Reserve twice the result's size, because the result is sent both as text and as
-            // structured content. The call keeps its store permit during this wait, so only a
-            // limited number of results can be waiting for memory.
+            // Reserve memory for twice the result's size, because the response contains the result
+            // twice: as text and as structured content. The call keeps its database permit while it
+            // waits for the memory. That limits how many finished results can pile up here.
             let bytes = 2 * json.as_bytes().len();
             admission
                 .reserve_response_memory(tenant, bytes, response_permit)

@@ -22,8 +22,8 @@ use rustls::RootCertStore;
 use self::transport::{RequestError, S3Transport};
 use crate::config::{self, FilesConfig};
 
-/// The retries end much sooner than the library's default of three minutes, because one of Muster's
-/// clients is waiting for each request.
+/// The retry settings of the S3 client. The library's default is to retry for three minutes. These
+/// settings give up much sooner, because someone is waiting for the upload or download.
 const RETRIES: RetryConfig = RetryConfig {
     backoff: BackoffConfig {
         init_backoff: Duration::from_millis(250),
@@ -36,7 +36,9 @@ const RETRIES: RetryConfig = RetryConfig {
 
 pub struct S3Bucket {
     client: AmazonS3,
-    /// The part of `files.prefix` after its last slash. The part before it is in the client's URL.
+    /// The text that is put in front of each object's name. It is the part of the setting
+    /// `files.prefix` after the last slash. For the prefix `a/b/c-`, this is `c-`, while `a/b` is
+    /// part of the S3 client's URL.
     name_prefix: String,
 }
 
@@ -100,8 +102,9 @@ impl S3Bucket {
     /// Checks every permission that a node needs, by writing, reading and deleting a small object.
     pub async fn probe(&self) -> StoreResult<()> {
         let path = self.path("muster-doctor")?;
-        // Read the object before it exists, to test the permission to list the bucket. Without that
-        // permission, S3 returns 403 instead of 404 for a missing object.
+        // Try to read the object before it exists. This tests the permission to list the bucket.
+        // With that permission, S3 answers 404 for a missing object. Without it, S3 answers 403,
+        // and the probe fails.
         none_if_missing(self.client.get(&path).await)?;
         self.client
             .put(&path, Bytes::from_static(b"probe").into())

@@ -200,8 +200,8 @@ impl WebhookClient {
         let request = request(&target, webhook, delivery, at)?;
         let mut addresses = self.resolve(&target).await?;
 
-        // Each retry starts with a different address, because the previous address may accept
-        // connections without ever responding.
+        // Each delivery attempt starts with a different IP address of the host. One address may
+        // accept connections but never respond, and would otherwise make every attempt fail.
         let first = delivery.attempts as usize % addresses.len();
         addresses.rotate_left(first);
         addresses.truncate(ADDRESSES_MAX);

@@ -2,10 +2,9 @@
 //! An A2A context is a Muster conversation, and an A2A task is a *turn*: the task that answers one
 //! message of that conversation.
 //!
-//! The *target* in the URL is the agent or capability (kind of work) that gets the task. A task can
-//! pause to ask *questions*, which A2A reports as the state `input-required`. A `ResponseStart`
-//! holds the output that the task had written when the response began. `admit_stream` checks the
-//! caller's limit of open streams.
+//! The URL names the *target*, which is the agent or capability (kind of work) that gets the task.
+//! A Muster task can pause to ask its caller a question. This module reports such a task with the
+//! A2A state `input-required`.
 
 use std::sync::Arc;
 
@@ -336,7 +335,8 @@ async fn list_tasks(client: &EndpointClient, call: &ListCall) -> Result<Object, 
         .map(|name| client.conversation_id(name, "contextId"))
         .transpose()?;
     let filter = TaskFilter {
-        // A conversation id already implies the client, and the query is faster with that id alone.
+        // A conversation belongs to exactly one client. If the filter has a conversation id, it
+        // therefore does not need the client too, and the query is faster without it.
         client: conversation.is_none().then_some(client.owner.client),
         external_client: client.owner.external_client.clone(),
         status: call.state.and_then(A2aTaskState::status),

@@ -1,11 +1,10 @@
-//! The protocol endpoint for AG-UI. Each request, called a run, creates a turn, answers a turn's
-//! questions, or joins an existing turn. A turn is the task that answers one message of a
-//! conversation.
+//! Serves the AG-UI protocol, which connects web pages to agents. AG-UI calls each request a *run*.
+//! Muster handles each message of a conversation with one task, called a *turn*. A run does one of
+//! three things: it creates a turn, it answers the questions of a paused turn, or it streams an
+//! existing turn again.
 //!
-//! The *target* in the URL is the agent or capability (kind of work) that gets the task. A turn can
-//! pause to ask *questions*, which AG-UI calls interrupts. A `ResponseStart` holds the output that
-//! the task had written when the response began. `respondent()` is the role in which this caller
-//! may answer questions.
+//! The URL names the *target*, which is the agent or capability (kind of work) that gets the task.
+//! AG-UI's word for the questions of a paused turn is *interrupts*.
 
 use axum::response::Response;
 use bytes::Bytes;
@@ -101,9 +100,9 @@ async fn start_run(
     }
 
     let mut new_message = run.new_message()?;
-    // If the request's last message is already stored, the client normally wants the answer to be
-    // generated again, in a new turn. However, this request may instead be answering the turn's
-    // questions. In that case, create no new turn.
+    // If a client sends a message that is already stored, the client normally wants a new answer to
+    // it, so a new turn is created. But a request that answers a paused turn's questions also
+    // repeats the stored message. Such a request must not create a turn.
     if run.is_resuming()
         && conversations
             .find_turn(conversation_id, run.last_turn())
@@ -117,9 +116,11 @@ async fn start_run(
     let has_follow_up = new_message
         .as_ref()
         .is_some_and(|new_message| !new_message.earlier_messages.is_empty());
-    // If the request answers questions, pass the answers to the current turn. A follow-up message
-    // in the same request is queued behind that turn. There is one exception: if the request
-    // cancels every question and has a follow-up, the follow-up interrupts the turn.
+    // If the request contains answers, pass them to the current turn. If the request also contains
+    // a new user message (a follow-up), that message waits until the current turn has ended.
+    //
+    // The exception is a request that dismisses all of the questions and has a follow-up. Its
+    // answers are skipped here, and the follow-up interrupts the current turn.
     if run.has_answers()
         && !(has_follow_up && run.cancels_all_interrupts())
         && let Some(answered) = answer_current_turn(client, conversation_id, run).await?

@@ -1,11 +1,10 @@
 //! The protocol endpoint for the `useChat` hook of Vercel's AI SDK. Each message creates a turn,
 //! which is the task that answers that message.
 //!
-//! The *target* in the URL is the agent or capability (kind of work) that gets the task. A turn can
-//! pause to ask *questions*, for example for an approval or for the result of a tool that runs in
-//! the web page. `respondent()` is the role in which this caller may answer them. A `ResponseStart`
-//! holds the output that the task had written when the response began. `admit_stream` checks the
-//! caller's limit of open streams.
+//! The URL names the *target*, which is the agent or capability (kind of work) that gets the task.
+//! A turn can pause to ask the web page a *question*. For example, the turn may need the user's
+//! approval, or the result of a tool that runs in the page. The page's next request carries the
+//! answer, and the turn then continues.
 
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;

@@ -39,8 +39,9 @@ use crate::rest::common::extract::Params;
 use crate::rest::common::party::AccountOrEndUser;
 use crate::rest::streams::events;
 
-/// Submitting answers fails if another device has just answered one of the same questions. This is
-/// the maximum number of retries in that case.
+/// A user may have the same chat open on several devices. Submitting a set of answers fails if
+/// another device has just answered one of the questions. The remaining answers are then submitted
+/// again, at most this many times.
 const ANSWER_RETRIES_MAX: usize = 3;
 
 #[derive(Deserialize)]
@@ -121,8 +122,10 @@ impl FromRequestParts<Arc<App>> for EndpointClient {
 }
 
 impl EndpointClient {
-    /// Returns the identity that determines what this client may see and answer. Do not use
-    /// `party.requester()` for this, because it ignores the end user that `external_client` names.
+    /// Returns the identity that determines what this client may see and answer. An app's backend
+    /// can act for one of its end users, by naming that user in `external_client`. This method
+    /// takes that into account. `party.requester()` does not, so do not use it for access checks
+    /// here.
     #[must_use]
     pub fn requester(&self) -> TaskRequester<'_> {
         match (self.party.requester(), &self.owner.external_client) {
@@ -198,8 +201,9 @@ impl EndpointClient {
             .require_target(self.party.sender()?, target)
             .await?;
 
-        // A backend forwards requests from its end users' web pages. Check that the request does
-        // not refer to a file of a different end user.
+        // The caller is an app's backend, which may use the files of all its end users. But the
+        // backend is forwarding a request that one end user wrote. Check that the request does not
+        // refer to another end user's file.
         if self.party.end_user().is_none() {
             for document in [&request.message, &request.options, &request.context]
                 .into_iter()

@@ -1,11 +1,12 @@
 //! The protocol endpoint for OpenAI's Chat Completions API. Its clients can neither resume nor stop
 //! a completion, so closing the connection cancels the task.
 //!
-//! Each completion is a Muster task. The request's `model` names the *target*, which is the agent
-//! or capability (kind of work) that gets the task. When the task calls one of the client's tools,
-//! it pauses, and the next request continues it with the tool's result. A caller is *trusted* if it
-//! is an app's backend rather than an end user. A store permit limits how many of one user's
-//! requests use the database at once.
+//! Each completion is a Muster task. The request's `model` field names the agent or capability
+//! (kind of work) that gets the task. If the task calls one of the client's tools, the task pauses
+//! and the response ends. The client's next request carries the tool's result, and continues the
+//! same task.
+//!
+//! A caller is *trusted* if it is an app's backend, and not one of the app's end users.
 
 use std::sync::Arc;
 
@@ -121,8 +122,8 @@ pub async fn load_usage(
 /// Builds the response for a task that did not complete. The status is 400 if a model provider
 /// rejected the request, and otherwise 500 with `error` as the body.
 ///
-/// The task is read from the store again to get the model provider's HTTP status. `error` may not
-/// contain that status, because details are hidden from end users.
+/// `error` may not contain the model provider's HTTP status, because error details are hidden from
+/// end users. This function therefore reads the task from the store again to get that status.
 pub async fn failed_task_response(
     client: &EndpointClient,
     task: TaskId,
@@ -204,8 +205,9 @@ async fn answer_tool_calls(
         is_trusted,
     ) {
         // The client has changed the earlier messages or the model, so the old task cannot
-        // continue. A backend gets a new task instead, but an end user gets an error. A new task
-        // would keep only the text of an end user's history, and would lose the tool results.
+        // continue. If the caller is an app's backend, a new task is created from the request's
+        // history. An end user gets an error instead. Only the plain text of an end user's history
+        // is accepted, so a new task would lose the tool results.
         if !is_trusted {
             let message = "must repeat the earlier messages unchanged, followed by the tool calls and their \
                            results. Also use the same `model` as in the previous request";

@@ -1,15 +1,16 @@
 //! The protocol endpoint for OpenAI's Responses API. Closing the connection cancels the task,
 //! unless the client has requested a background response.
 //!
-//! A *turn* is a task that answers one message of a conversation, and a *standalone* task belongs
-//! to no conversation. A store permit limits how many of one user's requests use the database at
-//! once.
+//! Each response comes from a Muster task. A task that answers one message of a conversation is
+//! called a *turn*. A task outside any conversation is called *standalone*.
 //!
-//! The request's `model` names the *target*, which is the agent or capability (kind of work) that
-//! gets the task. One task can produce several responses: a call to one of the client's tools
-//! pauses the task with a *question* and ends the response, and the tool's result starts the next
-//! response. A `ResponseId` is therefore a task id plus a number. A `ResponseHead` holds a
-//! response's fields other than its output.
+//! The request's `model` field names the *target*, which is the agent or capability (kind of work)
+//! that gets the task.
+//!
+//! One task can produce several responses. When the task calls one of the client's tools, the task
+//! pauses and the current response ends. The client then sends the tool's result, which continues
+//! the task in a new response. A `ResponseId` therefore consists of a task id and a response
+//! number.
 
 use std::sync::Arc;
 
@@ -145,10 +146,9 @@ pub async fn retrieve(
         return Err(Refusal::new(ErrorCode::StreamRestored).into());
     }
 
-    // A finished response cannot be streamed once its chunks have expired. If the task is a
-    // conversation turn, its output still exists, but the chunks have been merged. Events built
-    // from that output would have different sequence numbers from those that the client has already
-    // seen.
+    // Streaming needs the task's original chunks, so it is impossible once those have expired. A
+    // conversation turn still has its output then, but only in merged form. Events built from the
+    // merged output would not have the sequence numbers that the client saw earlier.
     if client.has_expired_chunks(&task) {
         let message = "cannot be true, because this response's stream has expired. Retrieve the response \
                        without streaming";
@@ -189,8 +189,9 @@ impl EndpointClient {
         self.party.end_user().is_none()
     }
 
-    /// Returns whether the client's SDK can replace text that it has already received. This is
-    /// needed when a new attempt of the task discards the text of an earlier attempt.
+    /// Returns whether the client's SDK can replace text that it has already received. When a task
+    /// is retried, the text of the failed attempt becomes invalid, and the client has to replace
+    /// it.
     fn supports_retraction(&self, is_resumable: bool) -> bool {
         let header = |name| {
             self.headers
@@ -470,8 +471,9 @@ async fn handle_new_items(
     task: Task,
 ) -> Result<ResponseId, Refusal> {
     let is_trusted = client.is_trusted();
-    // Only the task's questions and answers are needed here. The server writes those parts itself,
-    // so the output is not loaded if the task has no server parts.
+    // Only the task's questions and answers are needed from its output. Those are "server parts",
+    // which the server adds to the output, and not the worker. If the task has no server parts,
+    // loading the output is skipped.
     let output = if task.server_part_count() > 0 {
         client.load_start(&task).await?.output
     } else {
@@ -531,9 +533,9 @@ async fn conversation_name(
     };
 
     let name = client.app.core.conversations.get(id).await?.name;
-    // A backend can read the tasks of all its end users. However, the same conversation name means
-    // a different conversation for each end user. Check that this caller would reach the task's
-    // conversation by this name.
+    // Conversation names are unique only per end user, and an app's backend can read the tasks of
+    // all its end users. So for this caller, `name` might refer to a different conversation than
+    // the task's. Check that it refers to the same one.
     if client.owner.conversation_id(&name)? != id {
         let message = "this response belongs to another agent or another end user. Use the same agent key and \
          `external_client` as in the original request";
@@ -561,8 +563,9 @@ async fn standalone_task_as_turn(client: &EndpointClient, mut task: Task) -> Res
     }
 
     let parts = client.load_start(&task).await?.output.parts().to_vec();
-    // Use `party.requester()`, which does not hide the backend's system messages. This history goes
-    // to the worker, and not to a web page.
+    // `client.requester()` would hide the system messages that the app's backend added, because end
+    // users must not see them. This history goes only to the worker, which needs those messages. So
+    // use `party.requester()`, which keeps them.
     let task = client
         .party
         .requester()

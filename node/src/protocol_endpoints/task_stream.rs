@@ -2,13 +2,12 @@
 //! for input.
 //!
 //! A protocol endpoint serves another protocol, such as OpenAI's API. A task's stream consists of
-//! numbered *chunks*, which add up to *parts* such as text and tool calls. The `StreamFollower`
-//! collects the parts, and has the protocol's `Encoder` turn them into events. Memory counts
-//! against the quota of the caller's *tenant* (a user with all of their agents).
+//! numbered *chunks*. The `StreamFollower` combines the chunks into *parts*, such as text and tool
+//! calls. The protocol's `Encoder` then turns the parts into that protocol's events.
 //!
-//! Some protocols (`NEEDS_HISTORY`) can correct earlier output only by sending the whole
-//! conversation again. For those protocols, the history is loaded if a later part replaces an
-//! earlier part.
+//! Sometimes output that was already sent has to be replaced, for example when the task is retried.
+//! Some protocols can do that only by sending the whole conversation again. Their encoders set
+//! `NEEDS_HISTORY`, and this module loads the conversation for them when it is needed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -106,9 +105,9 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
         })
     }
 
-    /// Replaces a file reference in the part with a signed URL. This is skipped if the encoder must
-    /// produce identical events each time the stream is read, because the signature would differ
-    /// between reads.
+    /// Replaces a file reference in the part with a signed URL. Some encoders (`IS_REPEATABLE`)
+    /// must produce identical events every time the same stream is read. A signature differs each
+    /// time, so for those encoders the part is left unchanged.
     fn prepare_part(client: &EndpointClient, part: &mut StreamPart) {
         if !E::IS_REPEATABLE {
             client.sign_file_url(part);

@@ -1,9 +1,11 @@
 //! Completes the OpenAPI document with what utoipa cannot derive. It adds the credentials that each
 //! operation accepts, allows `null` in free-form values, and lets requests send amounts as numbers.
 //!
-//! The changes are applied to the whole document as JSON, so no handler can forget them. Do not use
-//! the same schema for a request and a response if it contains an amount. The response would
-//! wrongly be documented as allowing numbers.
+//! The changes are applied to the whole document as JSON, so no handler can forget them.
+//!
+//! An amount of money may be a number in a request, but is always a string in a response. So if a
+//! type contains an amount, do not use that type for both a request and a response. The response
+//! would wrongly be documented as allowing numbers.
 
 mod bounds;
 
@@ -69,10 +71,10 @@ pub fn complete(mut document: OpenApi, limits: &Limits) -> Value {
     value
 }
 
-/// Moves an operation's error responses into `shared`, and leaves references to them in the
-/// operation. `shared` has one response for each status, with a name such as `NotFound`. The first
-/// operation that uses a status supplies that response. If a later operation has a different
-/// response for the status, it keeps its own.
+/// Deduplicates the error responses of the OpenAPI document. Each error response of `operation` is
+/// moved into `shared`, and replaced with a reference. `shared` has one response for each HTTP
+/// status, with a name such as `NotFound`. If `shared` already has a different response for a
+/// status, the operation keeps its own response.
 fn share_errors(path: &str, operation: &mut Map<String, Value>, shared: &mut Map<String, Value>) {
     let prefix = if path.starts_with("/v1/") {
         "Realtime"

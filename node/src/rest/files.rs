@@ -31,7 +31,7 @@ use crate::http::public_address::PublicAddress;
 use crate::http::raw_body::RawBody;
 use crate::http::revealed_secret::RevealedSecret;
 
-/// What a new file is called, and whose it is.
+/// The query parameters of an upload: the file's name, and who the file belongs to.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct UploadParams {
@@ -241,7 +241,7 @@ pub async fn sign_file_url(
     })
 }
 
-/// The query of a signed address.
+/// The query parameters of a signed URL.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct SignedParams {

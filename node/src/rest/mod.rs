@@ -8,10 +8,7 @@
 //! The constants below describe what a route needs from the HTTP layer, such as the credentials
 //! that it accepts, its body limit, and how repeated requests are deduplicated.
 //!
-//! An *area* is a group of routes, and becomes a tag in the OpenAPI document. The *operator* is the
-//! person who runs the server, and an *end user* is a person who uses a developer's app. A *turn*
-//! is the task that answers one message of a conversation. A *hiring* is a paid task for a specific
-//! agent, and a *handoff* is a message that offers a task to another agent.
+//! Routes are grouped into named *areas*, and each area becomes a tag in the OpenAPI document.
 
 pub mod accounts;
 pub mod admin;
@@ -66,16 +63,17 @@ const EVENT_STREAM: RouteOptions = RouteOptions {
     error_format: ErrorFormat::EventStream,
     ..ALLOWS_END_USER
 };
-/// The options for creating a task. A repeated request normally gets the stored response. That
-/// response includes the task's input, so it may be too large to store. In that case, the handler
-/// runs again and finds the existing task.
+/// The route options for creating a task. If a client repeats a request with the same idempotency
+/// key, the client normally gets the stored response to the first request. That response includes
+/// the task's input, so it may have been too large to store. In that case, the handler runs again
+/// and returns the existing task.
 const NEW_TASK: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredOrRunAgain(tasks::has_parent_task),
     ..API
 };
-/// The options for the routes with which a worker takes tasks from a queue. The response is always
-/// stored, so that a repeated request gets the same tasks. No size limit is needed, because a
-/// response contains at most ten tasks.
+/// The options for the routes with which a worker takes tasks from a queue. A worker that repeats a
+/// request must get the same tasks again, so the response is stored however large it is. Its size
+/// is still bounded, because a response contains at most ten tasks.
 const CLAIM: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredAtAnySize,
     ..API
@@ -95,7 +93,8 @@ const INDIRECT_TASK_OUTPUT: RouteOptions = RouteOptions {
     output_target: Some(OutputTarget::AnyClaimedTask),
     ..API
 };
-/// For sending events to a task. The task itself stores the idempotency keys of its events.
+/// The options for sending an event to a task. The router does not deduplicate these requests,
+/// because each task stores the idempotency keys of the events that it has received.
 const TASK_EVENTS: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::ByHandler,
     ..ALLOWS_OPERATOR

@@ -1,10 +1,8 @@
-//! `muster agents`, `tasks`, `failures`, `rules` and the other admin lists, as tables or JSON
-//! arrays.
+//! Implements `muster agents`, `tasks`, `failures`, `rules` and the other list commands. Each
+//! command fetches rows from the admin API, and prints them as a table or a JSON array.
 //!
-//! A `TableColumn` consists of a heading, a JSON pointer into the row, and a format. A task's
-//! *client* is the agent that submitted it, its *provider* is the agent that runs it, and its
-//! *capability* is its kind of work. A *rule* is a user's limit on running tasks. A *parked* task
-//! is waiting without a worker, and a *dead letter* is a task or message that has run out of tries.
+//! The task tables show which agent submitted a task (the *client*), which agent runs it (the
+//! *provider*), and what kind of work it is (the *capability*).
 
 use clap::{Args, Subcommand};
 use muster_agents::http_client::{HttpClient, RequestError};

@@ -29,8 +29,9 @@ fn is_unsafe(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Escapes the unsafe characters that are not in `allowed`. The escapes use JSON's notation, so a
-/// JSON document keeps its value.
+/// Escapes the unsafe characters that are not in `allowed`. The escapes use JSON's `\uXXXX`
+/// notation. If the text is a JSON document, the escaped text therefore still parses to the same
+/// value.
 fn escape(text: &str, allowed: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {

@@ -1,7 +1,8 @@
-//! The demo's hosted agent: a page whose visitors share a note and a counter.
+//! Implements the demo's board, a page whose visitors share a note and a counter.
 //!
-//! A hosted agent is a long-lived object whose state the server shares with every connected page.
-//! Its code runs in a *host*, which the demo starts here.
+//! The board is a hosted agent: a long-lived object whose state the server sends to every connected
+//! browser. The object's code runs in a separate client of the server, called a host. This module
+//! also starts that host.
 
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
-//! `muster demo --fleet`: registers a few agents, and hires one of them, which means giving it a
-//! task at its listed price. The hired agent streams its answer over three protocols while the user
-//! reads the stream. The demo then prints commands for the viewer to try.
+//! Implements `muster demo --fleet`. The demo registers a few agents, and gives one of them a paid
+//! task. That agent streams its answer in pieces (chunks), and sends the chunks over three
+//! different protocols. The demo reads the chunks as one stream, and then prints commands for the
+//! viewer to try.
 //!
-//! A *chunk* is one piece of a task's streamed output. A `Join` is a WebSocket that has joined one
-//! Phoenix topic. The *board* is a demo page whose state is shared by all its visitors.
+//! The demo also starts the *board*, a page whose state is shared by all its visitors.
 
 use http::Method;
 use muster_agents::http_client::HttpClient;

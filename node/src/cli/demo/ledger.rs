@@ -1,8 +1,9 @@
 //! Reads the node's ledger at the end of the demo, and checks that the money moved as the demo
 //! says.
 //!
-//! The Planner is the demo's paying agent. *Escrow* is the account that holds its payment until the
-//! task ends. A *posting* is the change (`delta`) that a ledger entry makes to one account.
+//! In the demo, an agent named Planner pays for a task. The payment first moves to an *escrow*
+//! account, and stays there until the task ends. Each ledger entry has one *posting* for each
+//! account that it changes.
 
 use muster_agents::http_client::HttpClient;
 use muster_platform::error::RunError;

@@ -3,9 +3,9 @@
 //! The user then approves the result, and the Writer is paid exactly once. The printed lines report
 //! events that the node really sent.
 //!
-//! The price stays in *escrow* (set aside from the Planner's balance) until the Writer's task ends.
-//! A task's output arrives as a stream of *parts*. A `wait` part asks a question, and a `restart`
-//! part says that a new attempt replaces the output after `keep_seq`.
+//! The demo prints its narration by reading the output stream of the Planner's task. Each item of
+//! that stream is called a *part*. For example, a `wait` part asks the user a question. A `restart`
+//! part says that a new attempt replaces all output after the sequence number `keep_seq`.
 
 use std::time::Duration;
 

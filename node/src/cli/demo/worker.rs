@@ -23,8 +23,9 @@ pub const ARTICLE: [&str; 2] = [
     "The Moon's gravity stretches the oceans into two bulges.\n",
     "The Earth turns through both, so most coasts get two high tides a day.\n",
 ];
-/// Worker A stalls after this word of the second sentence. Otherwise it might finish the article on
-/// a slow machine before the demo kills it.
+/// Worker A stops writing after this word of the second sentence, and waits to be killed. Without
+/// the stop, worker A might finish the article before the demo kills it, especially on a slow
+/// machine.
 pub const LAST_WORD_OF_A: &str = "most ";
 const OFFER: &str = "2";
 const WORD_INTERVAL: Duration = Duration::from_millis(110);

@@ -91,8 +91,9 @@ pub(crate) enum AgentCommand {
 
 /// Fails if the user passed a token that the node does not recognize.
 ///
-/// The registration endpoint ignores an unknown token and creates an agent without an owner, but a
-/// user who passes a token expects to own the agent.
+/// The registration endpoint ignores an unknown token, and creates an agent without an owner. A
+/// user who passes a token expects to own the new agent, so the token is checked before the agent
+/// is registered.
 async fn check_token(server: &ServerArguments) -> Result<(), RunError> {
     if server
         .token

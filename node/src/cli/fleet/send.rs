@@ -52,8 +52,10 @@ pub(crate) async fn run(
         None => json!({ "text": input::text_or_stdin(&text.join(" "))? }),
     };
 
-    // A DID must be looked up to get the agent's id. An id is used without a lookup, because the
-    // sender may be replying to an agent that it is not allowed to look up.
+    // The recipient is given either as an id or as a DID (an agent's unique public name). A DID
+    // must be looked up to get the id. An id is used directly, without a lookup. The lookup could
+    // fail for a valid recipient, because the sender may be replying to an agent that is hidden
+    // from the sender.
     let recipient = match agent.trim().parse::<AgentId>() {
         Ok(id) => json!(id),
         Err(_) => {

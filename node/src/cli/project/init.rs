@@ -35,7 +35,8 @@ const KEY_ROLES: [(&str, &str); 2] = [
     ("MUSTER_CLIENT_KEY", "callers"),
 ];
 
-/// Says which of the valid keys that are already in `./.env` are kept. All other keys are replaced.
+/// `./.env` may already contain valid keys. This enum says which of those keys `muster init` keeps.
+/// All other keys are replaced with new ones.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum KeyRetention {
     /// Only the keys that belong to the token's user.
@@ -47,9 +48,10 @@ pub(crate) enum KeyRetention {
 /// The account that the command's token belongs to.
 struct TokenAccount {
     is_operator: bool,
-    /// The id of the user for whom the project is set up. With a user token, this is the token's
-    /// user, or `None` if that user owns no agents. With the operator token, this is the user
-    /// `dev`, or `None` if `dev` does not exist yet.
+    /// The id of the user for whom the project is set up. If the command has a user token, this is
+    /// the user who owns the token. It is `None` if that user owns no agents yet. If the command
+    /// has the operator token, this is the user named `dev`. It is `None` if `dev` does not exist
+    /// yet.
     user_id: Option<String>,
 }
 
@@ -158,9 +160,9 @@ pub(crate) async fn set_up(client: &HttpClient, keep: KeyRetention) -> Result<St
     Ok(report.join("\n"))
 }
 
-/// Returns the reason not to write a new signing key, or `None` if a key should be written. Only
-/// the private key is written. The client libraries register its public key when they first need
-/// it.
+/// Decides whether to write a new private signing key to `./.env`. Returns `None` if a key should
+/// be written, or else the reason not to write one. The matching public key is not registered here,
+/// because the client libraries register it when they first need it.
 fn reason_to_skip_signing_key(
     file: &EnvFile,
     workers_agent: &Value,
@@ -291,8 +293,9 @@ async fn check_key(
     })
 }
 
-/// Creates one key for each `(variable, role)` pair. Only a user can own agents, so the operator
-/// acts through a temporary token of the user `dev`.
+/// Creates one agent key for each `(variable, role)` pair. The agents must belong to a user, and
+/// the operator is not a user. If the command has the operator token, it therefore creates a
+/// temporary token for the user `dev`, and uses that token instead.
 async fn issue_keys(
     client: &HttpClient,
     account: &TokenAccount,

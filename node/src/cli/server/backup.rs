@@ -124,7 +124,8 @@ pub fn restore(config: &Config, file: &Path, overwrite: bool) -> Result<String, 
     ))
 }
 
-/// Makes the next node that starts treat the store as restored.
+/// Records in the store that its data was restored, for example from a disk snapshot. The next node
+/// that starts then treats the store like one that was restored from a backup.
 pub(crate) async fn mark_restored(config: &Config) -> Result<(), RunError> {
     let store = &config.store;
     let limits = &config.limits;

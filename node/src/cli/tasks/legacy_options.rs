@@ -70,15 +70,17 @@ impl ParsedOption {
         }
     }
 
-    /// Returns whether earlier releases parsed the option differently. Only then does
-    /// [`Self::write_to_request`] need the stored schedule or rule.
+    /// Returns whether earlier releases parsed this option to a different value. If they did, the
+    /// caller must fetch the stored schedule or rule, and pass it to `write_to_request`. Otherwise
+    /// the caller can skip that fetch.
     pub(crate) fn differs_from_legacy(&self) -> bool {
         self.legacy.is_some() && self.legacy.as_ref() != self.current.as_ref().ok()
     }
 
-    /// Writes the option's value into `request`. `stored` is the existing schedule or rule. An
-    /// earlier release may have parsed the same option differently, and saved that value in
-    /// `stored`. In that case, the saved value is kept and a warning is printed.
+    /// Writes the option's value into `request`. `stored` is the schedule or rule that already
+    /// exists on the server. If `stored` has the value that an earlier release would have parsed
+    /// from this option, that old value is written instead, and a warning is printed. Running an
+    /// old script again then changes nothing.
     pub(crate) fn write_to_request(
         self,
         request: &mut Value,

@@ -1,9 +1,9 @@
 //! `muster rule`: sets, shows or deletes one rule. A rule limits the concurrency, rate or usage of
 //! the tasks that have certain tags.
 //!
-//! A tag is a label on a task, such as `org=acme`. A `ParsedOption` holds both this release's and
-//! an earlier release's interpretation of an option. If they differ, the stored rule is fetched, so
-//! that running an old script again does not change the rule.
+//! A tag is a label on a task, such as `org=acme`. Earlier releases parsed some options of
+//! `muster rule set` differently. The `legacy_options` module makes sure that running an old script
+//! again does not change an existing rule.
 
 use clap::{Args, Subcommand};
 use http::Method;

@@ -1,10 +1,10 @@
 //! `muster run`: submits a task, prints its output as it arrives, and asks the task's questions in
 //! the terminal.
 //!
-//! A *capability* is a named kind of work. The task's output arrives as a stream of numbered
-//! *parts*. A `wait` part asks questions, an `answer` part reports an answer, and a `restart` part
-//! says that a new attempt replaces earlier output. A part with a `parent` comes from a nested
-//! task, and is not printed.
+//! The task's output arrives as a stream of numbered items, called *parts*. Some parts are not
+//! text. A `wait` part asks questions, and an `answer` part reports an answer. A `restart` part
+//! says that the task is being tried again, and that earlier output is no longer valid. A part with
+//! a `parent` field comes from a child task, and is not printed.
 
 use std::collections::VecDeque;
 use std::io::{BufRead, IsTerminal};

@@ -1,13 +1,12 @@
-//! `muster schedule`: sets, shows, pauses, resumes, runs or deletes one schedule.
+//! Implements `muster schedule`, which sets, shows, pauses, resumes, runs or deletes one schedule.
+//! A schedule starts tasks at set times.
 //!
-//! A schedule's name is unique only within the agent that owns the schedule. Selecting a schedule
-//! by name therefore needs that agent's key, as `muster run` does. Selecting it by id needs a user
-//! token or the operator token.
+//! Each schedule belongs to an agent, and two agents can use the same schedule name. To select a
+//! schedule by name, the command therefore needs the key of the owning agent. To select a schedule
+//! by id, the command needs a user token or the operator token.
 //!
-//! A schedule starts tasks at set times. A *capability* is a named kind of work, and a *turn* is a
-//! task that answers one message of a conversation. A `ParsedOption` holds both this release's and
-//! an earlier release's interpretation of an option. If they differ, the stored schedule is
-//! fetched, so that running an old script again does not change the schedule.
+//! Earlier releases parsed some options of `muster schedule set` differently. The `legacy_options`
+//! module makes sure that running an old script again does not change an existing schedule.
 
 use std::path::PathBuf;
 

@@ -1,11 +1,10 @@
-//! Formats the report of `muster task show`: a task's state, timeline, steps, payments, children
-//! and output. The report also shows the task's *trigger*, which is the message or other event that
-//! started it, and its *cleanups*, which are tasks that start after it ends.
+//! Formats the report that `muster task show` prints. The report has the task's state, timeline,
+//! steps, payments, child tasks and output. It also shows what started the task (the *trigger*),
+//! and which tasks start after it ends (the *cleanups*).
 //!
-//! The *client* is the agent that submitted the task, and the *provider* is the agent that runs it.
-//! *Escrow* is the client's money that is set aside until the task ends. An *event* is a
-//! notification from another system, and is `taken` once the handler has received it. A step is
-//! *left behind* if a later replay no longer reached it.
+//! In the report, the *client* is the agent that submitted the task, and the *provider* is the
+//! agent that runs it. A step is shown as *left behind* if an earlier attempt ran the step, but a
+//! later attempt did not reach it.
 
 use muster_protocol::base::time::Timestamp;
 use serde_json::Value;

@@ -25,8 +25,9 @@ const RECONNECTS_MAX: u32 = 70;
 const BACKOFF_STEP: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// Prints a task's output. Where possible, it retracts the output when a new attempt of the task
-/// restarts the stream.
+/// Prints a task's output. If the task is tried again, the new attempt replaces the earlier output.
+/// The printer then removes the earlier output if it can, for example by truncating the output
+/// file.
 pub(crate) struct StreamPrinter {
     json: bool,
     is_terminal: bool,
@@ -35,9 +36,10 @@ pub(crate) struct StreamPrinter {
     is_mid_line: bool,
     /// The stream's latest sequence number at the time of connecting.
     joined_seq: u64,
-    /// Output that has not been written yet. Redirected output is held here until the command has
-    /// caught up with `joined_seq`. The chunks up to that point may include a restart of the task,
-    /// which discards the earlier text. Text that has gone into a pipe could not be discarded.
+    /// Output that has not been written yet. Text that has gone into a pipe cannot be taken back,
+    /// but a retry of the task makes its earlier text invalid. So if standard output is redirected,
+    /// the text waits here until the command has read all existing chunks (up to `joined_seq`),
+    /// which may include such a retry.
     buffer: String,
     /// Standard output, if it is a regular file, and the file's length before this command started.
     file: Option<(File, u64)>,
@@ -118,8 +120,10 @@ async fn follow(
 
                     if event.name == STREAM_RESTART && event.data["restored"] == true {
                         *position = "0".to_owned();
-                        // With `--after`, an earlier run of this command printed the start of the
-                        // output. That text may now be wrong, and this run cannot remove it.
+                        // The server's data was restored from a backup, so the task's output may
+                        // have changed. If the user passed `--after`, an earlier run of this
+                        // command already printed the start of the output. That text may now be
+                        // wrong, and this run cannot remove it.
                         if is_resumed {
                             return Err(
                                 "the store was restored from a backup, so the task's output may have \
@@ -129,10 +133,11 @@ async fn follow(
                         }
                     }
 
-                    // A restart means that a new attempt replaces the output so far. The old output
-                    // cannot be removed if it has gone into a pipe, or if an earlier run of this
-                    // command printed it. The command then fails, because the output of both
-                    // attempts would be joined without a separator.
+                    // A restart event means that the task is being tried again, so the output so
+                    // far must be discarded. That is impossible if the output has gone into a pipe,
+                    // or if an earlier run of this command printed it. In those cases the command
+                    // fails. Otherwise the reader would get the text of both attempts, with nothing
+                    // to separate them.
                     let would_mix_attempts = is_resumed && !printer.shows_restarts();
                     if event.name == STREAM_RESTART
                         && (!printer.discard_output() || would_mix_attempts)

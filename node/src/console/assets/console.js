@@ -47,8 +47,8 @@ function patchChildren(existing, updated) {
 
   let next = existing.firstChild;
   for (const child of children) {
-    // Moving an element would make it lose focus. So leave the element in place, and remove the text nodes in front of
-    // it. They are inserted again later.
+    // If `child` is an element, avoid moving it, because a moved element loses focus. Instead, remove the text nodes
+    // that are in front of it. Later iterations insert those text nodes again where they are needed.
     while (child instanceof Element && next instanceof Text) {
       const text = next;
       next = text.nextSibling;
@@ -154,11 +154,15 @@ function stayLive() {
   const pause = element("pause");
   let following = new AbortController();
   let isPaused = false;
-  /** @type {number | undefined} When this socket's first rendering arrived. Unset while a reconnect is pending. */
+  /**
+   * @type {number | undefined} The time at which the current socket delivered its first HTML. It is unset during a
+   * reconnect.
+   */
   let renderedAt;
   let isOutdated = false;
 
-  // Requests a rendering by reconnecting, because the server renders the page at once for each new socket.
+  // Asks the server for fresh HTML. There is no message for that, so this function reconnects the WebSocket. The server
+  // sends the page at once on every new connection.
   const renderSoon = () => {
     isOutdated = true;
     if (renderedAt !== undefined) setTimeout(update, renderedAt + RENDER_EVERY_MS - performance.now());

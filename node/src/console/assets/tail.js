@@ -46,9 +46,9 @@ export class Tail {
     source.addEventListener("stream.chunk", ({ data }) => {
       const chunk = JSON.parse(data);
       const { type = "text", id = "" } = chunk.part ?? {};
-      // Reasoning and tool arguments also arrive token by token, but this class appends only plain text. Request a
-      // rendering from the server when such a part starts. The server's periodic renderings then show the rest of the
-      // part.
+      // This class can append only plain text. Other output, such as a model's reasoning or a tool call, must be
+      // rendered by the server. So when such output starts, ask the server for fresh HTML once. The server's periodic
+      // updates then show the rest of that output.
       if (type !== "text" && `${type} ${id}` !== lastPart) this.#render();
       lastPart = `${type} ${id}`;
       if (type !== "text") return;

@@ -84,8 +84,9 @@ impl SinkTransport for SocketIo {
     }
 }
 
-/// The TLS session is driven by hand instead of through a stream type, so that any task can write a
-/// frame, just as on a plain connection.
+/// The TLS state of a connection. This module calls rustls directly, and does not wrap the socket
+/// in an async TLS stream. Only the owner of such a stream could write to it, but any tokio task
+/// must be able to write a frame to a connection.
 struct TlsSession {
     session: Mutex<ServerConnection>,
     /// Whether the session holds bytes that the kernel did not take.

@@ -132,9 +132,9 @@ impl<S: SocketHandler> PolledConnection for WebSocketConnection<S> {
         // Corking makes the sink (the output queue) collect frames without sending them. All output
         // that the following read causes is then sent in a single write.
         self.socket.sink().cork();
-        // Inside `inline::scope`, the actors that receive the incoming messages run on this thread,
-        // right after the read. Their replies are therefore already queued when `uncork` releases
-        // the output.
+        // `inline::scope` runs the actors that receive the incoming messages directly on this
+        // thread, right after the read. Their replies are therefore in the output queue before
+        // `uncork` is called, and can be sent in the same write.
         let is_finished = inline::scope(|| self.read(context)).is_ready();
         let has_output = self.socket.sink().uncork();
         let should_write = has_output && (is_finished || work != FlushNeed::Soon);
@@ -171,8 +171,9 @@ impl<S: SocketHandler> WebSocketConnection<S> {
         open_guard: Arc<OpenConnection>,
         client_ip: IpAddr,
     ) -> Self {
-        // The kernel reports unread bytes once the event loop watches the socket. However, a TLS
-        // session may already have buffered bytes that the kernel does not know about.
+        // A plain socket starts with nothing to read, because the kernel will report any unread
+        // bytes when the event loop registers the socket. A TLS socket starts as readable. Its
+        // session may already have buffered some bytes, and the kernel would never report those.
         let readiness = if sink.transport().is_encrypted() {
             ReadState::Bytes
         } else {

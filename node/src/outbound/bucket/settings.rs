@@ -82,8 +82,10 @@ fn builder_with_credentials(
         .into_iter()
         .find(|source| get(source[0].0).is_some())
     else {
-        // Without credentials, the S3 client would use the EC2 instance's role. Allow that only if
-        // the operator asked for it, so that a forgotten key is reported at startup.
+        // No credentials are configured. The S3 client would then fall back to the role of the EC2
+        // instance. Allow that fallback only if the operator has set
+        // `AWS_EC2_METADATA_DISABLED=false`. Otherwise fail now, so that an operator who forgot the
+        // key finds out at startup.
         let uses_instance_role = get("AWS_EC2_METADATA_DISABLED")
             .is_some_and(|value| value.eq_ignore_ascii_case("false"));
         return if uses_instance_role {
@@ -114,8 +116,9 @@ fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &EnvVa
         .or_else(|| get("AWS_ENDPOINT_URL_S3"))
         .or_else(|| get("AWS_ENDPOINT_URL"));
 
-    // Amazon's wildcard certificate does not cover a bucket name with dots, so such a bucket goes
-    // in the path.
+    // By default, Amazon S3 gets the bucket's name as part of the host name. That fails TLS
+    // verification if the name contains a dot, because Amazon's wildcard certificate covers only
+    // one label. Such a name goes in the URL's path instead.
     let is_virtual_hosted = files
         .virtual_hosted
         .unwrap_or(custom.is_none() && !name.contains('.'));

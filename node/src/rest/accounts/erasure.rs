@@ -26,7 +26,8 @@ pub struct ErasedResponse {
     removed: bool,
     /// The number of tasks deleted, including turns and children. Null while the erasure is in progress.
     tasks_deleted: Option<usize>,
-    /// Present when deleting an end user. False if the agent had no data for that name. An unknown agent or user returns
+    /// Whether the agent had any data for the end user's name. This field is present only when you
+    /// delete an end user. If you delete an agent or a user that does not exist, the response is a
     /// 404 instead.
     #[serde(skip_serializing_if = "Option::is_none")]
     found: Option<bool>,

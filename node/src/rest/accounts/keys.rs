@@ -1,15 +1,18 @@
 //! Agent keys: issuing, listing and revoking.
 //!
-//! Each credential and webhook records which credential issued it (`made_by`). Revoking a key also
-//! revokes its sessions, the keys that it issued and their webhooks, in one transaction. A key that
-//! an agent issues expires no later than the issuing key. Creating a credential locks the issuer's
-//! row, so that the issuer cannot be revoked at the same moment.
+//! One key can issue another key. Each credential and each webhook therefore records its issuer
+//! (`made_by`). Revoking a key also revokes everything that came from it: its sessions, the keys
+//! that it issued, and their webhooks. All of this happens in one transaction.
+//!
+//! A key that an agent issues expires no later than the issuing key. While a credential is being
+//! created, the issuer's database row is locked, so that a concurrent revocation cannot miss the
+//! new credential.
 //!
 //! Sessions are short-lived, so anything that a session creates is attributed to the key that
 //! opened the session.
 //!
-//! When a key is rotated, the new key gets the old key's issuer. The new key also becomes the
-//! issuer of everything that the old key issued.
+//! Rotating a key replaces it with a new key. The new key has the same issuer as the old key.
+//! Everything that the old key issued now has the new key as its issuer.
 //!
 //! Revoking a user's token does not revoke the keys that the token issued, unless the request sets
 //! `derived`.

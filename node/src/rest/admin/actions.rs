@@ -1,10 +1,9 @@
 //! Administrative actions on tasks, messages, schedules and connections. The operator can act on
 //! anybody's resources, and a user only on their own.
 //!
-//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
-//! `caller_on_behalf_of(agent)` gives the operator the rights of that agent, while a user keeps
-//! only their own rights. A *dead letter* is a message that could not be delivered, and *escrow* is
-//! money that is set aside to pay for a task.
+//! The handlers check access as if the caller were the agent that owns the resource.
+//! `caller_on_behalf_of(agent)` gives the operator the rights of that agent. A user keeps only
+//! their own rights. For a task or a schedule, the owning agent is called the *client*.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{ConnectionId, MessageId, ScheduleId, TaskId};
@@ -88,7 +87,7 @@ pub async fn reassign_task(
         .inspect(|_| administrator.audit("reassign task", &id))
 }
 
-/// Queues a dead letter again.
+/// Queues a dead letter (a message whose delivery failed) for delivery again.
 #[utoipa::path(post, path = "/api/v1/admin/messages/{id}/redeliver",
     params(("id" = MessageId, Path, description = "The message.")), security(("operator" = []), ("bearer" = [])),
     responses((status = 200, body = Envelope<StatusView<'static>>), ErrorResponses))]

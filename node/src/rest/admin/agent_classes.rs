@@ -21,7 +21,9 @@ pub struct AgentClassView {
     class: String,
     /// A user, or an agent without an owner.
     owner_id: UserId,
-    /// The access rule that the class's hosts declare. A stricter rule from a former owner takes precedence.
+    /// The rule for who may access the class, as declared by the processes that run it (its hosts).
+    /// If the class was transferred and the former owner had a stricter rule, that stricter rule
+    /// applies.
     access: Access,
     /// Instances that are awake or have stored something.
     instances: u64,

@@ -2,9 +2,11 @@
 //! and each endpoint documents only the parameters that apply to its list.
 //!
 //! An `Administrator` is either a user, who sees only their own data, or the operator of the
-//! server, for whom `user()` is `None`. A `ListDefinition` describes one list and the filters that
-//! it supports. Its `by_selection` flag says whether the list accepts the task filters (`tags`,
-//! `error_type` and so on), which the code calls the *selection*.
+//! server. For the operator, `user()` is `None`.
+//!
+//! A `ListDefinition` describes one list and the filters that it supports. Some lists can be
+//! filtered by properties of tasks, such as `tags` and `error_type`. The code calls this group of
+//! filters the *selection*, and those lists have the flag `by_selection`.
 
 use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow};

@@ -180,8 +180,9 @@ pub async fn list_tokens(app: State, _: Operator, Id(id): Id<UserId>) -> ApiResu
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct RevokeTokenParams {
-    /// Also revokes every agent key and app key that this token issued, directly or indirectly. Off by default, because
-    /// the token may have registered a whole fleet.
+    /// Also revokes every agent key and app key that this token issued, directly or indirectly. Off
+    /// by default, because one token may have registered many agents, and all of their keys would
+    /// stop working.
     #[serde(default)]
     derived: bool,
 }
@@ -302,8 +303,9 @@ pub struct ClockMoved {
     now: Timestamp,
 }
 
-/// Shifts this node's wall clock, to test expiry or clock skew. Requires `drills.enabled`. A cluster follows its median
-/// clock, so shift a majority of nodes to change its time.
+/// Shifts this node's wall clock, to test expiry or clock skew. Requires `drills.enabled`. The
+/// nodes of a cluster adjust to the median of their clocks. To change the time of a cluster, shift
+/// the clocks of more than half of its nodes.
 #[utoipa::path(post, path = "/api/v1/admin/drills/clock", request_body = MoveClock,
     responses((status = 200, body = Envelope<ClockMoved>), ErrorResponses))]
 pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>) -> ApiResult {

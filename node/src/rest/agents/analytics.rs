@@ -21,7 +21,7 @@ use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::rest::common::extract::{AgentInPath, Operator, Params, State};
 use crate::rest::common::views::{Envelope, ErrorResponses};
 
-/// Over which time.
+/// The time period that the analytics cover.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct PeriodParams {
@@ -29,7 +29,7 @@ pub struct PeriodParams {
     period: Option<String>,
 }
 
-/// What, over which time, and how finely.
+/// Selects the metric, the time period and the interval of a time series.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct SeriesParams {

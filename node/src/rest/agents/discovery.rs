@@ -22,7 +22,7 @@ use crate::rest::common::views::{Envelope, ErrorResponses};
 /// page has to rank all earlier results again.
 const RANKED_MAX: usize = 10_000;
 
-/// Which agents to find.
+/// The filters and the sort order of an agent search.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct DiscoverParams {

@@ -1,10 +1,10 @@
 //! Endpoints for agents: registration, updates and public keys. The submodules cover discovery,
 //! block lists and analytics.
 //!
-//! To replace its public key, an agent signs a statement with the old key. The statement names only
-//! the new key, so it works whenever the old key is the current key. If the agent went back to the
-//! old key, anyone could send the statement again. Only the operator can therefore restore an old
-//! key.
+//! To replace its public key A with B, an agent uses A to sign a statement that names B. That
+//! statement is valid whenever A is the agent's current key. If the agent later went back to A,
+//! anyone could send the old statement again and switch the key to B. For that reason, only the
+//! operator can restore an old key.
 //!
 //! An agent is the account of a program, and may be owned by a user. Its *DID* (decentralized
 //! identifier) is its unique public name, and its *capabilities* are the kinds of work that it
@@ -410,8 +410,11 @@ pub struct AgentChanges {
     /// show these schemas.
     #[schema(value_type = Option<Object>)]
     input_schemas: Option<SchemaChanges>,
-    /// Maps each capability to its `price` and `handoffs` options. To receive messages, offers or votes as tasks, map
-    /// `on:<message type>`, `on:offer`, `on:offer:<capability>` or `on:vote` to `{}`. `null` removes a handler.
+    /// Declares the agent's task handlers. Each key is a capability, and its value has the
+    /// handler's `price` and `handoffs` options. An agent can also receive messages, offers or
+    /// votes as tasks. For that, use one of the keys `on:<message type>`, `on:offer`,
+    /// `on:offer:<capability>` or `on:vote`, with the value `{}`. The value `null` removes a
+    /// handler.
     #[schema(value_type = Option<Object>)]
     handlers: Option<HandlerChanges>,
     /// How it prices its work.
@@ -604,8 +607,11 @@ pub struct NewPublicKey {
 
 /// Sets an agent's signing key.
 ///
-/// The old key must sign the new key, so that a stolen API key is not enough to replace it. The operator needs no
-/// signature. Only the operator can restore an earlier key, because an old signed change could then be replayed.
+/// You must sign the new key with the old key. Someone who steals the agent's API key therefore
+/// cannot replace the signing key. The operator needs no signature.
+///
+/// Only the operator can restore a key that the agent used before. Restoring a key is risky,
+/// because anyone could then resend the signed request that once replaced that key.
 #[utoipa::path(put, path = "/api/v1/agents/{id}/public_key", request_body = NewPublicKey,
     security(("api_key" = []), ("bearer" = []), ("operator" = [])),
     params(("id" = AgentId, Path, description = "The agent.")),
@@ -632,8 +638,9 @@ pub async fn set_public_key(
     }
 
     let key = PublicKey::parse(&new.public_key)?;
-    // The agent once replaced this key by signing a statement with it. If the key became valid
-    // again, anyone could send that statement a second time and so change the agent's key.
+    // Reject a key that the agent has used before. When the agent replaced that key, it used the
+    // key to sign the replacement request. If the key became current again, that old request would
+    // be valid again too, and anyone could resend it to change the agent's key.
     if !is_operator && app.core.agents.had_key(id, key).await? {
         let message = "the agent has used this key before. Generate a new key";
         return Err(Refusal::field(ErrorCode::InvalidPayload, "public_key", message).into());

@@ -177,8 +177,9 @@ pub(crate) fn admit(
     rate_limit_result
 }
 
-/// A caller that emits chunks or reports usage. Unlike a [`Caller`], it has no agent record, so
-/// authenticating it usually needs no store read.
+/// The caller of an endpoint that writes a task's streamed output or reports its usage. Unlike a
+/// [`Caller`], this type does not include the agent's record. Authentication can therefore usually
+/// be served from the cache, without a store read.
 pub struct ProducerCaller(pub Principal);
 
 impl ProducerCaller {
@@ -289,8 +290,9 @@ impl<T: DeserializeOwned> Body<T> {
     }
 }
 
-/// Replaces a parse error with one that tells the client to send JSON. This happens only if neither
-/// the content type nor the body's first character suggests JSON.
+/// If a client sent a body that is not meant to be JSON, replaces the parse error with an error
+/// that tells the client to send JSON. The original error is kept if the content type or the body's
+/// first character suggests JSON.
 fn explain_wrong_media_type(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     let is_json = content_type.is_empty() || content_type.ends_with("json");
     // Some clients label JSON as a form or plain text.
@@ -453,7 +455,7 @@ pub fn read_query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Refusal> {
     query::parse_query(uri, &Limits::default()).map(|read| read.params)
 }
 
-/// Which part of a list.
+/// The query parameters that select one page of a list.
 #[derive(Clone, Debug, Default, Deserialize, utoipa::IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct PageParams {

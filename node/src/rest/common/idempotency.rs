@@ -1,9 +1,10 @@
 //! Implements `Idempotency-Key`. A POST or PUT that is repeated with the same key within 24 hours
 //! runs only once, and gets the original response.
 //!
-//! A key applies to one method, path and owner (an agent, user, end user or the operator). It
-//! therefore stays valid when the owner changes credentials. The body, query and acting agent must
-//! match the first request.
+//! A key is scoped to one HTTP method, one path and one owner. The owner is an agent, a user, an
+//! end user or the operator, and not a particular credential. A retry therefore still matches if
+//! the owner has switched to a new credential. The retry must have the same body, query and acting
+//! agent as the first request.
 //!
 //! Only hashes of the key and the request are stored. A response that contains a secret is not
 //! stored at all. The keys of unauthenticated requests are ignored, so that anonymous clients
@@ -15,9 +16,10 @@
 //! keys. If a node dies between the two writes, the key is released after a minute, and the request
 //! may run again.
 //!
-//! An operation that must never repeat therefore also stores a key in its own transaction. Chunks,
-//! exactly-once messages, nonces and sequence numbers do this with their own keys. Tasks, hirings,
-//! negotiations, teams and payment channels store the request's [`IdempotencyKeyHash`].
+//! Some operations must never run twice, even after such a crash. They also store a key in the same
+//! transaction as their own write. Chunks, exactly-once messages, nonces and sequence numbers have
+//! their own keys for this purpose. Tasks, hirings, negotiations, teams and payment channels store
+//! the request's [`IdempotencyKeyHash`].
 
 use std::sync::Arc;
 
@@ -305,9 +307,9 @@ async fn identify_key_owner(
 /// Builds the key's owner, or fails if the credential has reached its rate limit. The limit also
 /// applies to repeated requests.
 ///
-/// A rate-limited request must fail here, and must not go on to the handler without its key being
-/// recorded. The handler checks the rate limit a moment later, and might then accept the request. A
-/// retry would find no key, and would run the request a second time.
+/// The handler checks the rate limit too, but this function must not leave the rejection to the
+/// handler. The limit might have recovered by then, and the handler would run the request without
+/// its idempotency key being stored. A retry would then run the request a second time.
 fn owner_within_rate_limit(
     app: &App,
     id: Hash,

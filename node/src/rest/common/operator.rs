@@ -1,12 +1,13 @@
 //! Lets the operator's token use the ordinary REST endpoints, mostly for reading.
 //!
-//! The request runs as the resource's owner, who is found from the resource itself or from the
-//! `X-Agent-ID` or `X-User-ID` header. Each endpoint therefore needs only one visibility rule. A
-//! list that is requested without an owner covers all owners.
+//! The operator's request runs with the identity of the resource's owner. The owner is found from
+//! the resource itself, or from the `X-Agent-ID` or `X-User-ID` header. The endpoints therefore
+//! need no separate access rules for the operator. If the operator requests a list without naming
+//! an owner, the list covers all owners.
 //!
-//! This way, the operator can make only these changes: delete data, run bulk actions, send task
-//! events, and change apps, rules and agents' keys. For other changes, the operator has separate
-//! endpoints.
+//! Through the ordinary endpoints, the operator can make only a few kinds of change. The operator
+//! can delete data, run bulk actions, send events to tasks, and change apps, rules and agents'
+//! keys. For other changes, the operator has separate endpoints.
 //!
 //! The operator is the person who runs the server. The `client` of a task, hiring or agreement is
 //! the agent that ordered the work.

@@ -1,9 +1,9 @@
 //! Parses query strings into an endpoint's parameters, and collects the names that it ignores.
 //!
-//! The parser is lenient about names. A different spelling of a parameter, such as camel case, is
-//! always accepted. A synonym of a parameter is called an "ambiguous alias", because the client may
-//! have meant something else by it. An ambiguous alias is used only if its value is valid for the
-//! parameter, and is ignored otherwise.
+//! The parser is lenient about names. It always accepts a different spelling of a parameter, such
+//! as camel case. It also accepts some synonyms, but the client may have meant something else by
+//! such a name. A synonym is therefore called an "ambiguous alias". The parser uses an ambiguous
+//! alias only if its value is valid for the real parameter, and ignores it otherwise.
 
 use axum::extract::Query;
 use http::Uri;
@@ -46,8 +46,9 @@ pub struct ParsedQuery<T> {
     pub params: T,
     /// Ignored parameter names.
     pub ignored: Vec<String>,
-    /// Pairs of a canonical name and the alias under which the client sent it. Later errors cite
-    /// the alias.
+    /// The parameters that the client sent under an alias, as pairs of the canonical name and the
+    /// alias. If the handler later rejects such a parameter, the error message uses the name that
+    /// the client sent.
     pub sent_as: Vec<(String, String)>,
 }
 
@@ -156,7 +157,8 @@ fn parse_with(
                     (Some(true), _) if !is_sent("cursor") => {
                         return Err(page_numbers_unsupported(name, known_names));
                     }
-                    // Ignore the page number. Either it asks for the first page, which is the
+                    // The client sent a page number, but this API pages with cursors. Ignoring the
+                    // number is safe here. Either the number asks for the first page, which is the
                     // default, or the request also has a cursor.
                     (Some(_), _) => {}
                     (None, Some(meant)) => {

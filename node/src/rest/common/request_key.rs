@@ -66,9 +66,10 @@ fn key_in_body(body: &[u8]) -> Option<HeaderValue> {
     HeaderValue::from_bytes(keyed.idempotency_key?.as_bytes()).ok()
 }
 
-/// Reads the key, if any. `X-Idempotency-Key` is Muster's own header, so it takes precedence and is
-/// validated. `Idempotency-Key` may contain any text, because generic clients and proxies send it
-/// without knowing Muster's rules.
+/// Reads the request's idempotency key, if any. `X-Idempotency-Key` is Muster's own header. It
+/// takes precedence, and its value is validated. The standard header `Idempotency-Key` may contain
+/// any text, because generic clients and proxies send that header without knowing Muster's rules
+/// for keys.
 ///
 /// Fails if `X-Idempotency-Key` is not 1 to `bytes_max` bytes of printable ASCII.
 pub fn request_key(headers: &HeaderMap, bytes_max: usize) -> Result<Option<String>, Refusal> {

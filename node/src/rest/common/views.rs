@@ -159,7 +159,7 @@ impl IssuedKeyResponse {
 /// The envelope of every response.
 #[derive(Debug, Serialize, ToSchema)]
 pub struct Envelope<T> {
-    /// What was asked for; `null` when it was refused.
+    /// The result of the request. It is `null` if the request was rejected.
     pub data: T,
     /// Metadata about the request.
     pub meta: Meta,
@@ -228,7 +228,7 @@ pub struct RemovedResponse {
 )]
 pub struct VersionBlocked(Envelope<Json>);
 
-/// Refusals that any endpoint may answer.
+/// The errors that any endpoint can return.
 #[derive(utoipa::IntoResponses)]
 #[allow(dead_code, reason = "only describes responses in the OpenAPI document")]
 pub enum ErrorResponses {

@@ -19,11 +19,12 @@ pub(crate) async fn check_settings(
     owner: UserId,
     settings: &EndUserSettings,
 ) -> Result<(), Refusal> {
-    // Require that all nodes have been upgraded, because an older node would drop these settings
-    // when it saves the app.
+    // During a rolling upgrade, an older node would drop these settings when it saves the app. So
+    // allow the settings only once every node supports `Feature::Waits`, which shows that no such
+    // node is left.
     app.core.upgrades.require(Feature::Waits).await?;
-    // Some of the settings were added in the same release as the feature `StepRecords`. Using them
-    // requires that all nodes have that feature.
+    // Some of the settings need an even newer release on every node. They have no feature flag of
+    // their own, so check for `StepRecords`, which was added in the same release.
     if !settings.is_readable_by_older_nodes() {
         app.core.upgrades.require(Feature::StepRecords).await?;
     }

@@ -1,11 +1,12 @@
 //! Endpoints for conversations (named chats), their turns, history and events. Each message that is
 //! sent to a conversation creates a task, which is called a turn.
 //!
-//! Editing or regenerating a turn starts a new *branch*, and the *head* is the last turn of the
-//! current branch. An *instruction turn* is a turn that a task or a schedule started, rather than a
-//! person. The caller is an end user (a person who uses an app), or an agent, which can name one of
-//! its end users in `external_client`. A list's *revision* is a value that changes whenever the
-//! list does.
+//! Editing a message or regenerating an answer starts a new *branch* of the conversation. The
+//! *head* is the last turn of the current branch. Most turns come from a person's message. A turn
+//! that a task or a schedule started is called an *instruction turn*.
+//!
+//! The caller is either an end user (a person who uses an app) or an agent. An agent can act for
+//! one of its end users, by naming that user in `external_client`.
 
 pub mod end_users;
 pub mod states;
@@ -44,7 +45,7 @@ use crate::http::event_stream::KeepAlive;
 
 const WAIT_MS_MAX: u64 = 30_000;
 
-/// Names the end user whose conversation is meant.
+/// The query parameter that says which end user the conversation belongs to.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ConversationOwnerParams {
@@ -63,7 +64,7 @@ fn conversation_id(
         .conversation_id(name)
 }
 
-/// Which conversations.
+/// The query parameters for listing conversations.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ConversationListParams {
@@ -185,7 +186,8 @@ pub async fn remove(
     ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
-/// Whose conversation gets a turn, and how the answer shows it.
+/// The query parameters for adding a turn. They say which end user the conversation belongs to, and
+/// how files appear in the response.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct SendParams {
@@ -247,7 +249,7 @@ pub async fn send(
     }
 }
 
-/// Which turns.
+/// The query parameters for reading a conversation's turns.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct TurnsParams {
@@ -304,7 +306,7 @@ pub async fn turns(
     ApiResponse::page(&page, Json::from_value)
 }
 
-/// Which turns of a task's history.
+/// The query parameters that select turns from a task's history.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct WindowParams {
@@ -325,8 +327,11 @@ pub struct WindowParams {
 
 /// Returns the turns up to a task, oldest first.
 ///
-/// The caller must be a party to the task. For a task outside a conversation, the history contains only that task. An open
-/// task's parts end at its last `step` or `answer`, which is where a new attempt continues.
+/// The caller must be a party to the task. For a task outside a conversation, the history contains
+/// only that task.
+///
+/// If a task is still open, its output is returned only up to its last `step` or `answer` part. A
+/// new attempt of the task would continue from that point.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/history", params(("id" = TaskId, Path, description = "The task."), WindowParams),
     responses((status = 200, body = Envelope<Vec<TurnView>>), ErrorResponses))]
 pub async fn history(
@@ -365,7 +370,8 @@ pub struct StoppedTurns {
 
 /// Cancels all open turns and their open children.
 ///
-/// An instruction turn that is queued behind another turn is not cancelled.
+/// A turn that a task or a schedule started (an instruction turn) is not cancelled if it is still
+/// queued behind another turn.
 #[utoipa::path(post, path = "/api/v1/conversations/{name}/stop", request_body = Option<ConversationStop>,
     params(("name" = String, Path, description = "The conversation."), ConversationOwnerParams),
     responses((status = 200, body = Envelope<StoppedTurns>), ErrorResponses))]
@@ -385,13 +391,14 @@ pub async fn stop(
     ApiResponse::ok(&StoppedTurns { cancelled })
 }
 
-/// Where events begin.
+/// The query parameters for streaming a conversation's events.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct EventsParams {
     /// Lets an agent access this end user's conversation instead of the agent's own conversation.
     external_client: Option<String>,
-    /// First sends the present state of each turn that has changed since this version.
+    /// Starts the stream by sending the current state of each turn that has changed since this
+    /// version of the conversation.
     after_version: Option<u64>,
     /// Like `Last-Event-ID`, for clients that cannot set headers.
     #[serde(rename = "lastEventId", alias = "last_event_id")]

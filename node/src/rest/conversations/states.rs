@@ -11,7 +11,7 @@ use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::common::extract::{Body, Id, Params, State};
 use crate::rest::common::views::{Envelope, ErrorResponses};
 
-/// Which state.
+/// The query parameter that names the saved state to read.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct StateParams {
@@ -21,7 +21,8 @@ pub struct StateParams {
 
 /// Returns the state saved by the most recent completed turn before this turn.
 ///
-/// The caller must be the turn's worker. Only states saved by agents of the same owner are considered.
+/// The caller must be the turn's worker. A state is returned only if the agent that saved it has
+/// the same owner as the caller.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/state", params(("id" = TaskId, Path, description = "The turn."), StateParams),
     responses((status = 200, body = Envelope<StateView>), ErrorResponses))]
 pub async fn read_state(

@@ -52,19 +52,19 @@ pub async fn send(
         .send(&caller.principal, request, key.as_deref(), reply)
         .await;
     let mut receipt = pending_reply.await?;
-    // If the message has no deduplication key of its own, report the `Idempotency-Key`. That key
-    // deduplicates the request under any delivery guarantee.
+    // The receipt says which key protects the message against duplicates. If the message has no
+    // `dedup_key`, report the request's `Idempotency-Key`. That header prevents a duplicate too,
+    // whatever the message's delivery guarantee is.
     receipt.deduplicated_by = receipt.deduplicated_by.or(key);
     Ok(ApiResponse::created(&receipt)?.with_deprecation(receipt.deprecation))
 }
 
-/// The route options for sending a message. The response is stored for repeated requests, unless
-/// the request asks for `exactly_once`. Such messages are already deduplicated by their own key for
-/// seven days.
+/// The route options for sending a message. The router normally stores the response, so that it can
+/// replay the response to a repeated request. That is skipped if the request asks for
+/// `exactly_once` delivery, because such a message is deduplicated by its own key for seven days.
 ///
-/// A request with a `dedup_key` can also be exactly-once without asking for it. That depends on the
-/// protocol version, which the router does not know. The response to such a request is therefore
-/// stored.
+/// In some protocol versions, a `dedup_key` alone makes a message exactly-once. The router does not
+/// know the sender's protocol version, so it stores the response to such a request anyway.
 pub(super) const NEEDS: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredUnless(is_exactly_once),
     ..RouteOptions::API
@@ -147,7 +147,7 @@ pub async fn send_batch(
     ApiResponse::ok(&items)
 }
 
-/// Which messages.
+/// The query parameters for listing messages.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct MessageListParams {

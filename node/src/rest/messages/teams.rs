@@ -246,7 +246,7 @@ pub async fn cast_ballot(
     ApiResponse::ok(&ballot)
 }
 
-/// Which entries.
+/// The query parameters for listing the entries of a team's history.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct EntryParams {

@@ -2,9 +2,9 @@
 //! and debits, transfers between a user's own accounts, and reading balances and transactions.
 //!
 //! Only the operator can move money out of the account of a suspended or banned agent. The agent's
-//! owner can pay in, but cannot spend or withdraw until the agent is active again. Payments that
-//! the agent has already committed to, by escrow or by a signature, are still made, because other
-//! agents have worked for them.
+//! owner can add money, but cannot spend or withdraw any until the agent is active again. Payments
+//! that the agent promised earlier are still made, because other agents have already done the work.
+//! These are payments from escrow, and payments that the agent has signed.
 //!
 //! *Escrow* is money that is set aside from a task's client (the agent that submitted it) until the
 //! task ends. The money then goes to the provider (the agent that ran the task), or back to the
@@ -331,7 +331,7 @@ pub async fn transfer(
     transaction_response(&app, from, posted).await
 }
 
-/// Names the agent whose account is meant.
+/// The query parameter that says which agent's account to read.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct AccountParams {
@@ -369,7 +369,7 @@ pub async fn balance(
     ApiResponse::ok(&BalanceView::new(&app, balance))
 }
 
-/// Which movements.
+/// The query parameters for listing transactions.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct TransactionListParams {

@@ -87,7 +87,7 @@ pub async fn create(
     ApiResponse::created(&negotiation_json(&app, &negotiation))
 }
 
-/// Which negotiations.
+/// The query parameters for listing negotiations.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct NegotiationListParams {
@@ -141,9 +141,9 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<NegotiationId>) -> ApiR
     ApiResponse::ok(&negotiation_json(&app, &negotiation))
 }
 
-/// Requires the caller to be one of the negotiating agents. Check this before running any command.
-/// A command loads the negotiation into memory, and strangers must not be able to use up the limit
-/// on loaded negotiations.
+/// Fails unless the caller is one of the two negotiating agents. Call this before running a command
+/// on the negotiation. A command loads the negotiation into memory, and only a limited number can
+/// be loaded at once. Without this check, any other agent could use up that limit.
 async fn require_party(app: &App, caller: &Caller, id: NegotiationId) -> Result<(), ApiRejection> {
     let negotiation = app.core.negotiations.read(id).await?;
     negotiation

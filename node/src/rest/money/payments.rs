@@ -82,9 +82,10 @@ pub async fn accept(
 ) -> ApiResult {
     let agent = caller.acting_agent()?;
     if key.is_some() {
-        // If this agent has already accepted the channel, the request is a retry and succeeds.
-        // `key_b` shows this, because it is set to the agent's public key when the agent accepts.
-        // The idempotency key therefore does not have to be stored.
+        // The request has an idempotency key, so it may be a retry. A retry must succeed if this
+        // agent has already accepted the channel. The channel itself shows that: accepting sets
+        // `key_b` to the agent's public key. The idempotency key therefore does not have to be
+        // stored.
         let channel = app.core.payments.get_for_agent(id, agent.id).await?;
         if channel.agent_b == agent.id && channel.key_b.is_some() {
             return ApiResponse::ok(&channel.view());
@@ -128,7 +129,7 @@ async fn run_action(
     ApiResponse::ok(&payments.get_for_agent(id, agent).await?.view())
 }
 
-/// Which payment channels.
+/// The query parameters for listing payment channels.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct PaymentChannelListParams {

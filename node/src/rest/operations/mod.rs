@@ -39,7 +39,8 @@ pub fn liveness_response() -> ApiResult {
     ApiResponse::ok(&Health { status: "live" })
 }
 
-/// Startup progress. Always 200, from the moment the node listens, so that a long migration does not cause a restart.
+/// Startup probe. Returns 200 as soon as the node is listening, even if the node is still starting.
+/// An orchestrator therefore does not restart a node during a long database migration.
 #[utoipa::path(get, path = "/startup", security(()), responses((status = 200, description = "The status is `starting` while the node opens and migrates its store, and `started` afterwards.", body = Envelope<Health>)))]
 pub async fn startup() -> ApiResult {
     startup_response(true)
@@ -62,9 +63,10 @@ pub async fn healthz() -> ApiResult {
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ReadyParams {
-    /// Set to `404` for load balancers. A draining node then returns 404. A brief store outage does not cause a 404,
-    /// because it affects all nodes equally. With `disable-on-404`, HAProxy stops sending new traffic to a draining node
-    /// but keeps existing connections open.
+    /// Set to `404` for load balancers. The probe then returns 404 while the node is shutting down
+    /// (draining). With the option `disable-on-404`, HAProxy stops sending new traffic to such a
+    /// node, but keeps its existing connections open. A brief store outage does not cause a 404,
+    /// because it affects all nodes equally.
     unready: Option<u16>,
 }
 

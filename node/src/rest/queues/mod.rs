@@ -5,10 +5,9 @@
 //! This module also has the endpoints for retrying a task, accepting a result, and listing queues
 //! and dead letters (tasks that ran out of tries or time).
 //!
-//! A `Job` is the in-memory state of a queued task, and an *assignment* is the JSON that a worker
-//! needs to run the task. A task's *client* is the agent that submitted it. A *checkpoint* is a
-//! JSON value that a worker saves for the task's next attempt. *Escrow* is the client's money that
-//! is set aside to pay for the task.
+//! In this file, a `Job` is the in-memory state of a queued task. An *assignment* is the JSON that
+//! a worker receives with a claimed task, and has everything that the worker needs to run it. A
+//! task's *client* is the agent that submitted it.
 
 use std::sync::Arc;
 
@@ -40,9 +39,9 @@ use crate::http::connection_info::ClientDisconnected;
 
 /// Claims tasks for the caller. The wait for a task ends early if the client disconnects.
 ///
-/// If the client has disconnected, the claimed tasks normally go back to their queues. If
-/// `is_repeatable` is set, they stay claimed, because the client can fetch the response by
-/// repeating the request with its idempotency key.
+/// If the client has disconnected, the claimed tasks normally go back to their queues.
+/// `is_repeatable` means that the request has an idempotency key. In that case the tasks stay
+/// claimed, because the client can repeat the request and receive the stored response.
 pub async fn claim_tasks(
     app: &App,
     caller: &Caller,
@@ -235,9 +234,12 @@ pub async fn dead_letters(
 
 /// Retries a failed or cancelled task.
 ///
-/// The caller must be the client. This creates a new task with `retry_of`, and places the price in escrow again. Completed
-/// steps do not run again. If the task already has a retry and `from` is absent, that retry is returned with
-/// `existed: true`. If that retry also failed, it is retried in turn.
+/// The caller must be the task's client. The retry is a new task whose `retry_of` field names the
+/// original. The price is placed in escrow again, and completed steps do not run again.
+///
+/// If you omit `from` and the task has already been retried, the existing retry is returned with
+/// `existed: true`. However, if the existing retry has failed too, the server retries that task
+/// instead.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/retry", request_body = Option<RetryRequest>, params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<NewTask<'static>>), ErrorResponses))]
 pub async fn retry(

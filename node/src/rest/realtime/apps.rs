@@ -119,8 +119,9 @@ impl AppView {
     }
 }
 
-/// Deduplicates and validates the agents to bind to an app. They must belong to the app's owner,
-/// because the app's tokens get read access to their data.
+/// Deduplicates and validates the agents that are to be added to an app. Each agent must belong to
+/// the app's owner. Adding an agent lets the app's tokens read that agent's data, so a user must
+/// not be able to add someone else's agent.
 async fn check_agents(
     app: &State,
     owner: UserId,

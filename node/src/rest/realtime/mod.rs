@@ -6,11 +6,13 @@
 //! [`interventions`] have the endpoints for an app's backend. [`apps`] and [`namespaces`] have the
 //! endpoints below `/api/v1` with which a user manages apps.
 //!
-//! A peer presents either a *publishable key*, which is public and anonymous, or a token that the
-//! app's backend has signed with a *secret key*. The result is a `Grant`: the peer's id, and the
-//! channels and actions that it may use. An app's *meter* counts its connections and messages.
-//! `as_of` is the node's count of revocations when the credential was checked, so that any later
-//! revocation is noticed.
+//! A peer authenticates in one of two ways. It presents the app's *publishable key*, which is
+//! public and does not identify the peer. Or it presents a token that the app's backend has signed
+//! with a *secret key*. Authentication produces a `Grant`, which has the peer's id and the channels
+//! and actions that the peer may use.
+//!
+//! `as_of` is the number of revocations that the node had seen when it checked the credential. The
+//! node uses that number to notice a revocation that happens after the check.
 
 pub mod agents;
 pub mod apps;
@@ -170,8 +172,9 @@ async fn admit(
             let claims = token::verify(&credential, secret).ok_or(ConnectionDenial::Invalid)?;
             let metadata = claims.metadata.clone();
             let grant = claims.grant(app_key.key.clone(), app.core.environment.now())?;
-            // If agents are bound to the app, only those agents may use peer ids of the form
-            // `agent-<id>`.
+            // In an app that lists agents, peer ids of the form `agent-<id>` are reserved for those
+            // agents. Reject a token that claims such an id, so that its holder cannot pose as an
+            // agent.
             if app_key.app.is_bound && agent_of(&grant.peer).is_some() {
                 return Err(ConnectionDenial::Invalid.into());
             }
@@ -194,9 +197,9 @@ async fn admit(
     )
 }
 
-/// Returns the permissions of a realtime client that connects with a token, in an app that has
-/// agents bound to it. The client gets the read access of the app's owner, but only on the channels
-/// that the token lists.
+/// Returns the permissions of a realtime client that connects with a token, if the app lists agents
+/// in its `agents` field. Such a client can read the same data as the user who owns the app.
+/// However, this access is limited to the channels that the token lists.
 fn owner_read_principal(app_key: &KeyWithApp, grant: &Grant) -> Principal {
     Principal {
         kind: CredentialKind::UserToken,

@@ -2,13 +2,13 @@
 //! user's agent or model server (the upstream server), and writes its response to the task's
 //! stream.
 //!
-//! The worker drops the attempt if the task is cancelled or no longer assigned to this worker. That
-//! closes the upstream request.
+//! If the task is cancelled or assigned to another worker, the attempt's future is dropped.
+//! Dropping the future closes the request to the upstream server.
 //!
-//! A task's stream consists of *parts*, such as text and tool calls, which are sent in *chunks*. A
-//! *turn* is one message of a conversation together with its answer. `RawClaim` is the library's
-//! low-level handle to the claimed task: this code reports the outcome itself, as a `release`
-//! (which pauses the task until its questions are answered) or a `fail`.
+//! This module uses `RawClaim`, the client library's low-level handle to a claimed task. With that
+//! handle, the module has to report some outcomes to the node itself. It sends `fail` if the
+//! attempt fails. It sends `release` if the upstream server asks a question, which pauses the task
+//! until the question is answered.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -1,6 +1,7 @@
-//! `muster connect`: a worker that relays each of its tasks to the user's own agent server or model
-//! server (the upstream server). The relay runs next to that server, so Muster nodes never have to
-//! call an address that a user has chosen.
+//! Implements `muster connect`, which turns a user's existing agent server or model server into a
+//! Muster worker. The command claims tasks from Muster, and relays each task to that server (the
+//! upstream server). The user runs the command next to the upstream server. Muster nodes therefore
+//! never have to connect to an address that a user has chosen.
 //!
 //! # Layout
 //!

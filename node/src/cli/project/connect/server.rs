@@ -21,9 +21,9 @@ use tokio::time::timeout;
 const SHORT_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_BODY_BYTES_MAX: usize = 1024 * 1024;
 const ERROR_TEXT_CHARS_MAX: usize = 500;
-/// The configured headers and query string may contain secrets, so their words are removed from
-/// error messages. Words shorter than this are not removed. They are unlikely to be secrets, and
-/// would match inside ordinary words.
+/// The minimum length of a word that is treated as a secret. The user's headers and query string
+/// may contain secrets, so each word in them is removed from error messages. Shorter words are not
+/// removed, because they are unlikely to be secrets and would also match parts of ordinary words.
 const SECRET_BYTES_MIN: usize = 8;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
@@ -45,9 +45,9 @@ impl UpstreamServer {
         }
     }
 
-    /// Returns the URL of another path on the same server. The host is always the configured host,
-    /// even if an agent card or a redirect names another, because the user's headers may contain
-    /// credentials.
+    /// Returns the URL of another path on the same server. The URL always uses the configured host,
+    /// even if a redirect or an A2A agent card names a different host. Every request carries the
+    /// user's headers, which may contain credentials, so no request may go to another host.
     fn url_with_path(&self, path: &str) -> Uri {
         let mut parts = self.url.clone().into_parts();
         parts.path_and_query = self

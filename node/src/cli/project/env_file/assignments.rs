@@ -177,9 +177,10 @@ pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> 
         updated.extend(entry.with_value(value.as_bytes()));
     }
 
-    // Muster's libraries use a simpler parser than a shell. They take the last line that looks like
-    // an assignment, and end the value at whitespace. If that parser would not find the new value
-    // in the edited text, append a plain assignment too.
+    // The edit above parses the file as a shell would, but Muster's client libraries use a simpler
+    // parser. That parser takes the last line that looks like an assignment, and ends the value at
+    // whitespace. If the simpler parser would not find the new value, append a plain `NAME=value`
+    // line too.
     if !has_value(&updated) {
         end_line(&mut updated);
         updated.extend(assignment.bytes());

@@ -1,7 +1,9 @@
-//! Checks the data directory and its database, or the PostgreSQL server.
+//! Implements the store checks of `muster doctor`. For SQLite, it checks the data directory and the
+//! database file. For PostgreSQL, it checks the database server.
 //!
-//! A row is *damaged* if its stored data can no longer be decoded. `muster store copy` marks its
-//! source as *copied*, so that nobody keeps using the old database by mistake.
+//! The checks report *damaged* rows, whose data can no longer be decoded. They also warn if the
+//! store was the source of a `muster store copy`, because the operator may be using the old
+//! database by mistake.
 
 use std::collections::BTreeSet;
 use std::fs::Metadata;
