@@ -47,8 +47,8 @@ pub trait Cluster: Send + Sync + 'static {
         false
     }
 
-    /// Watches the live nodes. A node is listed from before its [`ClusterEvent::Up`] until its
-    /// [`ClusterEvent::Down`].
+    /// Returns a watch channel with the list of live nodes. A node is added to the list before its
+    /// [`ClusterEvent::Up`] is delivered, and stays in the list until its [`ClusterEvent::Down`].
     fn members(&self) -> watch::Receiver<Arc<ClusterMembers>>;
 
     /// Queues a message for a node. Returns `false` if the node is down, or if its backlog is full.

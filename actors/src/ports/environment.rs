@@ -70,8 +70,9 @@ impl Environment {
         let mut bytes: IdEntropy = self.random();
         let counter = self.id_counter.fetch_add(1, Ordering::Relaxed) % (1 << COUNTER_BITS);
 
-        // Write the 26-bit counter to the bits that an id keeps. The top 12 bits of the counter go
-        // into the first two bytes, and the other 14 bits into the next two.
+        // A UUID overwrites some bits of these bytes with its version and variant, so write the
+        // 26-bit counter only to the other bits. The top 12 bits of the counter go into the first
+        // two bytes, and the remaining 14 bits go into the next two bytes.
         let [_, _, low_bits @ ..] = (counter & 0x3FFF).to_be_bytes();
         let [_, _, high_bits @ ..] = (counter >> 14).to_be_bytes();
         bytes[..2].copy_from_slice(&high_bits);

@@ -132,8 +132,9 @@ pub enum StoreError {
     /// A check that needs the transaction's locks has rejected the change.
     #[error("{0}")]
     Refused(Box<Refusal>),
-    /// Another node has taken over the stream, so the caller's epoch (its ownership number) or
-    /// sequence number is outdated.
+    /// Another node has taken over the task's output stream, so the caller may no longer write to
+    /// it. The store detects this from the caller's outdated epoch (a number that increases with
+    /// each new owner) or outdated sequence number.
     #[error("the write was rejected because another node has taken over from this node")]
     Fenced,
     /// The credential's user is suspended.
@@ -366,8 +367,11 @@ pub trait AccountStore: Send + Sync + 'static {
     /// Lists an owner's credentials, including revoked ones.
     async fn credentials_of(&self, owner: CredentialOwner) -> StoreResult<Vec<StoredCredential>>;
     /// Lists the credentials that were revoked at or after the time `at`, oldest first. To get the
-    /// next page, pass the last entry's time as `at` and its id as `after`. A caller that polls
-    /// should let its time ranges overlap, to allow for clock skew and slow commits.
+    /// next page, pass the last entry's time as `at` and its id as `after`.
+    ///
+    /// A revocation can appear with a slightly older time, because of a slow commit or a node whose
+    /// clock is behind. A caller that polls should therefore start each poll a little before the
+    /// end of its previous poll.
     async fn credentials_ended_since(
         &self,
         at: Timestamp,
@@ -377,9 +381,13 @@ pub trait AccountStore: Send + Sync + 'static {
     /// Revokes a credential, and deletes the webhooks that were created with it. Returns all
     /// revoked ids, including those of app keys.
     ///
-    /// Revoking an agent's key also revokes its sessions and the keys that it issued, recursively.
-    /// Revoking a user's token does this only if `include_derived` is set. The token may have been
-    /// used to register many agents, which would all lose their keys.
+    /// Revoking an agent's key also revokes the credentials that were derived from the key. These
+    /// are the key's sessions and the keys that it issued, and in turn everything derived from
+    /// those.
+    ///
+    /// Revoking a user's token revokes the derived credentials only if `include_derived` is set.
+    /// The token may have been used to register many agents, and all of those agents would lose
+    /// their keys.
     async fn revoke_credential(
         &self,
         owner: CredentialOwner,
@@ -568,9 +576,12 @@ pub trait Store:
     async fn check(&self, now: Timestamp) -> StoreResult<()>;
     /// The earliest deadline of any payment channel, negotiation, vote, intervention or schedule.
     async fn next_deadline(&self) -> StoreResult<Option<Timestamp>>;
-    /// Returns whether a new feature must stay disabled, because an older release does not support
-    /// it. The feature stays disabled while the cluster can still be rolled back to that release.
-    /// It also stays disabled if a node of that release was running within the last minute.
+    /// Returns whether a new feature must stay disabled because an older release does not support
+    /// it.
+    ///
+    /// The feature stays disabled in two cases. One is that the cluster can still be rolled back to
+    /// the older release. The other is that a node of the older release was running within the last
+    /// minute.
     async fn is_feature_blocked(&self, feature: Feature, is_single_node: bool)
     -> StoreResult<bool>;
     /// Releases what this node no longer needs in a shared store. Call it twice a minute.

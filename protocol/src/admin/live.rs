@@ -5,9 +5,8 @@
 //! key to the lowest, and the cursor is the last key of the previous page. To build a page, each
 //! node sends its first rows after the cursor. Those rows are then merged and cut to the page size.
 //!
-//! A *pool* is the set of connected workers for one capability (a kind of work), and its *slots*
-//! are the tasks that those workers can run at once. A *channel* here is a pub/sub topic of the
-//! realtime API at `/v1`. A *hosted agent* is a stateful object that the server runs on demand.
+//! In these lists, a *pool* is the set of connected workers for one capability (a kind of work).
+//! Each worker has one *slot* for each task that it can run at the same time.
 
 use std::cmp::Reverse;
 
@@ -54,9 +53,11 @@ pub struct NodePage {
 }
 
 impl NodePage {
-    /// Merges the pages of several nodes, and combines rows that have the same key. The merged
-    /// `total` may be too high. Duplicates are detected only within this page, so a row of another
-    /// page is counted once for each node that has the row.
+    /// Merges the pages of several nodes, and combines rows that have the same key.
+    ///
+    /// The merged `total` may be too high. Each node counts its matching rows on all pages, but
+    /// sends only the rows of this page. If two nodes have the same row on another page, this
+    /// function cannot see the duplicate, and the row is counted twice.
     #[must_use]
     pub fn merge(pages: Vec<Self>) -> Self {
         let mut total: u64 = pages.iter().map(|page| page.total).sum();
@@ -140,17 +141,18 @@ pub struct ConnectionRow {
     /// `phoenix`, `v1`, `hosted`, `host`, `events`, `chunks`, `mcp`, `claim` or `console`.
     pub protocol: String,
     pub agent_id: Option<AgentId>,
-    /// The user whose token or app it uses.
+    /// The user whose token or app the connection uses.
     pub user_id: Option<UserId>,
     pub app_id: Option<AppId>,
-    /// The agent's name, or the peer id at `/v1`.
+    /// The agent's name. For a connection to the realtime API at `/v1`, this is the peer id.
     pub name: Option<String>,
     /// The client's IP address.
     pub address: Option<String>,
     /// Up to ten of the joined topics.
     pub topics: Vec<String>,
     pub topic_count: usize,
-    /// Output that waits for the client to read.
+    /// The number of bytes that the server has queued for the client and that the client has not
+    /// read yet.
     pub queued_bytes: usize,
     pub connected_at: Timestamp,
 }
@@ -174,7 +176,7 @@ pub struct AlertRow {
     pub user_id: Option<UserId>,
     /// The capability of the affected queue.
     pub capability: Option<String>,
-    /// The version that a worker needs for that queue.
+    /// The handler version that a worker must support to take tasks from the affected queue.
     pub version: Option<u32>,
     /// The affected node.
     pub node: Option<String>,

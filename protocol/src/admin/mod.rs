@@ -1,10 +1,12 @@
 //! Defines the lists that the web console and the admin endpoints offer, with their filters and row
 //! types.
 //!
-//! The *operator* runs the server, and sees all users' rows. A *rule* is an owner's limit on tasks,
-//! and a `held` task waits for a rule. A `parked` task waits without a worker. A *dead letter* ran
-//! out of tries or time. An *instance* is one stateful object of a hosted agent. A *hiring* is a
-//! request for one specific agent to do some work.
+//! The *operator* is the person who runs the server. The operator sees the rows of all users, while
+//! a user sees only their own rows.
+//!
+//! Some lists have special statuses. A `held` task may not start yet because of a rule, which is a
+//! limit that an owner puts on tasks. A `parked` task has released its worker while it waits for
+//! something, such as an answer.
 
 pub mod live;
 pub mod payment;
@@ -344,7 +346,7 @@ pub struct ListFilter {
     /// everything.
     pub user: Option<UserId>,
     pub text: Option<String>,
-    /// One of the listing's `statuses`.
+    /// The status to filter by. It must be one of the `statuses` in the list's `ListDefinition`.
     pub status: Option<String>,
     pub agent: Option<AgentId>,
     pub capability: Option<String>,
@@ -356,8 +358,8 @@ pub struct ListFilter {
     /// Omits child tasks. The only filter that can be combined with this one is `user`.
     #[serde(skip)]
     pub only_top_level: bool,
-    /// Further task filters. They apply only to lists from the store, so they are not sent to other
-    /// nodes.
+    /// Further filters for tasks, such as tags. Only the lists that are read from the store use
+    /// these filters. Other nodes are never asked for those lists, so the field is not serialized.
     #[serde(skip)]
     pub selection: CommonTaskFilters,
 }
@@ -450,7 +452,7 @@ pub struct AgentRef {
     pub name: Option<String>,
     /// Whether the agent is online. Null if `name` is null.
     pub online: Option<bool>,
-    /// Whether the caller is its owner or the operator.
+    /// Whether the caller is the agent's owner or the server's operator.
     pub own: bool,
 }
 
@@ -474,7 +476,8 @@ pub struct Backlog {
     pub tasks_waiting: u64,
     /// Pending tasks that wait for answers, children or a time.
     pub tasks_parked: u64,
-    /// Open tasks that have been pending, or whose provider has been offline, for `limits.provider_absent_ms`.
+    /// The number of open tasks that are stuck. A task is stuck if it has been pending for
+    /// `limits.provider_absent_ms`, or if its provider has been offline for that long.
     pub tasks_stuck: u64,
     /// How long the oldest waiting task has waited.
     pub queue_age_ms: u64,

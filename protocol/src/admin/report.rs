@@ -1,9 +1,8 @@
 //! The report on what happened to one task, which the console and `muster task show` display. A
 //! task's timeline is divided into periods, such as waiting in the queue or running on a worker.
 //!
-//! A *cleanup* is a task that a handler registers ("defers") to run after its own task has ended. A
-//! *part* is one typed item of the task's output, such as a text. A *parked* task waits without a
-//! worker.
+//! The report also lists the task's cleanups. A *cleanup* is a follow-up task that runs after the
+//! main task has ended. The main task's handler registers ("defers") the cleanup while it runs.
 
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -58,12 +57,12 @@ pub struct CleanupRow {
 pub struct TaskReport {
     #[serde(flatten)]
     pub row: TaskRow,
-    /// The schedule that has started it.
+    /// The schedule that started the task.
     pub schedule: Option<ScheduledBy>,
     pub trigger: Option<TriggerRow>,
     /// The task that deferred this one as its cleanup.
     pub cleanup_of: Option<TaskId>,
-    /// In the order in which they were deferred.
+    /// The task's cleanups, in the order in which the task deferred them.
     pub cleanups: Vec<CleanupRow>,
     /// The last 500 periods.
     pub periods: Vec<PeriodRow>,
@@ -84,11 +83,11 @@ pub struct TaskReport {
     /// The answer so far. Null if the stream is too large to combine into parts.
     #[schema(value_type = Option<Vec<Object>>)]
     pub parts: Option<Json>,
-    /// The last chunk that `parts` covers.
+    /// The sequence number of the last output chunk that is included in `parts`.
     pub last_seq: u64,
     /// The open questions.
     pub questions: Vec<TaskQuestion>,
-    /// The names of the events that it is parked for.
+    /// The names of the events that the task is waiting for while it is parked.
     pub awaited_events: Vec<String>,
     /// The newest 100 events, oldest first, each with the beginning of its body.
     pub events: Vec<TaskEvent>,

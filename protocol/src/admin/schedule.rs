@@ -14,7 +14,8 @@ use crate::schedules::view::ScheduleView;
 
 const PREVIEW_CHARS: usize = 80;
 
-/// A schedule, whose `task` has only its `capability` and `provider_agent_id`.
+/// A schedule in a list. Its `task` is shortened to two fields, `capability` and
+/// `provider_agent_id`.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct ScheduleRow {
     #[serde(flatten)]
@@ -22,11 +23,11 @@ pub struct ScheduleRow {
     pub client: AgentRef,
     /// `active`, `paused`, or `ended` if the schedule has no future runs.
     pub status: String,
-    /// Its timing in words.
+    /// A description in words of when the schedule runs.
     pub timing: String,
     /// The first words of its task's input.
     pub preview: String,
-    /// Null until its conversation exists.
+    /// The schedule's conversation. Null if no conversation has been created for the schedule.
     pub conversation_id: Option<ConversationId>,
 }
 

@@ -1,10 +1,8 @@
 //! The rows of the admin lists that are read from the store. They contain no secrets. They also
 //! omit full inputs and payloads, which can be large.
 //!
-//! A *rule* is an owner's limit on tasks. A *turn* is a task that answers one message of a
-//! conversation. A task's *client* submitted it, and its *provider* runs it. An *instance* is one
-//! stateful object of a hosted agent. A *payment channel* holds the deposits with which two agents
-//! pay each other.
+//! Rows about tasks name two agents. The *client* is the agent that submitted the task, and the
+//! *provider* is the agent that runs the task.
 
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -116,28 +114,31 @@ pub struct TaskRow {
     pub status: TaskStatus,
     pub capability: String,
     pub client: AgentRef,
-    /// Null until a worker takes it.
+    /// The agent that runs the task. Null until a worker takes the task.
     pub provider: Option<AgentRef>,
     /// Whether it waits in a queue for a worker.
     pub waiting: bool,
-    /// The reason for waiting, other than for a worker: `input`, `tasks`, `time`, `rule` or `turn`.
+    /// What the task is waiting for: `input`, `tasks`, `time`, `rule` or `turn`. Waiting for a
+    /// worker is not listed here.
     pub waiting_for: Vec<String>,
-    /// The rule that it waits for.
+    /// The name of the rule that keeps the task from starting. A rule is a limit that an owner puts
+    /// on tasks.
     pub held_by: Option<String>,
     pub tags: Tags,
-    /// Whether the task has been pending, or its provider offline, for `limits.provider_absent_ms`.
+    /// Whether the task is stuck. A task is stuck if it has been pending for
+    /// `limits.provider_absent_ms`, or if its provider has been offline for that long.
     pub stuck: bool,
     /// The first words of its input.
     pub preview: String,
-    /// Its end user.
+    /// The end user for whom the task was submitted.
     pub external_client: Option<String>,
-    /// The conversation, if the task is a turn.
+    /// The conversation that the task belongs to, if the task answers a message in a conversation.
     pub conversation_id: Option<ConversationId>,
     /// Null if it costs nothing.
     pub payment: Option<TaskPayment>,
     /// Attempts that failed or were lost.
     pub tries: u32,
-    /// From its creation to its end; null while it is open.
+    /// The time from the task's creation to its end. Null while the task is open.
     pub duration_ms: Option<i64>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
@@ -167,15 +168,18 @@ pub struct QueueRow {
     pub waiting: u64,
     /// Tasks that are scheduled for later, or wait for a retry.
     pub delayed: u64,
-    /// Tasks that wait for a rule.
+    /// Tasks that may not start yet because of a rule, which is a limit that an owner puts on
+    /// tasks.
     pub held: u64,
     pub running: u64,
     /// When the oldest task started waiting.
     pub oldest_at: Option<Timestamp>,
-    /// The caller's sockets and waiting requests that claim this capability.
+    /// The number of the caller's workers for this capability. Each socket or waiting request that
+    /// claims tasks of the capability counts as one worker.
     pub workers: usize,
     pub free_slots: usize,
-    /// The names of up to 20 of those workers. Absent in a row for one version.
+    /// The names of up to 20 workers for this capability. Absent if the row describes only one
+    /// handler version.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub worker_names: Vec<String>,
 }
@@ -314,7 +318,7 @@ pub struct KeyRow {
     pub revoked_at: Option<Timestamp>,
 }
 
-/// An app of the channels at `/v1`.
+/// An app of the realtime API at `/v1`, which offers pub/sub channels.
 #[derive(Clone, Debug, Serialize, ToSchema)]
 pub struct AppRow {
     pub id: AppId,

@@ -3,8 +3,7 @@
 //! Only the hash of a credential's secret is stored. `Secret` has no `Display`, so it cannot reach
 //! a log, a metric or an error by accident.
 //!
-//! The *operator* is whoever runs the server. A *tenant* is the account against which quotas are
-//! counted. A *callback URL* lets an external service send an event to a task.
+//! The *operator* is the person who runs the server.
 
 use std::fmt;
 
@@ -122,8 +121,8 @@ pub struct StoredCredential {
     pub id: CredentialId,
     pub kind: CredentialKind,
     pub owner: CredentialOwner,
-    /// If this credential is a session, the key that created it. The session ends when that key
-    /// expires or is revoked.
+    /// A session is a credential that is created by authenticating with a key. For a session, this
+    /// field is the id of that key. The session ends when the key expires or is revoked.
     pub parent: Option<CredentialId>,
     /// The key or token that issued this credential, if known. Revoking an agent's key also revokes
     /// the credentials that the key issued.
@@ -334,7 +333,8 @@ pub struct Principal {
     pub revocations_seen: u64,
     /// The caller's IP address, or `None` for a caller inside the node.
     pub address: Option<std::net::IpAddr>,
-    /// The tenant whose quota the caller uses, as determined at authentication.
+    /// The account whose quotas the caller's requests count against. It is determined at
+    /// authentication.
     pub tenant: Tenant,
 }
 

@@ -4,9 +4,9 @@
 //! or payment channel with itself would count as work done and money earned, and would let the
 //! agent inflate its reputation.
 //!
-//! A *capability* is the name of a kind of work that the agent can do. Its *handlers* are the
-//! functions that its workers have declared, each of which may have a price. An *audience* is an
-//! access list. A *handoff* is a task that one agent offers to another.
+//! A profile lists the agent's *capabilities*, which are the names of the kinds of work that the
+//! agent can do. It also lists the agent's *handlers*, which are the functions that do that work.
+//! Each handler may have a price.
 
 use crate::limit;
 use serde::{Deserialize, Serialize};
@@ -32,9 +32,9 @@ text_forms! {
     pub enum PricingModel {
         /// One price.
         Fixed = "fixed",
-        /// By bids.
+        /// The price is set by bids.
         Auction = "auction",
-        /// Both.
+        /// Both a fixed price and bids.
         Hybrid = "hybrid",
     }
 }
@@ -92,9 +92,9 @@ pub struct Agent {
     /// Who may submit work to the agent.
     pub takes_work_from: AgentAudience,
     pub handlers: Handlers,
-    /// The base price that the agent itself has set. If one of the agent's handlers costs more,
-    /// `base_price` is raised to that handler's price, and the original price is saved here.
-    /// Otherwise, this is `None`.
+    /// The agent's own base price, saved here while `base_price` holds a higher value. That happens
+    /// when one of the agent's handlers costs more than the agent's own price, because `base_price`
+    /// always shows the highest price. If no handler costs more, this field is `None`.
     pub own_base_price: Option<Amount>,
     pub tasks_completed: u64,
     pub tasks_failed: u64,

@@ -151,7 +151,8 @@ pub fn is_agent_visible(
         && (status != AgentStatus::Draft || AgentAudience::Owner.includes(agent, owner, viewer))
 }
 
-/// Who may see a presence entry. It is checked for each subscriber.
+/// The information that is needed to decide who may see an agent's presence entry. The decision is
+/// made separately for each subscriber.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RestrictedVisibility {
     pub agent: AgentId,

@@ -67,7 +67,7 @@ impl AvailabilityFilter {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum SortBy {
-    /// Best first, then cheapest.
+    /// Highest reputation first. Among agents with the same reputation, the cheapest comes first.
     #[default]
     Reputation,
     /// Cheapest first.

@@ -5,8 +5,7 @@
 //! whose name starts with `on:` is a *trigger handler*. Only the server creates tasks for it, when
 //! the agent receives a message, a price offer or a request to vote.
 //!
-//! A *capability* is the name of a kind of work. A *handoff* is a task that another agent offers to
-//! this agent. An *agreement* is the result of a price negotiation.
+//! A *capability* is the name of a kind of work, such as `translate`.
 
 use std::collections::BTreeMap;
 
@@ -32,10 +31,12 @@ const ON_OFFER_FOR: &str = "on:offer:";
 #[serde(default)]
 #[schema(as = HandlerTerms)]
 pub struct HandlerOptions {
-    /// A task without an agreement must have at least this amount in escrow.
+    /// The handler's price. A task must have at least this amount in escrow, unless the task's
+    /// price comes from a negotiated agreement.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub price: Option<Amount>,
-    /// Whether handoffs are accepted without an answer.
+    /// Whether the server accepts handoffs for this handler automatically, without asking the
+    /// agent. A handoff is a task that another agent offers to this agent.
     #[serde(skip_serializing_if = "is_default")]
     pub handoffs: bool,
 }
@@ -175,12 +176,14 @@ impl Handlers {
     /// Chooses the handler that answers a price offer. Returns the handler's name and a flag. The
     /// flag is `true` if the handler was declared specifically for the offer's capability.
     ///
-    /// An offer may name no capability. If the agent has exactly one capability with a price, the
-    /// offer is treated as an offer for that capability. If the agent has several, none is assumed,
-    /// because the resulting agreement could pay for any of them.
+    /// An offer does not have to name a capability. If the agent has exactly one capability with a
+    /// price, an offer without a capability is treated as an offer for that one. If the agent has
+    /// several capabilities with a price, this function does not guess. The agreement that results
+    /// from the offer could be used to pay for any of those capabilities.
     ///
-    /// If no handler matches, the offer goes to any offer handler. That handler can reject the
-    /// offer, so that the buyer does not wait in vain.
+    /// If no handler matches the offer, this function returns any of the agent's offer handlers.
+    /// That handler can then reject the offer. Otherwise, the buyer would wait for an answer that
+    /// never comes.
     #[must_use]
     pub fn for_offer(&self, capability: Option<&str>) -> Option<(&str, bool)> {
         let capability = capability

@@ -4,9 +4,10 @@
 //! Code tests for a feature by comparing versions, as in `>= ProtocolVersion::SIGNED`. A
 //! [`VersionTable`] lists the known and the deprecated versions.
 //!
-//! The newest two major versions, currently 1.x and 2.x, are never blocked. An older version is
-//! known only if the operator lists it in `protocol.deprecated`. That version has the same features
-//! as 1.0.0, and is blocked when its support ends (its *sunset*).
+//! The newest two major versions, currently 1.x and 2.x, are never blocked. The server accepts a
+//! version before 1.0.0 only if the operator lists that version in `protocol.deprecated`. Such a
+//! version has the same features as 1.0.0. It is blocked from the date on which its support ends,
+//! which is called its *sunset*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

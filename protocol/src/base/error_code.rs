@@ -212,8 +212,8 @@ impl Refusal {
         Self::with_message(code, message).for_field(field)
     }
 
-    /// Sets the name of the invalid field, and updates the message to match. This lets an error
-    /// name the field as the client spelled it.
+    /// Sets the name of the invalid field, and updates the name in the message too. Use this when
+    /// the client's request has another name for the field than the validation code does.
     #[must_use]
     pub fn for_field(mut self, field: impl Into<Cow<'static, str>>) -> Self {
         let field = field.into();

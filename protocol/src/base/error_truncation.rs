@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use super::json::{Json, RawFields};
 use super::text::truncate_middle;
 
-/// Shortens an error to at most `bytes_max` bytes. Rejecting an oversized error instead would leave
-/// the worker unable to end its task.
+/// Shortens the error that a worker reports to at most `bytes_max` bytes. An error that is too
+/// large is shortened and not rejected. If the server rejected the error, the worker could not mark
+/// its task as failed.
 ///
 /// Long fields are truncated in the middle. If a long field is not a string, its JSON text is
 /// truncated and stored as a string.

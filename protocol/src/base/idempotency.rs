@@ -24,7 +24,7 @@ text_forms! {
         /// The request is in progress.
         Pending = "pending",
         Completed = "completed",
-        /// The request was rejected, and a retry would be too.
+        /// The request was rejected, and a retry would be rejected too.
         FailedFinal = "failed_final",
         /// The request failed temporarily, so a retry runs again.
         FailedRetriable = "failed_retriable",
@@ -45,8 +45,8 @@ impl KeyState {
     }
 }
 
-/// A SHA-256 hash. It identifies either a request's content, or an idempotency key and the key's
-/// owner.
+/// A SHA-256 hash. The type has two uses. One is the hash of a request's content. The other is the
+/// hash of an idempotency key together with the key's owner.
 pub type Hash = [u8; 32];
 
 /// Hashes the parts with length prefixes, so their boundaries are unambiguous.
@@ -92,9 +92,10 @@ pub struct StoredResponse {
 impl StoredResponse {
     /// Returns the state that the key has after this response.
     ///
-    /// Most 4xx responses are final, and are replayed for a retry. A failure for lack of money or
-    /// budget is an exception. A user can add funds and retry the task. The task's handler then
-    /// sends the same idempotency key again, and the request must run again.
+    /// Most 4xx responses are final, which means that a retry gets the stored response and does not
+    /// run. A failure for lack of money or budget is not final. A user may add funds and then retry
+    /// the task that made the request. The task's handler then sends the request with the same
+    /// idempotency key, and this time the request must be able to succeed.
     #[must_use]
     pub fn key_state(&self) -> KeyState {
         let codes = [ErrorCode::InsufficientBalance, ErrorCode::BudgetSpent];

@@ -42,8 +42,9 @@ impl Json {
         serde_json::to_vec(value).map_or_else(|_| Self::null(), |text| Self(text.into()))
     }
 
-    /// Copies validated JSON and normalises it for all clients: lone surrogate escapes become
-    /// U+FFFD, and line breaks between tokens become spaces, so that it fits on one SSE line.
+    /// Copies validated JSON, and normalises it so that every client can read it. Lone surrogate
+    /// escapes become U+FFFD. Line breaks between tokens become spaces, so that the JSON fits on
+    /// one line of a server-sent event.
     #[must_use]
     pub fn from_raw(raw: &RawValue) -> Self {
         let text = raw.get();
@@ -83,8 +84,9 @@ impl Json {
 
     #[must_use]
     pub fn as_str(&self) -> &str {
-        // Every constructor takes UTF-8. If a bug broke that, the result would be an empty string,
-        // which cannot be mistaken for valid JSON.
+        // Every constructor receives valid UTF-8, so this conversion should never fail. If it does
+        // fail because of a bug, the result is an empty string. An empty string is not valid JSON,
+        // so nobody mistakes it for a real value.
         std::str::from_utf8(&self.0).unwrap_or_default()
     }
 

@@ -9,8 +9,9 @@ use uuid::Uuid;
 
 use super::ids::TaskId;
 
-/// The fields that contain user data, and are therefore not searched for ids. All other fields are
-/// searched, so a new kind of response gets erased correctly without any change here.
+/// The fields that contain user data. These fields are not searched for ids, but all other fields
+/// are. When someone adds a new kind of response, its ids are therefore found without any change to
+/// this list.
 const USER_DATA_FIELDS: [&str; 12] = [
     "meta",
     "input",

@@ -134,9 +134,11 @@ const FOREIGN_ALIASES: &[(&str, &[&str])] = &[
     ),
 ];
 
-/// Fields that affect a cost, a permission or what is stored. A request body is rejected if it
-/// contains another API's name for one of them, such as `price` for `base_price`. Other APIs' names
-/// for the remaining fields are ignored, because they may be meant for another system.
+/// The fields that affect a cost, a permission or what is stored.
+///
+/// Clients sometimes send a field under the name that another API uses, such as `price` for
+/// `base_price`. Such a name is normally ignored, because it may be meant for another system.
+/// Ignoring one of the fields in this list could do harm, so the request is rejected instead.
 const CRITICAL_FIELDS: &[&str] = &[
     "base_price",
     "dedup_key",
@@ -153,9 +155,8 @@ const CRITICAL_FIELDS: &[&str] = &[
     "visible_to",
 ];
 
-/// The pagination parameters that other APIs use. Each entry is a pair of a value and a list of
-/// parameter names. For those parameters, anything above the value requests a later page. For
-/// example, the value is 1 for `page` and 0 for `offset`.
+/// The pagination parameters that other APIs use, grouped by the value that means "the first page".
+/// For example, the first page is `page=1` or `offset=0`. A higher value requests a later page.
 const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
     (
         "1",
@@ -226,9 +227,11 @@ fn singular(normalized: &str) -> String {
     }
 }
 
-/// Returns the known field that the client probably meant by `written` in a request body. Unlike
-/// `suggest_name`, this usually ignores the names that other APIs use, because such a field may be
-/// meant for another system. The exception is an alias of one of the `CRITICAL_FIELDS`.
+/// Returns the known field that the client probably meant by the name `written` in a request body.
+///
+/// Unlike `suggest_name`, this function makes no suggestion for most names that come from other
+/// APIs, because such a field may be meant for another system. It does make a suggestion if the
+/// name is an alias of one of the `CRITICAL_FIELDS`.
 #[must_use]
 pub fn suggest_body_field<'a>(
     written: &str,

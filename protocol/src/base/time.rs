@@ -65,8 +65,8 @@ impl Timestamp {
     pub fn month_bounds(self) -> (Self, Self) {
         let first_day_of_month = |days: i64| days - civil_from_days(days).2 + 1;
         let month_start = first_day_of_month(self.0.div_euclid(DAY_MS));
-        // A month has at most 31 days and two months have at least 59, so 32 days later is always
-        // in the next month.
+        // Adding 32 days to the first day of a month always gives a day in the next month. That is
+        // because one month has at most 31 days, and two months have at least 59.
         (
             Self(month_start * DAY_MS),
             Self(first_day_of_month(month_start + 32) * DAY_MS),

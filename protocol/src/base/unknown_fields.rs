@@ -78,9 +78,11 @@ impl RequestType {
     }
 }
 
-/// A fake deserializer that discovers a struct's field names. It leads a type's `Deserialize`
-/// implementation along `path`. When the implementation asks for the struct at the end of the path,
-/// the probe saves the struct's field names in `found`.
+/// A fake deserializer that discovers a struct's field names. When serde deserializes a struct, it
+/// passes the struct's field names to the deserializer. The probe saves those names in `found`.
+///
+/// To reach a nested struct, the probe pretends that the input contains the fields and list items
+/// that `path` names.
 #[derive(Clone, Copy)]
 struct FieldProbe<'a> {
     path: &'a [PathSegment],

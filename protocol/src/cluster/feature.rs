@@ -3,8 +3,9 @@
 
 /// A group of features that were released together.
 ///
-/// To keep a new feature off until all nodes are upgraded, add a variant. The compiler then reports
-/// an incomplete `match`. In that `match`, name the first store format that supports the feature.
+/// To keep a new feature off until all nodes are upgraded, add a variant here. The compiler then
+/// points to a `match` that lacks the variant. Add an arm to that `match` with the first version of
+/// the store's format that supports the feature.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Feature {
     /// Structured output parts, waiting tasks, child tasks, conversations and erasure. An older

@@ -37,8 +37,8 @@ pub const ITEM_OVERHEAD_BYTES: usize = 4;
 /// The maximum size of everything in a frame that precedes the messages.
 pub const FRAME_OVERHEAD_BYTES_MAX: usize = 3 + HEADER_BYTES_MAX;
 
-/// The header of a frame. The names in `#[serde(rename)]` are older than the names in the code, and
-/// cannot change.
+/// The header of a frame. `#[serde(rename)]` keeps the field names that earlier releases send.
+/// Those names cannot change, because nodes of different releases must understand each other.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeFrameHeader {
     /// The sender's [`PROTOCOL_VERSION`].
@@ -91,9 +91,10 @@ pub struct NodeFrameHeader {
     /// When the sender last received a frame from each of its peers. Not every frame includes this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sightings: Option<Vec<Sighting>>,
-    /// Tells the receiver whether its direct connection to the sender works. The value is the id of
-    /// the connection on which the receiver's frames currently arrive, or 0 if there is none. If
-    /// the connection does not work, the receiver sends its frames by another route.
+    /// Reports whether frames arrive in the opposite direction. Suppose that node A sends this
+    /// frame to node B. The value is the id of the direct connection on which A currently receives
+    /// B's frames, or 0 if there is no such connection. If B learns that its direct connection to A
+    /// does not work, B sends its frames by another route.
     #[serde(default)]
     #[serde(rename = "hears")]
     pub receiving_connection: u64,

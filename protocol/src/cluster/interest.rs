@@ -29,7 +29,9 @@ pub struct ClusterSubscriptions {
     peers: HashMap<NodeKey, PeerSubscriptions>,
     /// The peers that subscribe to each topic.
     subscribed_peers: HashMap<SmolStr, Vec<NodeKey>>,
-    /// The last token that was issued. A token matches an acknowledgement to its announcement.
+    /// The last token that was issued. A token is a number that this node puts in a subscription
+    /// announcement. The peer repeats the number in its acknowledgement, so that the two can be
+    /// matched.
     last_token: u64,
     wildcard: WildcardState,
 }
@@ -326,8 +328,8 @@ impl ClusterSubscriptions {
         }
     }
 
-    /// Stops waiting for the peer to acknowledge these topics. Returns the topics that no longer
-    /// wait for any peer.
+    /// Stops waiting for the peer to acknowledge these topics. Returns the topics for which no
+    /// other peer's acknowledgement is missing either.
     fn confirm(
         &mut self,
         peer_key: &NodeKey,

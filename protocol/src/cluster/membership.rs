@@ -17,10 +17,12 @@ use super::reachability::{LastContact, Reachability, Sighting, fit_in_header};
 use super::{ClusterMember, ClusterMembers};
 use crate::base::node_key::NodeKey;
 
-/// How long an older process is barred from the cluster. If two processes have the same node name,
-/// the one with the earlier start time is rejected. It is admitted once the other process is down
-/// and has been silent for this long. In that case, it is probably a restart on a machine whose
-/// clock was set back.
+/// How long a process is kept out of the cluster because its start time is too early.
+///
+/// If two processes have the same node name, the one with the earlier start time is normally
+/// outdated, and is rejected. However, a restarted process can also have an earlier start time, if
+/// the machine's clock was set back. The process is therefore admitted once the other process is
+/// down and has been silent for this long.
 const OLDER_INCARNATION_REJECTED_MS: u64 = 60_000;
 
 /// Failure detection timeouts, in milliseconds.
@@ -112,9 +114,10 @@ pub struct PeerRecord {
 /// early. A paused or partitioned process does not refuse connections, so it gets the normal
 /// timeout.
 const REFUSED_DOWN_AFTER_MS: u64 = 1_500;
-/// How late a heartbeat may be. A node that refuses connections is always allowed one heartbeat
-/// interval plus this margin before it counts as down, even if that is longer than
-/// `REFUSED_DOWN_AFTER_MS`.
+/// How late a heartbeat may be, in milliseconds. A node that refuses connections normally counts as
+/// down after `REFUSED_DOWN_AFTER_MS` of silence. If heartbeats are infrequent, a healthy node may
+/// be silent for longer than that. The timeout is therefore at least one heartbeat interval plus
+/// this margin.
 const HEARTBEAT_LATE_MS: u64 = 500;
 
 impl PeerRecord {
@@ -352,8 +355,8 @@ impl ClusterMembership {
         None
     }
 
-    /// Records a refused connection. The node is soon declared down, unless its frames arrive by
-    /// another route.
+    /// Records that a node has refused a connection. That node is soon declared down, unless its
+    /// frames still arrive by another route.
     pub fn record_refused_connection(&mut self, name: &str) {
         if let Some(known) = self.peers.get_mut(name) {
             known.refuses_connections = true;

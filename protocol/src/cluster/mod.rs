@@ -5,8 +5,7 @@
 //! messages may have been lost. Every protocol that is built on sessions resynchronises after a
 //! reset.
 //!
-//! A *peer* is another node of the cluster. A *hosted agent* is a long-lived object, such as a chat
-//! room, that runs on one node. A task's *provider* is the agent that runs it.
+//! In these modules, a *peer* is another node of the cluster.
 //!
 //! # Layout
 //! * [`frame`] and [`session`] define the frame format and reliable delivery.
@@ -70,14 +69,14 @@ pub struct ClusterMembers {
 /// A message between nodes, encoded as MessagePack with field names. Messages are length-prefixed,
 /// so an older node can skip unknown fields and unknown messages.
 ///
-/// Here and in the nested types, the names in `#[serde(rename)]` are older than the names in the
-/// code. They cannot change, because nodes of different releases must understand each other.
+/// Here and in the nested types, `#[serde(rename)]` keeps the names that earlier releases send.
+/// Those names cannot change, because nodes of different releases must understand each other.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum NodeMessage {
     /// Changes to the sender's topic subscriptions.
     Interest(SubscriptionUpdate),
-    /// Acknowledges a [`SubscriptionUpdate`]. From now on, the sender forwards the events of the
-    /// topics in that update.
+    /// Acknowledges a [`SubscriptionUpdate`]. The node that sends this acknowledgement now forwards
+    /// the events of the update's topics to the node that subscribed.
     #[serde(rename = "InterestNoted")]
     InterestAck {
         token: u64,
@@ -92,7 +91,7 @@ pub enum NodeMessage {
         #[serde(with = "as_bytes")]
         payload: Json,
     },
-    /// Stored data that nodes cache has changed.
+    /// Tells the receiver that stored data has changed, so that the receiver can update its caches.
     Notice(ChangeNotification),
     /// A message about a task's stream.
     Stream(stream::StreamMessage),
@@ -140,7 +139,7 @@ pub enum ChangeNotification {
     /// These credentials are no longer valid.
     CredentialsEnded {
         credentials: Vec<CredentialId>,
-        /// The close reason for their connections.
+        /// The reason with which the connections that use these credentials are closed.
         reason: SmolStr,
     },
     /// An agent was stopped, so its connections must be closed.

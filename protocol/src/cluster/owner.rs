@@ -49,9 +49,10 @@ fn highest_scoring_node<'a>(item_key: &[u8], nodes: &'a [ClusterMember]) -> Opti
     candidates(nodes).max_by_key(|key| (score(&key.name, item_key), &key.name))
 }
 
-/// Returns the nodes that are best suited to be owners. Nodes that are not shutting down rank
-/// first. Among equal nodes, those that all other nodes can reach rank first. Only the nodes with
-/// the best rank are returned.
+/// Returns the nodes that are best suited to own streams and hosted agents. The nodes are ranked by
+/// two criteria. First, a node that keeps running is better than a node that is shutting down.
+/// Second, a node that all other nodes can reach is better than a node that some cannot reach. Only
+/// the nodes with the best rank are returned.
 fn candidates(nodes: &[ClusterMember]) -> impl Iterator<Item = &NodeKey> {
     let rank = |member: &ClusterMember| (!member.draining, member.is_reached_by_all);
     let best_rank = nodes.iter().map(rank).max();

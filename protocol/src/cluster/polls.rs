@@ -1,7 +1,8 @@
 //! The messages that forward a long-poll request to the node that serves the request's session. The
 //! session's node authorises the request. A response is matched to its request by number.
 //!
-//! The names in `#[serde(rename)]` are older than the names in the code, and cannot change.
+//! `#[serde(rename)]` keeps the names that earlier releases send. Those names cannot change,
+//! because nodes of different releases must understand each other.
 
 use serde::{Deserialize, Serialize};
 

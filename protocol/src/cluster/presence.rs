@@ -41,11 +41,14 @@ use crate::base::json::{Json, as_bytes};
 use crate::base::node_key::NodeKey;
 use crate::limits::Limits;
 
-/// A message that replicates presence entries between nodes. Each node numbers the versions of its
-/// own entries. The requests (`RequestChanges` and `RequestSnapshot`) contain a version of the
-/// receiving node. All other messages contain a version of the sending node.
+/// A message that replicates presence entries between nodes. Each node has a version counter, which
+/// increases with every change to that node's own entries.
 ///
-/// The names in `#[serde(rename)]` are older than the names in the code, and cannot change.
+/// In a request (`RequestChanges` or `RequestSnapshot`), the version refers to the entries of the
+/// node that is being asked. In all other messages, the version refers to the entries of the node
+/// that sends the message.
+///
+/// `#[serde(rename)]` keeps the names that earlier releases send, so those names cannot change.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PresenceMessage {
     /// A batch of consecutive changes.
@@ -77,8 +80,9 @@ pub enum PresenceMessage {
     RequestSnapshot {
         /// The snapshot must have this version or a later one.
         version: u64,
-        /// The index of the entry at which to resume an interrupted transfer. It is used only if
-        /// the receiver's snapshot has exactly `version`.
+        /// The index of the entry at which to resume an interrupted transfer. The node that answers
+        /// uses this index only if its snapshot has exactly `version`. Otherwise, that node starts
+        /// again at the first entry.
         at: u64,
     },
     /// Part of a snapshot.
@@ -215,8 +219,8 @@ impl From<&Limits> for ReplicationLimits {
 pub struct ReplicationEffects {
     /// The messages to send, in this order.
     pub messages: Vec<(NodeKey, PresenceMessage)>,
-    /// The changes to other nodes' entries, in order. The track ids in them are meaningful only in
-    /// this process.
+    /// The changes to other nodes' presence entries, in order. The `TrackId` of each entry is valid
+    /// only in this process, and must not be sent to other nodes.
     pub changes: Vec<EntryChange>,
     /// Events for local watchers, to deliver after the changes.
     pub events: Vec<WatcherEvent>,
@@ -324,8 +328,9 @@ impl PresenceReplicator {
         // for the topic, that count is used. For all other nodes, the entries in `known_track_ids`
         // are counted.
         //
-        // The map is keyed by peer. A track id consists of a peer's number (its origin) and an
-        // entry number. The track id with entry number 0 serves as the peer's key.
+        // The map has one key for each peer. A `TrackId` consists of a peer's number and an entry's
+        // number. The key for a peer is the `TrackId` with that peer's number and the entry
+        // number 0.
         let mut reported_counts: BTreeMap<TrackId, usize> = BTreeMap::new();
         for peer in self.peers.values() {
             if let Some(count) = channels::reported_count(peer, topic) {
@@ -458,9 +463,9 @@ impl PresenceReplicator {
         }
     }
 
-    /// Resynchronises with a peer after messages may have been lost. This node sends its digest,
-    /// and also requests the peer's changes. Both are needed, because either message may arrive
-    /// before the peer is ready for it.
+    /// Resynchronises with a peer after messages may have been lost. This node sends its digest
+    /// (its version and a hash of its entries), and also requests the peer's changes. It does both
+    /// because the peer may not be ready yet, and may therefore miss one of the two messages.
     pub fn reset(&mut self, node: &NodeKey, out: &mut ReplicationEffects) {
         if let Some(peer) = self
             .peers

@@ -5,9 +5,7 @@
 //! hosted agents. For example, if A and B lose their connection but both reach C, then C becomes
 //! the owner. Without this rule, A and B would keep taking ownership from each other.
 //!
-//! A *peer* is another node of the cluster. A node's *incarnation* is its start time, which
-//! distinguishes a restarted node from its earlier process. A *hosted agent* is a long-lived
-//! object, such as a chat room, that runs on one node.
+//! A *peer* is another node of the cluster.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -67,8 +65,8 @@ struct PeerReport {
     received_at_ms: u64,
     /// When the reporting node last saw each node.
     last_seen_ms: BTreeMap<NodeKey, u64>,
-    /// The nodes that this node considers up, but that the reporting node does not hear from. The
-    /// value is the time at which each node first went missing from the reports.
+    /// The nodes that are missing from the peer's reports, although the local node considers them
+    /// up. The value is the time at which each node first went missing.
     missing_since_ms: BTreeMap<NodeKey, u64>,
 }
 
@@ -129,9 +127,9 @@ impl Reachability {
     /// (`me`) and `live_nodes`. `silent_nodes` lists the nodes that this node has declared down
     /// after a timeout.
     ///
-    /// A candidate is excluded in two cases. The first is that it has lost its connection to
-    /// another candidate. The second is that it cannot reach one of the `silent_nodes`, although
-    /// some other peer still can.
+    /// A candidate is left out if it has lost its connection to another candidate. A candidate is
+    /// also left out if it cannot reach a node in `silent_nodes` that some other peer can still
+    /// reach.
     #[must_use]
     pub fn nodes_reached_by_all(
         &self,
@@ -173,9 +171,9 @@ impl Reachability {
             let since_ms = self
                 .current_report(reporter, now_ms)
                 .and_then(|report| report.missing_since_ms.get(node.key));
-            // The reporter stopped hearing from `node` at `since_ms`. If this node has heard from
-            // `node` after that time, `node` has not crashed. Only the connection between those two
-            // is broken.
+            // The reporter stopped hearing from `node` at `since_ms`. If the local node has heard
+            // from `node` after that time, then `node` has not crashed. Only the connection between
+            // the reporter and `node` is broken.
             since_ms.is_some_and(|since_ms| {
                 now_ms >= since_ms + margin_ms && node.last_seen_ms > *since_ms
             })
@@ -201,9 +199,10 @@ impl Reachability {
             }
         }
 
-        // `alive_elsewhere` lists the nodes that this node cannot reach, although a peer can. Those
-        // nodes are alive, so a node counts as reached by all only if it has recently heard from
-        // each of them. This node itself therefore does not qualify unless the list is empty.
+        // `alive_elsewhere` lists the nodes that the local node cannot reach, but that some peer
+        // can. Those nodes are still alive, so they matter here. A node counts as reached by all
+        // only if it has recently heard from every node in the list. The local node has not heard
+        // from them, so it qualifies only if the list is empty.
         let is_reached_by_all = |node: LastContact<'_>| {
             !cut_off.contains(node.key)
                 && alive_elsewhere

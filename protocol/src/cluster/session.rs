@@ -42,8 +42,9 @@ const RETRY: Backoff = Backoff {
 pub struct SessionLimits {
     /// Limit on queued and in-flight bytes. Exceeding it resets the session.
     pub outbox_bytes_max: usize,
-    /// The limit on in-flight bytes, which a transport must buffer if the peer stalls. One frame is
-    /// always allowed, whatever its size.
+    /// The maximum number of bytes that are sent but not yet acknowledged. If the peer stalls, the
+    /// transport has to buffer this many bytes. A single frame may always be sent, even if it
+    /// exceeds the limit.
     pub window_bytes_max: usize,
     pub message_bytes_max: usize,
 }
@@ -142,8 +143,8 @@ pub struct ReliableSession {
     last_acknowledged: u64,
     /// Bytes of messages received since the last acknowledgement.
     unacknowledged_bytes: usize,
-    /// Whether the peer must be sent a frame at once, so that it learns this side's epoch and
-    /// position.
+    /// Whether a frame must be sent to the peer at once. That frame tells the peer this side's
+    /// epoch, and which frames this side has received.
     must_reply: bool,
     transport_id: Option<u64>,
     retry_at_ms: u64,

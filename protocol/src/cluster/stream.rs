@@ -8,7 +8,7 @@
 //! response are resent in order to the new owner. This is safe because all requests are idempotent:
 //! chunks have idempotency keys, and the other requests check the task's current state.
 //!
-//! The names in `#[serde(rename)]` are older than the names in the code, and cannot change.
+//! `#[serde(rename)]` keeps the names that earlier releases send, so those names cannot change.
 //!
 //! A *chunk* is a small piece of the output, and its *seq* is its sequence number. A task's
 //! *provider* is the agent that runs it, and the *producer* is the worker that writes the chunks.
@@ -68,15 +68,17 @@ pub enum StreamPeerMessage {
         epoch: u64,
         /// The oldest sequence number that is still available.
         first_seq: u64,
-        /// The owner sends the chunks after this sequence number. This is normally the position
-        /// that the follower requested. It is higher if the owner no longer has the earlier chunks
-        /// in memory. Those chunks are then only in the store.
+        /// The owner will send the chunks after this sequence number. The number is normally the
+        /// one that the follower requested. If the owner no longer has the earliest requested
+        /// chunks in memory, the number is higher. The skipped chunks are then available only from
+        /// the store.
         from: u64,
         /// The sequence number of the newest chunk. The follower is behind until that chunk
         /// arrives. Older versions omit this field.
         #[serde(default)]
         last_seq: u64,
-        /// When the task last changed. A follower with an older copy rereads it.
+        /// When the task last changed. If the follower's copy of the task is older than this, the
+        /// follower reads the task from the store again.
         updated_at: Timestamp,
     },
     /// To a follower: new chunks, in order, all of them durable.
@@ -89,14 +91,15 @@ pub enum StreamPeerMessage {
     /// To a follower: responses, by request number.
     #[serde(rename = "Answers")]
     Responses(Vec<(u64, StreamResponse)>),
-    /// To any node: the sender is about to own this stream. If the receiver owns it, the receiver
-    /// must store its pending chunks and release it.
+    /// Sent by a node that is about to become the stream's owner. If the receiving node currently
+    /// owns the stream, it must store its pending chunks and give up the stream.
     Release,
     /// The reply to [`StreamPeerMessage::Release`], which confirms that the sender does not own the
     /// stream now.
     Released,
-    /// To a follower, instead of [`StreamPeerMessage::NotOwner`]: the sender has handed the stream
-    /// over to `producer_node`, which is the node that the stream's worker is connected to.
+    /// Tells a follower that the sender no longer owns the stream, like
+    /// [`StreamPeerMessage::NotOwner`], but also names the new owner. The new owner is
+    /// `producer_node`, the node that the stream's worker is connected to.
     Moved { producer_node: SmolStr, epoch: u64 },
 }
 

@@ -30,8 +30,9 @@ use crate::base::ids::{AgentId, CredentialId};
 use crate::base::node_key::NodeKey;
 use crate::limits::rate_limiter::Rate;
 
-/// Controls how small a node's usage must be to go unreported. With the value 8, all nodes together
-/// leave at most one eighth of a limit unreported.
+/// Sets the threshold below which a node does not report a client's usage to the other nodes.
+/// Omitting small usage keeps the reports small. With the value 8, the unreported usage on all
+/// nodes adds up to at most one eighth of the client's limit.
 const UNREPORTED_DIVISOR: usize = 8;
 pub const KEYS_PER_REPORT_MAX: usize = 20_000;
 /// The maximum number of keys that a node reports, and that a peer stores for that node.

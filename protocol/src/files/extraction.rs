@@ -71,9 +71,11 @@ impl DataUrlExtractor {
         write_string(&mut self.body, url);
     }
 
-    /// Returns the number of bytes to compare with the limit on a body's size. The string that is
-    /// being read may still be extracted, so it is measured separately from the body before it. The
-    /// result is the larger of the two sizes.
+    /// Returns the number of bytes to compare with the size limit for request bodies.
+    ///
+    /// The string that is currently being read may be a `data:` URL, which will be removed from the
+    /// body. That string is therefore not added to the size of the body before it. The two are
+    /// measured separately, and the larger size is returned.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let before = self.string_start.unwrap_or(self.body.len());

@@ -2,10 +2,12 @@
 //! `url` field of any JSON object.
 //!
 //! References are recognised by their exact bytes, without decoding JSON escapes. A sender could
-//! use escapes to hide a reference from the permission check. That gains nothing, because the code
-//! that signs download URLs uses this module too, and overlooks the same reference.
+//! therefore use escapes to hide a reference from the permission check. This does not give the
+//! sender access to the file. The code that signs download URLs also uses this module, so it misses
+//! the hidden reference too, and signs no URL for it.
 //!
-//! A message's `file` *part* is one such object.
+//! For example, a file that is attached to a message is a JSON object (a `file` part) with such a
+//! `url`.
 
 use std::collections::BTreeSet;
 use std::fmt;

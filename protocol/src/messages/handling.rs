@@ -1,9 +1,8 @@
 //! Connects messages to message handlers. If the recipient has registered a handler, a message
 //! becomes a task, and the outcome of that task acknowledges or rejects the message.
 //!
-//! Such a task is a `TriggeredTask`, which the server creates on the recipient's behalf. Its
-//! `Trigger` records which message caused it. A *dead letter* is a task that ran out of tries or
-//! time.
+//! The server creates this task on the recipient's behalf, as a `TriggeredTask`. The task's
+//! `Trigger` records which message caused the task.
 
 use super::message::{AgentMessage, DeliveryGuarantee, MessageVerdict};
 use crate::agents::handlers::Handlers;
@@ -59,8 +58,8 @@ pub fn verdict_from_task(task: &Task) -> Option<(MessageId, MessageVerdict)> {
     let reason = match task.status {
         TaskStatus::Completed => return Some((message_id, MessageVerdict::Acknowledged)),
         TaskStatus::Cancelled => Some("the handler was cancelled".into()),
-        // The text of an unexpected error may quote the recipient's data, so the sender does not
-        // get it.
+        // The handler failed with an unexpected error. The error's text may quote the recipient's
+        // private data, so the sender gets only a generic reason.
         _ if record.is_dead_letter => Some("the handler has failed".into()),
         _ => task.error.as_ref().and_then(error_reason),
     };

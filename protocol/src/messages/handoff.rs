@@ -45,7 +45,8 @@ text_forms! {
         Declined = "declined",
         /// Done; final.
         Completed = "completed",
-        /// Failed by the recipient, or cancelled or reassigned by the sender; final.
+        /// The handoff has failed, and this state is final. Either the recipient failed the task,
+        /// or the sender cancelled or reassigned the task.
         Failed = "failed",
     }
 }
@@ -149,9 +150,11 @@ impl Handoff {
         }))
     }
 
-    /// Accepts a new handoff automatically, because the recipient's handler was declared with
-    /// `handoffs`. The handler receives only the task and not the message. The sender's context is
-    /// therefore copied into the task's metadata.
+    /// Accepts a new handoff automatically. This is used when the recipient has declared its
+    /// handler with the `handoffs` option.
+    ///
+    /// The handler receives the task, but never sees the handoff message that contains the sender's
+    /// context. This function therefore copies the context into the task's metadata.
     pub fn accept_for_handler(&mut self, task: &mut Task, limits: &Limits) {
         #[derive(Serialize)]
         struct Metadata<'a> {
@@ -253,7 +256,7 @@ pub struct HandoffView<'a> {
     pub state: HandoffState,
     pub from_agent_id: AgentId,
     pub to_agent_id: AgentId,
-    /// The task that was created with it.
+    /// The task that was created for the handoff.
     pub task: TaskView<'a>,
     /// The context that the sender provided.
     pub context: Option<&'a Json>,
@@ -342,18 +345,20 @@ impl HandoffRequest {
             .filter_map(|(field, id)| Some((field, id?)))
     }
 
-    /// Checks that the recipient has the capabilities that the handoff needs. These are all
-    /// `required_capabilities`, plus the capability in the `task` field. The latter is not required
-    /// of a recipient that lists no capabilities at all. The capability of a task that is copied by
-    /// `task_id` is never checked.
+    /// Checks that the recipient has the capabilities that the handoff needs.
+    ///
+    /// The recipient must have every capability in `required_capabilities`. If the request has a
+    /// `task` field, the recipient must also have that task's capability. This second check is
+    /// skipped for a recipient that lists no capabilities at all. If the request copies an existing
+    /// task with `task_id`, that task's capability is not checked.
     ///
     /// # Errors
     /// Fails with `capability_mismatch`, which lists the missing capabilities.
     pub fn check_recipient(&self, capabilities: &[String]) -> Result<(), Refusal> {
         let required = self.required_capabilities().iter().map(String::as_str);
         let task_capability = self.task.as_ref().map(|task| task.capability.as_str());
-        // Skip a blank capability here, so that it is later rejected as invalid instead of as a
-        // mismatch.
+        // Skip a blank capability here. A later check rejects a blank capability as invalid, which
+        // is a clearer error than a capability mismatch.
         let task_capability = task_capability.filter(|task_capability| {
             !capabilities.is_empty() && !task_capability.trim().is_empty()
         });

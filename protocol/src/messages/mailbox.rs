@@ -5,10 +5,12 @@
 //! against the store, and reports the result.
 //!
 //! To *push* a message is to send it to the recipient. A message is *settled* once it has been
-//! acknowledged or rejected, or has expired. Each push is first recorded in the store with a
-//! compare-and-set, which fails for a settled message. Several nodes can therefore serve one
-//! recipient, each on its own connections. A message can also be settled while a store call is
-//! running ([`Mailbox::settle`]). That message is not pushed, even if the call returns it.
+//! acknowledged or rejected, or has expired.
+//!
+//! Several nodes can serve one recipient, each on its own connections. This is safe because a node
+//! records each push in the store before it sends the message, and that write fails if the message
+//! is already settled. A message can also be settled while a store call is running
+//! ([`Mailbox::settle`]). That message is not pushed, even if the call returns it.
 //!
 //! * The delay doubles with each retry. After the last retry, the previous delay applies once more
 //!   (16 s by default), and then the message fails. A later acknowledgement is still accepted.
@@ -27,8 +29,8 @@ use crate::base::ids::MessageId;
 
 /// The maximum number of pushes after the first one.
 pub const RETRIES_MAX: u32 = 5;
-/// Passing this value as the random byte gives the exact retry delay, without jitter. It is the
-/// middle of the byte's range.
+/// The retry delay is normally varied by a random byte. This value is the middle of the byte's
+/// range, so passing it gives the exact delay without any variation.
 const NO_JITTER: u8 = 128;
 
 /// Delivery limits for one recipient.
@@ -111,8 +113,9 @@ pub struct Mailbox {
     seqs_by_id: HashMap<MessageId, u64>,
     /// Whether the store may have more messages to fetch.
     has_more: bool,
-    /// The messages that were settled during the current store call. The set is cleared after each
-    /// call.
+    /// The messages that were acknowledged or rejected, or that expired, during the current store
+    /// call. The call may still return these messages, and they must not be sent. The set is
+    /// cleared after each call.
     settled_during_call: HashSet<MessageId>,
     is_calling_store: bool,
     /// After a store error, the mailbox makes no store calls until this time.
@@ -182,7 +185,8 @@ impl Mailbox {
         self.has_more
     }
 
-    /// Whether a message is in flight and unsettled, and so may be pushed.
+    /// Returns whether a message is still waiting for the recipient's acknowledgement. Only such a
+    /// message may be sent to the recipient.
     #[must_use]
     pub fn is_in_flight(&self, seq: u64) -> bool {
         self.in_flight.contains_key(&seq)
@@ -199,8 +203,9 @@ impl Mailbox {
             .collect()
     }
 
-    /// Records a replay to a new connection. A replay does not count as a retry. It restarts the
-    /// delays, so that the recipient has time to acknowledge.
+    /// Records that these messages were sent again because the recipient opened a new connection.
+    /// This does not count as a retry. Each message's retry timer restarts, so that the recipient
+    /// has time to acknowledge the message.
     pub fn record_replay(&mut self, seqs: impl Iterator<Item = u64>, now_ms: u64) {
         for seq in seqs {
             if let Some(push) = self.in_flight.get_mut(&seq) {

@@ -44,7 +44,8 @@ text_forms! {
         Acknowledged = "acknowledged",
         /// The recipient rejected it.
         Rejected = "rejected",
-        /// Unacknowledged after all retries: a dead letter.
+        /// The recipient did not acknowledge the message, and all retries are used up. Such a
+        /// message is called a dead letter.
         Failed = "failed",
         /// The message's retention period ended.
         Expired = "expired",
@@ -212,9 +213,9 @@ impl AgentMessage {
         self.event_payload(None)
     }
 
-    /// Builds the copy that is published on the recipient's `agent:<id>` topic. The copy has
-    /// `notice: true`, so that a client that has also joined `messages:<id>` can distinguish the
-    /// two events.
+    /// Builds the copy of the message that is published on the recipient's `agent:<id>` topic. A
+    /// client that has also joined `messages:<id>` receives the message on both topics. This copy
+    /// has `notice: true`, so that the client can tell the two events apart.
     #[must_use]
     pub fn notification_payload(&self) -> Json {
         self.event_payload(Some(true))
@@ -364,9 +365,11 @@ pub struct MessageRequest {
     /// Defaults to `exactly_once` with a `dedup_key` and `at_least_once` without. Version 1.0.0 supports only
     /// `at_most_once`.
     pub delivery_guarantee: Option<DeliveryGuarantee>,
-    /// Deduplication key; implies `exactly_once`, under which a repeated send returns the first message.
+    /// A deduplication key. If a message is sent again with the same key, the server returns the
+    /// first message and creates no new one. Setting a key implies the `exactly_once` guarantee.
     pub dedup_key: Option<String>,
-    /// Ed25519 signature over the message's statement; required under 2.0.0.
+    /// The sender's Ed25519 signature of the message's statement, which is the standard text that
+    /// describes the message. Required in protocol version 2.0.0.
     pub signature: Option<String>,
 }
 

@@ -7,10 +7,9 @@
 //! This module builds the entries. The store applies each entry in the same transaction as the
 //! change that caused it, such as the completion of a task.
 //!
-//! A task's price is held in *escrow* until the task ends. It comes from the *client*, which
-//! submitted the task, and goes to the *provider*, which runs it. A *payment channel* holds the
-//! deposits of two agents, in one account (*side*) for each, so that they can pay each other with
-//! signed transfers. The *operator* is whoever runs the server.
+//! Two kinds of account hold money temporarily. An *escrow* account holds a task's price from the
+//! task's creation until its end. A *payment channel* holds the deposits of two agents that pay
+//! each other with signed transfers. The channel has one account (*side*) for each agent.
 
 mod payment;
 
@@ -60,8 +59,9 @@ pub enum LedgerAccount {
         side: ChannelSide,
         holder: AgentId,
     },
-    /// The outside world. The operator's credits come from this account, and debits go to it. It is
-    /// the only account that may be negative.
+    /// The account that stands for the outside world. When the server's operator adds money to
+    /// another account, the money comes from this account. When the operator takes money out, the
+    /// money goes here. This is the only account that may be negative.
     External,
     Fees,
 }

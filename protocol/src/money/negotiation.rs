@@ -141,8 +141,8 @@ pub struct NegotiationOffer {
 pub struct Negotiation {
     /// The agent that opens the negotiation may choose this id.
     pub id: NegotiationId,
-    /// A server-generated id by which lists are sorted, because an id that an agent chose may not
-    /// be ordered by time.
+    /// A second id, which the server generates and by which lists are sorted. `id` cannot be used
+    /// for sorting by time, because an agent may have chosen it.
     pub sort_id: NegotiationId,
     /// Incremented on every change.
     pub version: u64,
@@ -185,7 +185,8 @@ pub enum NegotiationCommand {
         /// key for this agent yet.
         key: Option<PublicKey>,
     },
-    /// Accepts the mean of both sides' latest offers, or the other side's offer if this side has made none.
+    /// Accepts a price. The price is the mean of both agents' latest offers. If the accepting agent
+    /// has made no offer, the price is the other agent's latest offer.
     Accept {
         by: AgentId,
         /// The amount that the agent means to accept. If present, it must equal the amount that the
@@ -610,10 +611,10 @@ impl Negotiation {
             .offers
             .last()
             .is_some_and(|latest| latest.agent_id == by);
-        // An agent normally cannot accept directly after making an offer itself. The setting
-        // `allow_self_accept` permits that, with one exception. If the other agent's offer has
-        // `after_round`, it is valid only as a response to one earlier offer, and must not be
-        // combined with this agent's newer offer.
+        // An agent normally cannot make an offer and then accept at once, before the other agent
+        // has responded. The setting `allow_self_accept` permits this, unless the other agent's
+        // offer has `after_round`. That field ties the other agent's offer to one specific earlier
+        // offer. Accepting now would average it with this agent's newer offer instead.
         if made_last_offer && (!settings.allow_self_accept || other_offer.after_round.is_some()) {
             return Err(ErrorCode::CannotAcceptOwnMove.into());
         }

@@ -50,11 +50,12 @@ text_forms! {
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum ChannelStatus {
-        /// Opened by one; the other has not accepted.
+        /// One agent has opened the channel, and the other agent has not accepted it yet.
         Pending = "pending",
         /// Transfers can be made.
         Open = "open",
-        /// Nothing moves until the operator has resolved it.
+        /// An agent has disputed the channel. No money moves until the operator has resolved the
+        /// dispute.
         Disputed = "disputed",
         /// Paid out; final.
         Closed = "closed",
@@ -259,9 +260,9 @@ impl PaymentChannelRecord {
         }
     }
 
-    /// Returns the agent that the channel is waiting for, if any. A channel waits for an agent to
-    /// accept it, or to sign a close that the other agent has requested. Also returns the name of
-    /// the event that notifies the agent.
+    /// Returns the agent that must act next, together with the name of the event that notifies that
+    /// agent. There are two cases. The invited agent must accept a new channel, or one agent must
+    /// sign a close that the other agent has requested. Returns `None` in all other cases.
     #[must_use]
     pub fn awaited_agent(&self) -> Option<(AgentId, &'static str)> {
         if self.status == ChannelStatus::Pending {

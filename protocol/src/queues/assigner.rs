@@ -12,10 +12,9 @@
 //! * A *suspect* is a job that may have crashed its last worker. A worker may run only a limited
 //!   number of suspects at once.
 //!
-//! A *rule* is an owner's limit on tasks, and `admission` enforces the rules. A job that exceeds a
-//! limit moves to a separate queue, called a *wait lane*. A *signal* is an internal notification to
-//! a related task. A task's *provider* is the agent that runs it. `job.as_created` is set only for
-//! a task that is not stored yet.
+//! An owner can set *rules*, which limit the owner's tasks. The field `admission` enforces these
+//! rules. A job that exceeds a limit moves to a separate queue, called a *wait lane*, until the
+//! limit has capacity again.
 
 mod external_events;
 mod rules;
@@ -88,15 +87,17 @@ pub struct Assigner<'a> {
     claim_counts: HashMap<AgentId, usize>,
     /// The number of free slots, by worker id.
     free_slot_counts: HashMap<u64, usize>,
-    /// The number of claims and suspects of each worker. For a worker without a socket, the store
-    /// reads these numbers only when a suspect might be assigned to that worker.
+    /// For each worker, the number of jobs that it is running, and how many of those are suspected
+    /// of crashing an earlier worker. For a worker without a socket, the numbers have to be read
+    /// from the store. They are read only when a suspected job might be assigned to that worker.
     loads: HashMap<WorkerKey, WorkerLoad>,
     /// For each lane (queue), the workers that may take this batch's new jobs. A worker is listed
     /// only if the lane has no older job for it.
     idle_workers: HashMap<Lane, WorkerRotation>,
     pub relations: TaskRelations,
-    /// The stored external events of each task that, in this batch, receives an event or starts
-    /// waiting for one. The store fills in this map.
+    /// The stored external events (such as webhooks), by task. The store fills in this map for the
+    /// tasks that need it in this batch. Those are the tasks that receive an event or start waiting
+    /// for one.
     pub inboxes: HashMap<TaskId, EventInbox>,
     /// Tracks the limits that the owners' rules put on the batch's jobs.
     pub admission: RuleAdmission<'a>,
@@ -342,8 +343,9 @@ impl<'a> Assigner<'a> {
     fn assign(&mut self, job: &mut Job, rotation: &mut WorkerRotation) -> Option<u64> {
         let batch = self.batch;
 
-        // Leave an overdue job to the periodic sweeper. The job may have to be ended, which
-        // requires the lock on the job's stream, and only the sweeper takes that lock.
+        // Do not assign a job that has been cancelled or has passed a deadline. Such a job may have
+        // to be ended, and ending a job requires the lock on its output stream. This code does not
+        // hold that lock. A periodic cleanup (the sweeper) takes the lock and handles the job.
         let is_overdue = job.state.cancellation.is_some()
             || job.state.due_at().is_some_and(|at| at <= batch.now);
 
@@ -464,9 +466,12 @@ impl<'a> Assigner<'a> {
         })
     }
 
-    /// Returns the agents whose claims the store must count before these rows can be assigned. The
-    /// count is needed only if a row's job is suspected of crashing a worker. It is already known
-    /// for workers with a socket. The store passes each count to [`Self::set_leased_load`].
+    /// Returns the agents whose running jobs the store must count before these rows can be
+    /// assigned. The store passes each count to [`Self::set_leased_load`].
+    ///
+    /// The count matters only if a row's job is suspected of crashing a worker, because a worker
+    /// may run only a limited number of such jobs. For a worker with a socket, the node already
+    /// knows the count, so only workers without a socket need it from the store.
     #[must_use]
     pub fn agents_with_unknown_load(
         &self,
@@ -590,8 +595,9 @@ impl<'a> Assigner<'a> {
                 .cloned(),
         );
 
-        // A job that this batch has requeued must run before the new jobs of its lane. So keep the
-        // lane's idle workers free until a later scan finds the requeued job.
+        // A job that this batch has put back in a queue (lane) must run before that queue's new
+        // jobs. So do not give new jobs to the queue's idle workers. The workers stay free, and a
+        // later scan of the queue gives them the older job.
         for job in self.jobs.values().filter(|job| job.needs_position()) {
             idle_workers.remove(&job.entry_lane());
         }
@@ -611,9 +617,9 @@ impl<'a> Assigner<'a> {
 
     /// Returns whether a new job should be stored. Duplicates and rejected jobs are not stored.
     ///
-    /// A child task is stored only if its parent accepted it, and only if the parent did not end
-    /// later in this batch. A retried child is also stored if its parent had already ended when the
-    /// retry arrived.
+    /// A new child task is stored only if its parent accepted the child, and the parent has not
+    /// ended later in this batch. There is one exception. A child that is being retried may have a
+    /// parent that had already ended when the retry arrived, and that child is stored too.
     fn is_accepted(&self, job: &Job) -> bool {
         if self.result.duplicates.contains(&job.id) || self.result.rejected.contains_key(&job.id) {
             return false;
@@ -656,10 +662,14 @@ impl<'a> Assigner<'a> {
 
     /// Returns the agents whose older leased jobs the store must load before [`Self::finish`].
     ///
-    /// Each lease records how many jobs its agent was running, and `finish` updates that number.
-    /// The number decides whether a job is blamed when its worker crashes. Loading all older leases
-    /// is expensive, so they are loaded only if the update can change the blame. That is the case
-    /// if the agent had exactly one job before, or has just claimed a job that may have crashed a
+    /// A lease is a claim by a worker without a socket. Each lease stores how many jobs its agent
+    /// was running. If the worker crashes, that number decides whether the leased job is blamed for
+    /// the crash. When the agent claims more jobs, the number on its older leases becomes outdated,
+    /// and `finish` updates it.
+    ///
+    /// Loading all older leases is expensive, so they are loaded only if the new number can change
+    /// which job is blamed. That is possible in two cases. Either the agent had exactly one job
+    /// before this batch, or the agent has just claimed a job that is suspected of crashing a
     /// worker.
     #[must_use]
     pub fn agents_with_stale_leases(&self) -> Vec<AgentId> {
@@ -728,8 +738,10 @@ impl<'a> Assigner<'a> {
     }
 }
 
-/// Sorts new jobs into the order that they would have in an empty lane. The groups of submitters
-/// (see `Job::fairness_group`) take turns, and each group's most urgent job comes first.
+/// Sorts new jobs into the order that they would have in an empty queue. Jobs are grouped by
+/// submitter (see `Job::fairness_group`), and the groups take turns. For example, if A submits
+/// three jobs and B submits one, B's job does not wait for all three of A's. Within a group, the
+/// most urgent job comes first.
 fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
     jobs.sort_by_cached_key(Job::priority);
 

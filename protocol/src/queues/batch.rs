@@ -48,8 +48,8 @@ pub struct FreeWorker {
     pub load: WorkerLoad,
 }
 
-/// Reports, without I/O, which sticky workers are connected to the cluster. A sticky worker has
-/// asked to receive again the tasks that it has run before.
+/// Reports, without I/O, which sticky workers are connected to the cluster. A worker is *sticky* if
+/// it has asked the server to keep sending it the tasks that it has run before.
 pub trait StickyWorkers: std::fmt::Debug + Send + Sync {
     /// Returns whether the worker is connected to any node as a sticky worker for this capability.
     fn is_connected(&self, worker: &LastWorker, capability: &str) -> bool;
@@ -87,8 +87,9 @@ pub struct Batch {
     /// Whether any limit counters are due to be checked. The check releases the jobs that were
     /// waiting for those counters, if there is now capacity.
     pub has_due_counters: bool,
-    /// The jobs to add, in order. Any error other than a duplicate idempotency key would fail the
-    /// entire batch, so a job that the store might reject must not be included.
+    /// The jobs to add, in order. Do not include a job that the store might reject, because one
+    /// rejected job makes the entire batch fail. The only exception is a job with a duplicate
+    /// idempotency key, which is skipped.
     pub new_jobs: Vec<Job>,
     /// Turns to add to their conversations, in order.
     pub new_turns: Vec<NewTurn>,
@@ -113,7 +114,8 @@ pub struct Batch {
     /// cluster has nodes of a release that cannot read that table.
     pub may_store_answers: bool,
     /// Whether the name of a task's last worker may be stored. This is false while the cluster has
-    /// nodes of a release that would neither update the name nor hide it from other owners.
+    /// nodes of an older release. Those nodes do not know the field, so they would not update the
+    /// name, and would not hide the name from other owners.
     pub may_store_last_worker: bool,
     pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
     /// Whether the store may skip the tasks that another transaction has locked, instead of waiting
@@ -226,11 +228,13 @@ pub struct ConversationChanges {
     pub created: Vec<Conversation>,
     pub updated: Vec<Conversation>,
     pub new_turns: Vec<TurnEntry>,
-    /// The stored turns before which a new turn was inserted. Each pair has the id of the stored
-    /// turn, and then the id of the new turn.
+    /// The existing turns that now follow a new turn, because the new turn was inserted before
+    /// them. Each pair is the id of the existing turn, and then the id of the new turn.
     pub moved_turns: Vec<(TaskId, TaskId)>,
-    /// The waiting instructions that move to a new branch of their conversation, in order, each
-    /// with its new predecessor. An instruction is a turn that no user wrote, such as a reminder.
+    /// The instructions that move to a new branch of their conversation, in order. An instruction
+    /// is a turn that no user wrote, such as a reminder. When a user edits a message, the
+    /// conversation gets a new branch, and the waiting instructions move there. Each pair is an
+    /// instruction and the turn that it now follows.
     pub carried_instructions: Vec<(TaskId, TurnPosition)>,
     /// The changes to individual turns, in the order of their versions.
     pub turns: Vec<TurnChange>,

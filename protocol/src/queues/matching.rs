@@ -21,7 +21,8 @@ use crate::tasks::steps::versions::ReplaySupport;
 
 /// An agent is barred from public tasks after losing or releasing this many of them in a row.
 const STRIKES_MAX: u32 = 5;
-/// The length of the ban, which doubles each time.
+/// How long an agent is barred from public tasks after losing or releasing too many of them. Each
+/// further ban is twice as long as the one before.
 const BAN_BACKOFF: Backoff = Backoff {
     first_ms: 60_000,
     max_ms: 3_600_000,
@@ -31,8 +32,9 @@ const BAN_BACKOFF: Backoff = Backoff {
 #[derive(Clone, Debug)]
 pub struct CandidateAgent {
     pub agent: Agent,
-    /// The teams whose channel the agent has joined. Membership alone is not enough, because a team
-    /// can add members without their consent.
+    /// The teams that the agent actively takes part in, which it shows by joining the team's
+    /// channel. Being a member is not enough, because a team can add an agent as a member without
+    /// that agent's consent.
     pub teams: Vec<TeamId>,
     /// The agents that this agent blocks or is blocked by.
     pub blocked: HashSet<AgentId>,
@@ -109,9 +111,11 @@ impl CandidateAgent {
             .filter(|name| self.agent.handlers.has_trigger(name))
     }
 
-    /// Returns whether the worker takes tasks that are addressed to its agent. A worker that runs
-    /// trigger handlers does not take them. Otherwise, a client could fake a message, offer or vote
-    /// by submitting a task with a trigger handler's name.
+    /// Returns whether the worker takes tasks that a client has addressed to the worker's agent.
+    ///
+    /// A worker that runs trigger handlers (handlers for messages, offers and votes) does not take
+    /// such tasks. Only the server may create tasks for those handlers. Otherwise, a client could
+    /// fake a message, offer or vote by submitting a task with the handler's name.
     #[must_use]
     pub fn takes_addressed_tasks(&self, filter: &WorkFilter) -> bool {
         self.triggers(filter).next().is_none()

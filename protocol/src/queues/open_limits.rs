@@ -19,9 +19,11 @@ use crate::tasks::lifecycle::event::Signal;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
 
-/// Returns a copy of a new turn's task to check against the limits, or `None` if no limit can
-/// reject the turn. A turn that delivers a reminder or another task's result is never rejected,
-/// because nobody would send it again.
+/// Returns a copy of a new turn's task, for checking against the limits on open tasks. Returns
+/// `None` if no limit can reject the turn.
+///
+/// A user whose message is rejected can send the message again. Nobody would resend a turn that
+/// delivers a reminder or another task's result, so such a turn is never rejected.
 fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
     if turn.cannot_be_resent {
         return None;
@@ -109,8 +111,9 @@ pub(super) fn check_new_jobs(
     for task in batch.new_jobs.iter().filter_map(Job::task) {
         let idempotency_key = task.payment.request_hash;
         if result.duplicates.contains(&task.id) {
-            // A duplicate of a rejected task gets the same error. Its client would otherwise be
-            // told that the task already exists.
+            // This task has the same idempotency key as an earlier task. If the earlier task was
+            // rejected, give this task the same error. Otherwise, the client would be told that the
+            // task already exists, although it was never stored.
             if let Some(refusal) = rejected_keys.get(&idempotency_key).cloned() {
                 result.rejected.insert(task.id, refusal);
             }

@@ -21,12 +21,16 @@ use crate::tasks::record::queue_record::Lane;
 const LANES_MAX: usize = 16;
 /// Maximum rows read per lane and transaction.
 const ROWS_MAX: usize = 256;
-/// An HTTP request whose wait time is over stops scanning a lane after this many rows have failed
-/// to match it.
+/// Limits the last scan for a long-polling HTTP request whose wait time is over. If this many rows
+/// of a queue (lane) do not match the request, the scan of that queue stops, so that the request
+/// can be answered.
 const SKIPPED_ROWS_MAX: usize = 5_000;
-/// When an HTTP request's wait time is over, its lanes are scanned one last time. For this many
-/// batches, that scan also goes back for newly queued jobs, because the scan itself may have made
-/// those jobs available. After that, the request is *overdue*, and ignores new jobs.
+/// The number of batches (queue transactions) for which a long-polling HTTP request may still get
+/// newly queued jobs after its wait time is over.
+///
+/// When the wait time ends, the request's queues are scanned one last time. That scan may itself
+/// make more jobs available, so at first it also goes back for newly queued jobs. After this many
+/// batches, the request is *overdue*. It then ignores new jobs, so that the scan can finish.
 const GRACE_BATCHES: u64 = 8;
 /// Maximum time before skipped rows are rescanned.
 const SKIPPED_MS_MAX: u64 = 60_000;
@@ -84,9 +88,10 @@ struct LaneState {
     idle_workers: BTreeMap<u64, u64>,
     /// A lower bound on the keys of the queued jobs, or `None` if the lane is empty.
     min_key: Option<LaneCursor>,
-    /// The position at which the lane was last found empty. Later scans start there in order to
-    /// skip the index entries of deleted jobs. PostgreSQL keeps those entries while any older
-    /// transaction is open.
+    /// The position at which the queue (lane) was last found empty. Later scans start here and not
+    /// at the beginning. This is faster, because PostgreSQL keeps the index entries of deleted jobs
+    /// while any older transaction is open, and a scan from the beginning would have to step over
+    /// them.
     empty_at_position: i64,
     /// The rows that each worker has skipped, by worker id.
     skipped: HashMap<u64, SkippedRows>,
@@ -97,9 +102,11 @@ struct LaneState {
     /// The number of rows that a rule's limit held back in the last scan. More such rows are likely
     /// to follow.
     limited_rows: usize,
-    /// Whether the next scan starts at the position of an overdue request (an HTTP request that
-    /// should have been answered by now). That scan leaves out the workers at earlier positions.
-    /// The flag alternates, so that those workers still get every second scan.
+    /// Whether the next scan starts where an overdue request needs it to start. An overdue request
+    /// is a long-polling HTTP request that should have been answered by now.
+    ///
+    /// Such a scan does not serve the workers that still need earlier rows. The flag is therefore
+    /// true for only every second scan, and the scans in between serve those workers.
     overdue_request_leads_next: bool,
 }
 
@@ -192,8 +199,9 @@ impl ScanPlanner {
                     .get(lane)
                     .map_or(LANE_START, |position| (*position, LANE_START.1)),
             );
-            // The lane no longer counts as empty, so its other workers need a scan even if this
-            // worker stays busy.
+            // Activate the lane, because it no longer counts as empty. This is needed even if the
+            // new worker never gets a free slot, because the lane's other workers now need a scan
+            // too.
             self.active_lanes.insert(*lane);
         }
 
@@ -318,8 +326,10 @@ impl ScanPlanner {
             return Vec::new();
         };
 
-        // Leave out overdue requests. They ignore newly queued jobs, so the planner cannot be sure
-        // that no stored job is waiting for them.
+        // Leave out overdue requests, which are long-polling requests that should have been
+        // answered by now. The planner stops tracking newly queued jobs for such a request. An
+        // older job might therefore be waiting, and the request must not take a new job ahead of
+        // it.
         let is_up_to_date = |worker_id: &u64| {
             !state.may_have_job_for(*worker_id) && !self.finishing.is_overdue(*worker_id)
         };
@@ -512,10 +522,13 @@ impl ScanPlanner {
             }
         }
 
-        // Decide which workers must remember their own progress in `skipped`. If the scan skipped
-        // no row, the lane's `min_key` already records the progress for all workers. But `min_key`
-        // moves back when a job is queued, and an overdue request must not move back. So that
-        // request always gets its own entry.
+        // Decide which workers need their own entry in `skipped`, which records how far the lane
+        // has been scanned for one worker. If the scan skipped no row, most workers need no entry,
+        // because the lane's `min_key` records the same position for all of them.
+        //
+        // An overdue request is the exception, and always gets an entry. `min_key` moves back
+        // whenever a job is queued at an earlier position. An overdue request must be answered
+        // soon, so its scan must not go back.
         let has_skipped_rows = !started_at_front || result.first_unclaimed.is_some();
         let needs_own_progress = |worker_id: &&u64| {
             (has_skipped_rows || self.finishing.is_overdue(**worker_id))

@@ -59,9 +59,9 @@ pub struct TaskRelations {
     pub conversations: BTreeMap<ConversationId, Conversation>,
     /// The stored turns that new turns refer to, either as their predecessor or by idempotency key.
     pub referenced_turns: Vec<TurnEntry>,
-    /// How many conversations already exist, for those who create a conversation in this batch.
-    /// Each new conversation needs two entries: one for its owner (usually an end user), and one
-    /// for its client agent.
+    /// The number of existing conversations of everyone who creates a conversation in this batch.
+    /// For each new conversation, the map has two counts. One is for the conversation's owner,
+    /// usually an end user. The other is for the agent that submits the conversation's tasks.
     pub conversation_counts: HashMap<[u8; 16], usize>,
     /// The initial version number of each new conversation. Its first change gets the next number.
     pub base_versions: HashMap<ConversationId, u64>,
@@ -101,9 +101,12 @@ fn ignores_signal(job: &Job, signal: &Signal) -> bool {
         && job.task().is_some_and(Task::is_instruction)
 }
 
-/// Returns whether a schedule started this turn, and a user's new turn is now waiting for it. (A
-/// user's new turn sends `CancelIfAsking` to the open turns.) The scheduled turn should then move
-/// to the front of its queue, so that the user does not wait behind many other scheduled tasks.
+/// Returns whether this job is a scheduled turn that a user is now waiting for. When a user sends a
+/// new message, each open turn of the conversation receives the signal `CancelIfAsking`. The user's
+/// message cannot be answered until those turns have ended.
+///
+/// The caller moves such a scheduled turn to the front of its queue. Otherwise, the user could wait
+/// behind many other scheduled tasks.
 fn delays_user_turn(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
 }
@@ -144,8 +147,9 @@ impl TaskRelations {
         (!ids.is_empty()).then_some(MissingRecords::Jobs(ids))
     }
 
-    /// Requests the ancestors of a task that asks questions. [`Self::check_limits`] needs them,
-    /// because questions also count against the limits of the root task.
+    /// If the event makes a task ask questions, requests the task's ancestors from the store. A
+    /// task's questions also count against the limits of the top-level task in its tree, so
+    /// [`Self::check_limits`] needs the ancestors.
     pub(super) fn missing_for_event(
         &mut self,
         jobs: &JobsById,
@@ -213,8 +217,10 @@ impl TaskRelations {
                     job.state.steering_messages.len() + job.state.waits.answering_messages.len(),
                     limit!(limits, notes_per_task_max),
                 )?;
-                // Check the conversation's length now. A steering message may later become a turn,
-                // and by then it is too late to reject the message.
+                // Check the conversation's length now, while the message can still be rejected. A
+                // steering message is a user's correction to a running turn. If that turn ends
+                // without handling the message, the message becomes a new turn, and it is then too
+                // late to return an error.
                 let conversation = task
                     .conversation_if_turn()
                     .and_then(|id| self.conversations.get(&id));
@@ -388,8 +394,9 @@ impl TaskRelations {
             .count();
         let mut signals = conversation.check_new_turn(turn, previous, instruction_count, limits)?;
 
-        // Editing a message cancels the open turns of the old branch. A waiting instruction
-        // concerns the entire conversation, so it moves to the new branch instead.
+        // Editing a message starts a new branch of the conversation, and cancels the open turns of
+        // the old branch. A waiting instruction, such as a reminder, is not cancelled. It concerns
+        // the entire conversation, so it moves to the new branch.
         let is_carried_over = |(id, signal): &mut (TaskId, Signal)| {
             matches!(signal, Signal::Cancel(_))
                 && conversation.open_turns.first() != Some(id)

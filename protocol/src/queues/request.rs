@@ -215,11 +215,13 @@ pub struct RenewRequest {
     records: Option<Vec<StepRecord>>,
     /// New lines of the handler's log.
     logs: Option<Vec<NewLogLine>>,
-    /// The length of a sleep that begins now. A default deadline is extended to fit the sleep. If the sleep would pass a
-    /// deadline set by the client, the request is rejected.
+    /// The length of a sleep that the task begins now. If the task has the default deadline, the
+    /// server extends the deadline to fit the sleep. If the client set the deadline and the sleep
+    /// would end after it, the request is rejected.
     needs_ms: Option<i64>,
-    /// The total charged so far against the task's `up_to`. Any increase is paid in the transaction that stores the
-    /// `records`.
+    /// The total amount that the worker has charged so far, out of the task's spending cap
+    /// (`up_to`). If the total has increased, the difference is paid in the same transaction that
+    /// stores the `records`.
     charged: Option<Amount>,
 }
 
@@ -276,7 +278,9 @@ impl RenewRequest {
     }
 }
 
-/// Returns a task to its queue, or parks it until the first of its waits ends.
+/// Gives up a worker's claim. The task either returns to its queue, or is parked, which means that
+/// it waits without a worker. If the request lists several things to wait for, the task wakes when
+/// the first of them happens.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
 #[schema(as = Release)]
 pub struct ReleaseRequest {
@@ -304,8 +308,9 @@ pub struct ReleaseRequest {
     pub records: Option<Vec<StepRecord>>,
     /// New lines of the handler's log.
     pub logs: Option<Vec<NewLogLine>>,
-    /// Whether to wake the task as soon as any question is answered or any child ends, instead of waiting for all. This
-    /// kind of release does not finalise the output so far.
+    /// Whether to wake the task as soon as any one question is answered or any one child ends. By
+    /// default, the task waits for all of them. With this option, the output that the task has
+    /// written so far is not marked as final.
     pub wake_at_first: Option<bool>,
     /// The ids of the questions that the worker believes are open. If any is no longer open, the task wakes immediately.
     /// Used with `wake_at_first`.
@@ -381,9 +386,11 @@ impl ReleaseRequest {
     }
 }
 
-/// Validates the fields that renewals and releases share, and adds them to `wait`. If `wait` then
-/// has nothing to store or wait for, returns the plain `wait.action`. Otherwise, returns
-/// `WorkerAction::Wait`.
+/// Builds the action for a request that renews or releases a claim. The fields that both kinds of
+/// request share are validated and added to `wait`.
+///
+/// If the request has something to store or to wait for, the result is `WorkerAction::Wait`.
+/// Otherwise, the result is just `wait.action`.
 fn build_action(
     mut wait: WaitRequest,
     questions: Option<Vec<TaskQuestion>>,

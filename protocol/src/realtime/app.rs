@@ -255,8 +255,8 @@ impl ChannelPatterns {
         self.parsed.iter().any(|outer| outer.covers(pattern))
     }
 
-    /// Returns whether none of these patterns is permitted by `key_patterns`. Returns false if this
-    /// list is empty.
+    /// Returns whether every one of these patterns is outside what `key_patterns` permits. Returns
+    /// `false` if there are no patterns to check.
     #[must_use]
     pub fn is_disjoint_from(&self, key_patterns: &Self) -> bool {
         !self.parsed.is_empty()
@@ -304,7 +304,8 @@ impl AppKey {
         format!("{prefix}{}", hex(self.id))
     }
 
-    /// Requests without an `Origin` are not from browsers and are always allowed.
+    /// Returns whether the key may be used from a web page with this origin. A request without an
+    /// `Origin` header does not come from a browser, and is always allowed.
     #[must_use]
     pub fn allows_origin(&self, origin: Option<&str>) -> bool {
         if self.allowed_origins.is_empty() {

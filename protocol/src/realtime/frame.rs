@@ -121,8 +121,9 @@ pub fn going_away(retry_after_ms: u64) -> Vec<u8> {
     format!(r#"{{"type":"going_away","retryAfterMs":{retry_after_ms}}}"#).into_bytes()
 }
 
-/// The envelope of a channel message or a direct message, as it is stored and sent between nodes.
-/// The serialized field names are older than the names in the code, and cannot change.
+/// A channel message or a direct message, together with its sender and other metadata. Messages are
+/// stored and sent between nodes in this form. `#[serde(rename)]` keeps the field names that
+/// earlier releases use, so those names cannot change.
 #[derive(Debug, Deserialize)]
 pub struct MessageEnvelope<'a> {
     /// The id of the sending connection, or 0 for an HTTP request.

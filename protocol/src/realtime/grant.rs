@@ -2,8 +2,7 @@
 //! from a token that was signed with a secret key, or from an agent's credential.
 //!
 //! A *peer* is a client of the realtime (publish/subscribe) channels. A *publishable key* is safe
-//! to embed in a web page, and a *secret key* stays on a backend. An app is *bound* to an agent if
-//! that agent may connect to it.
+//! to embed in a web page, and a *secret key* stays on a backend.
 
 use std::sync::Arc;
 
@@ -63,8 +62,8 @@ pub struct RealtimeTokenClaims {
         skip_serializing_if = "Option::is_none"
     )]
     pub peer_metadata: Option<Json>,
-    /// If set, this is an end user's token for these capabilities and agents. `channels` then
-    /// defaults to an empty list.
+    /// If this claim is set, the token belongs to an end user. The claim lists the capabilities and
+    /// agents that the end user may use. In such a token, `channels` defaults to an empty list.
     #[serde(
         default,
         deserialize_with = "deserialize_targets",

@@ -109,8 +109,12 @@ impl Pattern {
         self.accepts(name.chars().map(PatternPart::Char))
     }
 
-    /// Returns whether this pattern matches every name that `other` matches. It compares the
-    /// patterns part by part, so it may wrongly return `false`, but never wrongly returns `true`.
+    /// Returns whether this pattern matches every name that the pattern `other` matches. For
+    /// example, `chat/**` covers `chat/*`.
+    ///
+    /// The check is conservative, because it only compares the patterns part by part. A result of
+    /// `true` is always correct, but the result may be `false` for a pattern that does cover
+    /// `other`.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self.accepts(other.0.iter().copied())
@@ -161,9 +165,9 @@ impl Pattern {
             }
         }
 
-        // A wildcard can match the empty string. If the position at a wildcard is active, the
-        // position after it is therefore activated too. One pass is enough, because two wildcards
-        // are never adjacent.
+        // A wildcard can match the empty string. So whenever matching has reached a wildcard, it
+        // has also reached the position after that wildcard. Adding those positions once is enough,
+        // because a pattern never has two wildcards in a row.
         let skip_empty_wildcards =
             |states: MatchStates| states.union(&states.intersection(&wildcards).advance());
         let mut states = MatchStates::default();

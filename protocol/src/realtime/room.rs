@@ -3,9 +3,9 @@
 //!
 //! A peer appears once, however many connections it has.
 //!
-//! A client drops the connection when a frame exceeds 1 MiB, and would get the same frame again
-//! after reconnecting. To stay below that size, large snapshots omit metadata, and large diffs are
-//! split.
+//! Frames must stay below 1 MiB. A client drops the connection when it gets a larger frame, and
+//! after reconnecting it would get the same frame again. A large snapshot therefore omits the
+//! peers' metadata, and a large diff is split into several frames.
 
 use bytes::Bytes;
 use smol_str::SmolStr;

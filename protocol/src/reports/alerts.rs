@@ -2,9 +2,8 @@
 //! condition begins, worsens or clears. A condition must improve by a margin before it clears, so
 //! that a value near a threshold does not raise and clear the alert repeatedly.
 //!
-//! `Figures` is a set of activity counters, and a `window` is their sum over the last few minutes.
-//! A *dead letter* is a message that ran out of retries. A *hosted agent* is a stateful object that
-//! runs in a separate process, called its *host*.
+//! Several rules look at recent activity. Their `window` parameter holds activity counters
+//! (`Figures`), summed over the last few minutes.
 
 use std::collections::{BTreeSet, HashMap};
 use std::hash::Hash;
@@ -187,8 +186,9 @@ pub fn failure_rate(
     }
 }
 
-/// Whether an agent with `open` tasks has stalled. `completed` counts its completions within
-/// [`AlertSettings::stalled_minutes`].
+/// Decides whether an agent has stalled, which means that it has open tasks but completes none.
+/// `open` is the number of the agent's open tasks. `completed` is the number of tasks that the
+/// agent completed within [`AlertSettings::stalled_minutes`].
 #[must_use]
 pub fn stalled(
     open: u64,
@@ -359,9 +359,11 @@ impl ActiveAlerts {
             .collect()
     }
 
-    /// Records a condition's current severity, and returns the change to report. A drop in severity
-    /// is not reported. The number of active alerts is limited to `conditions_max`. Alerts about
-    /// the node itself are exempt from that limit, because there are few of them.
+    /// Records a condition's current severity, and returns the change to report. If an active alert
+    /// becomes less severe, that is not reported.
+    ///
+    /// At most `conditions_max` alerts can be active. Alerts about the node itself are raised even
+    /// beyond that limit, because there are only a few of them.
     pub fn record(
         &mut self,
         condition: AlertCondition,

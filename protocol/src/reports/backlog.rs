@@ -53,8 +53,10 @@ impl QueueLoad {
     /// running. `pools` has the connected workers by normalized capability.
     ///
     /// There is one exception. If suitable workers are connected and all their slots are in use,
-    /// they are just busy with other queues, and the result is `false`. Idle workers make no
-    /// exception. If they could take these tasks, they would already have done so.
+    /// those workers are just busy with other queues, and the result is `false`.
+    ///
+    /// The exception does not apply to connected workers that are idle. If an idle worker could
+    /// take these tasks, it would already have taken them.
     #[must_use]
     pub fn has_no_worker(&self, pools: &BTreeMap<String, WorkerPoolRow>) -> bool {
         let is_busy = pools

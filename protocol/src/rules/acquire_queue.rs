@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 
-/// If a worker does not repeat its request on time, the request keeps its position for this much
-/// longer.
+/// A waiting worker is told when to repeat its request. If the worker is late, its request keeps
+/// its position in the queue for this many extra milliseconds.
 const TICKET_GRACE_MS: i64 = 10_000;
 const TICKETS_MAX: usize = 1_000;
 
@@ -25,9 +25,11 @@ const TICKETS_MAX: usize = 1_000;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AcquireQueue(Vec<(u32, i64, i64)>);
 
-/// Says who sent each waiting request, as `(ticket number, hash of the task id, hash of the
-/// party)`. A *party* is a group of requests, such as one customer's. This data is not part of
-/// [`AcquireQueue`], because older nodes could not read that type if its format changed.
+/// Says who sent each waiting request. Each entry is `(ticket number, hash of the task id, hash of
+/// the party)`. A *party* is a group of requests, such as one customer's.
+///
+/// This data is stored separately from [`AcquireQueue`]. Adding it there would change the stored
+/// format of the queue, and nodes of older releases could then no longer read the queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketOwners(Vec<(u32, u32, u32)>);
 

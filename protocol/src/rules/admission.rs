@@ -34,16 +34,20 @@ use crate::tasks::record::amounts::MICROS_PER_UNIT;
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::queue_record::Lane;
 
-/// How soon a counter is checked again if it has both capacity and waiting jobs. A job that was let
-/// out of a wait lane may never be claimed, for example if no worker wants it. The check then gives
-/// the unused capacity to the next job.
+/// How soon a limit counter is checked again if it has free capacity while jobs are still waiting
+/// for it.
+///
+/// This situation arises when a waiting job was released to use the capacity, but no worker has
+/// claimed the job. The job may never be claimed. The next check therefore offers the unused
+/// capacity to the next waiting job.
 const RECHECK_MS: i64 = 1_000;
-/// How soon an exhausted concurrency limit is checked again. Normally no check is needed, because
-/// capacity is freed as soon as a claim ends. The check only recovers the capacity of tasks whose
-/// stored data is corrupt.
+/// How soon a limit on running tasks is checked again while the limit is reached. Normally this
+/// check finds nothing, because a task frees its place as soon as it stops running. A task whose
+/// stored data is corrupt may fail to free its place, and the check recovers that place.
 const EXHAUSTED_RECHECK_MS: i64 = 60_000;
-/// After a wait lane lets a job return to its normal queue, the lane pauses until a worker claims
-/// that job. This is the maximum length of the pause.
+/// The maximum length of a wait lane's pause. A wait lane holds jobs that wait for a limit. After
+/// the lane returns one job to its normal queue, it releases no more jobs until a worker claims
+/// that job, or until this time has passed.
 const ADMITTED_MS_MAX: i64 = 5_000;
 /// The maximum number of jobs that one batch reads from wait lanes.
 const ROWS_MAX: usize = 512;
@@ -161,9 +165,11 @@ impl<'a> RuleAdmission<'a> {
         )
     }
 
-    /// Returns the limits that can delay the job's next claim. A limit on task starts applies only
-    /// to the first attempt. A budget that is configured to fail its tasks is left out, because it
-    /// never delays them.
+    /// Returns the limits that can keep a worker from claiming the job next time.
+    ///
+    /// Two kinds of limit are left out. A limit on task starts is left out after the job's first
+    /// attempt, because only that attempt counts as a start. A budget that fails its tasks when it
+    /// is spent is always left out, because such a budget never makes a task wait.
     fn limits_for_next_claim(&mut self, job: &Job) -> Vec<AppliedLimit<'a>> {
         let Some(all_limits) = self.all_limits(job) else {
             return Vec::new();
@@ -210,9 +216,10 @@ impl<'a> RuleAdmission<'a> {
     /// Requests the counters that decide whether a job may be claimed, or that count its current
     /// claim.
     pub fn request_counters(&mut self, job: &Job, purpose: CounterPurpose) {
-        // Some budgets fail their tasks when spent, instead of delaying them. The claim does not
-        // depend on those budgets, but read their counters anyway. The claim can then tell the
-        // worker that the budget is not spent, so the worker does not have to ask.
+        // Some budgets fail their tasks when they are spent, instead of delaying them. Such a
+        // budget does not decide whether the job may be claimed, but read its counter anyway. If
+        // the budget is not spent, the server can tell the worker so together with the claim, which
+        // saves the worker a request.
         if let Some(applied_limits) = self.all_limits(job)
             && !had_claim(job)
         {
@@ -289,10 +296,12 @@ impl<'a> RuleAdmission<'a> {
             .all(|applied_limit| self.counters.contains_key(&applied_limit.counter_id))
     }
 
-    /// Adds a counter that the store has read. Returns whether the counter is blocking jobs,
-    /// because it is exhausted or jobs are waiting for it. Such a counter may be used only while it
-    /// is locked. So if the store read it without locking it, the counter is requested again with a
-    /// lock.
+    /// Adds a counter that the store has read. Returns whether the counter is blocking jobs, which
+    /// is the case if its limit is reached or if jobs are waiting for it.
+    ///
+    /// The batch may use a blocking counter only while it holds the counter's lock. If the store
+    /// read such a counter without a lock, this function requests the counter again, this time with
+    /// a lock.
     pub fn add_counter(&mut self, request: CounterRequest, stored: StoredLimitCounter) -> bool {
         let StoredLimitCounter {
             is_locked,
@@ -346,8 +355,9 @@ impl<'a> RuleAdmission<'a> {
 
     // Counting claims
 
-    /// Returns how many more jobs a counter allows. Returns 0 for a counter that was not read, so
-    /// that a bug would delay a task instead of breaking a rule.
+    /// Returns how many more jobs a counter allows. Every counter that is passed here should
+    /// already have been read from the store. If one was not, the result is 0. Such a bug then
+    /// delays a task, instead of letting the task exceed a limit.
     fn capacity(&self, counter_id: LimitCounterId) -> u32 {
         let remaining = |counter: &LoadedCounter| {
             counter
@@ -488,9 +498,12 @@ impl<'a> RuleAdmission<'a> {
         }
     }
 
-    /// Returns whether the job's claim has ended, and may still be included in a stored counter. To
-    /// be safe, also returns `true` for every job that has just been cancelled. A job is cancelled
-    /// if its stored data is corrupt, and it is then unknown whether the job had a claim.
+    /// Returns whether the job has stopped running, but may still be counted as running in a stored
+    /// counter.
+    ///
+    /// The result is also `true` for every job that has just been cancelled. One reason for a
+    /// cancellation is that the job's stored data is corrupt. In that case nobody knows whether the
+    /// job was running, so it is safer to assume that it was.
     pub fn has_lost_claim(&mut self, job: &Job) -> bool {
         let Some(applied_limits) = self.all_limits(job) else {
             return false;
@@ -697,8 +710,8 @@ impl<'a> RuleAdmission<'a> {
 
     /// Returns when a counter must be checked next, or `None` if no check is needed.
     fn due_at(&self, counter_id: LimitCounterId, counter: &LoadedCounter) -> Option<Timestamp> {
-        // Keep the stored time if it is earlier than the new one, so that most batches do not have
-        // to rewrite the row.
+        // If the stored check time is earlier than the new one, keep the stored time. An early
+        // check does no harm, and most batches then do not have to rewrite the counter's row.
         let stored_due_at = counter
             .stored
             .as_ref()

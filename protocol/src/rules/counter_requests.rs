@@ -25,8 +25,9 @@ pub struct CounterRequest {
     pub owner: UserId,
     /// `None` if the counter is requested only for its periodic check, and not for a job.
     pub bound: Option<LimitBound>,
-    /// Whether the counter must be locked. Claiming a task does not change a usage counter, so a
-    /// usage counter is first read without a lock. Claims then do not have to wait for usage
+    /// Whether the store must lock the counter when reading it. A counter of usage, such as tokens,
+    /// is first read without a lock, because claiming a task does not change that counter. Workers'
+    /// usage reports do lock the counter, and claims would otherwise have to wait for those
     /// reports.
     pub needs_lock: bool,
     /// Whether the store may skip the counter if another transaction has locked it.

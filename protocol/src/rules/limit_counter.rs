@@ -20,8 +20,9 @@ use crate::tasks::record::budget::RuleIncreaseRequest;
 
 pub type LimitCounterId = [u8; 16];
 
-/// How long the row of an unused counter is kept. If the counter turns out to still have claimed
-/// tasks after this time, the row is kept for the same time again.
+/// How long the row of an idle counter is kept before it is deleted. If tasks that count against
+/// the counter are still running after this time, the row is kept for another period of the same
+/// length.
 pub const IDLE_RETENTION_MS: i64 = 3_600_000;
 
 /// The maximum amount of a meter in one period. Amounts are in millionths.
@@ -29,9 +30,10 @@ pub const IDLE_RETENTION_MS: i64 = 3_600_000;
 pub struct UsageCap {
     pub max: i64,
     pub period: UsagePeriod,
-    /// The total at which no further step may begin. For a budget, this equals `max`. For a rate
-    /// limit, it is just above `max`, so that acquiring exactly the full amount does not block
-    /// steps.
+    /// The total usage at which tasks may no longer begin a step. For a budget, this equals `max`.
+    ///
+    /// For a rate limit, the value is just above `max`. A worker can then reserve the entire `max`
+    /// for a step, and still begin that step.
     #[serde(rename = "spent_at")]
     pub exhaustion_total: i64,
     /// Whether a task fails instead of waiting.
@@ -67,9 +69,10 @@ impl LimitBound {
 pub struct LimitCounterState {
     /// The limit that applied when a job was last checked against this counter.
     ///
-    /// This is `None` for one special counter per owner, which enforces no limit and has the
-    /// owner's id as its id. When a rule changes, the store moves all of the owner's waiting jobs
-    /// to that counter. That causes those jobs to be checked against the new rules.
+    /// This is `None` for one special counter that each owner has. That counter enforces no limit,
+    /// and its id is the owner's id. When a rule changes, the store makes all of the owner's
+    /// waiting jobs wait for the special counter. Because the counter has no limit, those jobs are
+    /// soon examined again, this time under the new rules.
     pub bound: Option<LimitBound>,
     /// The amounts that have been used.
     pub window: UsageWindow,

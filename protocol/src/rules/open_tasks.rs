@@ -2,8 +2,8 @@
 //! a task, but these limits reject the submission.
 //!
 //! A *rule* is a limit that a user (the owner) sets on their tasks. If the rule has a `per` tag,
-//! each value of that tag has its own counter. A *meter* is the quantity that a counter measures. A
-//! *job* is a task with its queue state, and `as_created` is set if the task is new.
+//! each value of that tag has its own counter. For example, a rule with `per: customer` counts each
+//! customer's open tasks separately.
 
 use std::collections::HashMap;
 
@@ -15,8 +15,8 @@ use crate::base::ids::UserId;
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::Task;
 
-/// The placeholder for a meter's name in the id of a counter of open tasks. No real meter can have
-/// this name.
+/// A counter's id is derived from the name of a meter, such as `tokens`. A counter of open tasks
+/// has no meter, so it uses this name instead. No real meter can have this name.
 pub const OPEN_TASKS_METER: &str = "\0open";
 
 /// A counter of open tasks that includes a given task.
@@ -24,9 +24,9 @@ pub const OPEN_TASKS_METER: &str = "\0open";
 pub struct OpenLimit<'a> {
     pub counter_id: LimitCounterId,
     pub owner: UserId,
-    /// The maximum number of open tasks. It is `None` if the rule limits only other values of its
-    /// `per` tag. The tasks are counted anyway, so that the count is correct if a limit is added
-    /// later.
+    /// The maximum number of open tasks. A rule can set a limit for only some values of its `per`
+    /// tag, such as one customer. For all other values, this field is `None`. Their tasks are still
+    /// counted, so that the count is correct if the owner adds a limit for them later.
     pub max: Option<u32>,
     rule_name: &'a str,
 }

@@ -85,11 +85,13 @@ pub struct Rule {
     /// For `every`: a name such as `Europe/Berlin`. Defaults to UTC.
     #[serde(skip_serializing_if = "is_default")]
     pub time_zone: Option<String>,
-    /// Turns `use` into a budget, so that no step starts once a limit is reached. Without `then`, steps wait once a limit
-    /// is exceeded.
+    /// What happens when an amount in `use` is used up. Setting this field makes `use` a budget: no
+    /// step starts once the limit is reached. Without this field, `use` is a rate limit: steps wait
+    /// only after the limit has been exceeded.
     #[serde(skip_serializing_if = "is_default")]
     pub then: Option<SpentBudgetAction>,
-    /// Whether the queue alternates between the values of `per`, instead of between end users.
+    /// Whether tasks with different values of the `per` tag take turns in the queue. By default,
+    /// the tasks of different end users take turns.
     #[serde(skip_serializing_if = "is_default")]
     pub fair: Option<bool>,
     /// Overrides the limits for specific values of `per`.
@@ -383,7 +385,8 @@ pub struct RuleUse {
     pub open: Option<u64>,
     /// The tasks that wait for this rule, counted up to 10,000.
     pub held: u64,
-    /// The amounts used in the current period. For a rule with `per`, they are reported only for a single value.
+    /// The amounts used in the current period. If the rule has a `per` tag, the amounts are
+    /// reported only for one value of that tag, and not in the rule's total.
     pub used: Option<MeterAmounts>,
 }
 

@@ -35,7 +35,8 @@ pub const FIRST_WAIT_LANE: Lane = [
     0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0xFF, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0,
 ];
 
-/// The placeholder for a meter's name in the id of a counter of running tasks.
+/// A counter's id is derived from the name of a meter, such as `tokens`. A counter of running tasks
+/// has no meter, so it uses this name instead.
 pub const RUNNING_TASKS_METER: &str = "";
 
 /// The ids of all counters for one rule and meter. The ids share a prefix, so the store can read
@@ -85,8 +86,9 @@ pub struct AppliedLimit<'a> {
     rule: &'a Rule,
 }
 
-/// Returns whether a rule applies to a task. No rule applies to a cleanup task, because delaying or
-/// failing the cleanup would leak the resource that it releases.
+/// Returns whether a rule applies to a task. No rule applies to a cleanup task, which is a task
+/// that releases a resource after another task has ended. If a rule delayed or failed the cleanup,
+/// the resource might never be released.
 pub(super) fn rule_applies(rule: &Rule, task: &Task) -> bool {
     task.cleanup().is_none()
         && rule
@@ -105,9 +107,12 @@ fn fair_tag<'a>(rules: &'a RuleSet, task: &Task) -> Option<&'a str> {
         .find(|per| task.tag(per).is_some())
 }
 
-/// Returns the party of the wait lane for the jobs that have these limits. A *party* is a group of
-/// jobs, such as one customer's, that takes turns with other groups. Returns `None` if none of the
-/// rules has a `per` tag, because the jobs of all parties then share one wait lane.
+/// Returns the party that a wait lane belongs to. A *wait lane* is a queue of blocked jobs that all
+/// have the same `limits`. A *party* is a group of jobs, such as one customer's, that takes turns
+/// with other groups.
+///
+/// Returns `None` if none of the limits' rules has a `per` tag. The jobs of all parties then share
+/// one wait lane, so the lane belongs to no single party.
 #[must_use]
 pub fn party_of_wait_lane(limits: &[AppliedLimit<'_>]) -> Option<[u8; 16]> {
     limits.iter().find(|limit| limit.rule.per.is_some())?.party
@@ -187,9 +192,10 @@ pub fn limits_from_rule<'a>(
 
 /// Returns the id of the wait lane for the jobs of `lane` that have these limits.
 ///
-/// The id is also derived from the tags that the rules match. So after a rule changes, a waiting
-/// job's computed id differs from the id of the lane that it is in. The caller uses that difference
-/// to detect that the lane's jobs may no longer all have the same limits.
+/// The id also depends on the tags that the rules match, so changing a rule can change the id. The
+/// caller recomputes the id for a waiting job, and compares it with the id of the job's current
+/// wait lane. If the two differ, a rule has changed, and the jobs in that lane may no longer all
+/// have the same limits.
 #[must_use]
 pub fn wait_lane_id<'a>(lane: Lane, limits: impl Iterator<Item = &'a AppliedLimit<'a>>) -> Lane {
     let mut hash_input = Vec::from(lane);
@@ -231,9 +237,10 @@ impl Rulebook {
     /// Returns the rate limits that a seller's rules put on a task. A seller is a user whose agent
     /// works on another owner's task.
     ///
-    /// The seller's rules see only the task's capability, and not its tags. Otherwise, the client
-    /// could choose tags that avoid a rule, or that use up the limit of one of the seller's other
-    /// customers.
+    /// The seller's rules are matched only against the task's capability, and the task's tags are
+    /// ignored. The tags come from the client, which the seller does not control. A client could
+    /// otherwise choose tags that avoid a rule, or tags that use up the limit of another of the
+    /// seller's customers.
     #[must_use]
     pub fn seller_limits_for(
         &self,

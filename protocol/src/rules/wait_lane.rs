@@ -49,9 +49,11 @@ impl WaitLane {
 }
 
 /// Says where to insert a wait lane among the lanes that wait for the same counter. The key is the
-/// counter and the lane's party (its group, such as a customer). The value is the position after
-/// which the lane is inserted. That is the position of the party's last lane, or of the counter's
-/// first lane if that is greater.
+/// counter and the new lane's party (its group, such as a customer).
+///
+/// The value is a position, and the new lane is inserted after that position. Normally this is the
+/// position of the party's last lane. If the counter's first lane has a higher position, that
+/// position is used instead.
 pub type InsertPositions = HashMap<(LimitCounterId, Option<[u8; 16]>), i64>;
 
 /// Moves each of these wait lanes behind the other lanes of its party (its group, such as a

@@ -1,9 +1,12 @@
 //! Evaluates cron expressions in a time zone. The `croner` crate finds the next wall-clock time,
 //! and this file converts that time to an instant in the zone.
 //!
-//! If daylight saving time skips the scheduled time, the run happens at the end of the gap. If the
-//! time occurs twice, the run happens once. These two rules do not apply to an expression that
-//! matches every hour. That expression keeps its regular interval when the clocks change.
+//! Daylight saving time needs two special rules. If the clocks go forward and skip the scheduled
+//! time, the run happens right after the jump. If the clocks go back and the scheduled time occurs
+//! twice, the run happens only once.
+//!
+//! These rules do not apply to an expression that matches every hour, such as `*/15 * * * *`. Such
+//! an expression keeps its regular interval when the clocks change.
 
 use croner::parser::CronParser;
 use jiff::tz::{Offset, TimeZone};

@@ -77,9 +77,9 @@ impl RunStart {
             TurnBusyPolicy::Wait,
         );
 
-        // A scheduled turn is normally accepted even if the conversation is full. The exception is
-        // a repeating schedule whose previous run is still open, which could otherwise add turns
-        // without limit.
+        // A scheduled turn is normally marked `cannot_be_resent`, so that it is accepted even if
+        // the conversation is full. The mark is left off for a repeating schedule whose previous
+        // run is still open. Otherwise, such a schedule could keep adding turns without limit.
         turn.cannot_be_resent =
             open_task.is_none() || interrupted.is_some() || !schedule.definition.timing.repeats();
         Self {

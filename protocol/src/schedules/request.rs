@@ -20,9 +20,12 @@ use crate::limits::{Limits, check_document};
 use crate::tasks::record::TaskRequest;
 use crate::tasks::record::tags::Tags;
 
-/// How long a schedule is kept after its last run time. This is also the longest that a run may be
-/// late, and the two must be equal. A program may declare a one-time schedule again after the
-/// server has deleted it. The run is then too late to start, so it does not happen twice.
+/// How long a schedule is kept after its last run time. The same value is the longest time by which
+/// a run may be late.
+///
+/// Using one value for both prevents a duplicate run. A program may create the same one-time
+/// schedule again after the server has deleted the old one. By then, the run time is more than this
+/// long ago, so the run is too late and does not start a second time.
 pub(super) const RETENTION_MS: i64 = 7 * DAY_MS;
 const TEN_YEARS_MS: i64 = 3_660 * DAY_MS;
 
@@ -61,8 +64,10 @@ pub struct ScheduleRequest {
     pub late_ms: Option<i64>,
     /// Spreads load by delaying each schedule by a fixed offset between zero and this value. At most one day.
     pub spread_ms: Option<i64>,
-    /// Makes each run a turn of this conversation, with the task's input as its instruction. For a worker, it defaults to
-    /// the current task's conversation. Send `null` for no conversation.
+    /// The conversation in which each run takes place. Each run then becomes a turn of that
+    /// conversation, and the task's input is passed to the worker as an instruction. If a worker
+    /// creates the schedule while running a task, this defaults to that task's conversation. Send
+    /// `null` for no conversation.
     #[serde(default, deserialize_with = "given")]
     #[schema(value_type = Option<String>)]
     pub conversation: Option<Option<String>>,
@@ -152,9 +157,9 @@ impl ScheduleRequest {
     /// Rejects or corrects a timing that earlier releases misinterpreted, and returns warnings.
     /// Call this before [`Self::into_definition`].
     ///
-    /// A timing that equals the `stored` timing keeps its old meaning. Programs declare their
-    /// schedules again at every start, and an upgrade of the server must not break or change those
-    /// schedules.
+    /// If the requested timing equals the `stored` timing, it is left as it is and keeps its old
+    /// meaning. Programs typically send all their schedules again each time they start. After a
+    /// server upgrade, those unchanged schedules must not fail or run at different times.
     pub fn correct_legacy_timing(
         &mut self,
         stored: Option<&ScheduleTiming>,
@@ -263,8 +268,9 @@ impl ScheduleRequest {
 }
 
 impl ScheduleDefinition {
-    /// Returns the placeholder for a stored definition that cannot be parsed. The placeholder runs
-    /// once and fails with an error, so that the owner notices the corruption.
+    /// Returns a definition to use in place of a stored definition that cannot be parsed. A
+    /// schedule with this definition runs once, and that run fails with an error. The error tells
+    /// the schedule's owner that the stored data is corrupt.
     #[must_use]
     pub fn damaged() -> Self {
         Self {

@@ -147,9 +147,9 @@ pub fn accept(
     )
 }
 
-/// The fields that the server signs for an agreement. They include every field that the two agents
-/// have not signed themselves. They also include the hashes of the agents' signatures, so that
-/// those signatures cannot be replaced with others.
+/// The fields that the server signs for an agreement. The server signs every field that the two
+/// agents have not signed themselves. The server also signs the hashes of the agents' signatures,
+/// so that nobody can swap in other signatures later.
 #[derive(Clone, Copy)]
 pub struct AgreementFields<'a> {
     pub agreement: &'a dyn Display,

@@ -10,10 +10,10 @@ use crate::base::time::Timestamp;
 pub struct NewLogLine {
     /// The line's id. Lines with a duplicate id are dropped, so that a replay does not log them twice.
     pub id: String,
-    /// The key of the record that wrote it.
+    /// The key of the step record for the operation that wrote this line.
     #[serde(default, skip_serializing_if = "is_default")]
     pub key: Option<String>,
-    /// The name of that record.
+    /// The name of the step that wrote this line.
     #[serde(default, skip_serializing_if = "is_default")]
     pub step: Option<String>,
     /// The time on the worker's clock, in Unix milliseconds.

@@ -46,7 +46,7 @@ text_forms! {
     #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum StepStatus {
-        /// A retry has yet to run it.
+        /// The task is a retry of a failed task, and has not run this operation yet.
         Pending = "pending",
         /// It has begun.
         Running = "running",
@@ -60,7 +60,8 @@ text_forms! {
         /// The operation failed, and the error ended the try. The next try runs the operation
         /// again.
         Failed = "failed",
-        /// It lost a race, or was still open at the task's end.
+        /// The operation was abandoned. Either another branch of a race finished first, or the task
+        /// ended while the operation was still open.
         Withdrawn = "withdrawn",
     }
 }
@@ -75,7 +76,8 @@ impl StepStatus {
 /// The record of one handler operation. The worker writes it, and later claims include it for replay.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct StepRecord {
-    /// Identifies the record within its task. Records are numbered from 1, each after its `parent`.
+    /// Identifies the record within its task. Records are numbered from 1. A record's number is
+    /// always higher than the number of its `parent`.
     pub number: u32,
     /// Increases with each write within the task. A write is ignored if the stored record has a higher revision.
     pub revision: u32,
@@ -85,7 +87,7 @@ pub struct StepRecord {
     /// The display name.
     pub name: String,
     pub status: StepStatus,
-    /// The number of the record that contains it.
+    /// The number of the enclosing record, if this operation runs inside another operation.
     #[serde(default, skip_serializing_if = "is_default")]
     pub parent: Option<u32>,
     /// A hash of its arguments.
@@ -103,7 +105,8 @@ pub struct StepRecord {
     /// When it ended, in Unix milliseconds of the worker's clock.
     #[serde(default, skip_serializing_if = "is_default")]
     pub ended_ms: Option<i64>,
-    /// The highest `order` of any record at the time this operation began.
+    /// Shows which operations had already completed when this operation began. The value is the
+    /// highest `order` of any record at that time.
     #[serde(default)]
     pub began: u32,
     /// The operation's position in order of completion.
@@ -127,7 +130,8 @@ pub struct StepRecord {
     /// `{"type", "message"}`
     #[serde(default, skip_serializing_if = "is_default")]
     pub error: Option<Json>,
-    /// Any JSON that refers to the task's stream. A retry does not inherit it, because a retry has a new stream.
+    /// Any JSON that refers to the task's output stream. If the task is retried, the new task does
+    /// not inherit this field, because the new task has its own stream.
     #[serde(default, skip_serializing_if = "is_default")]
     pub marks: Option<Json>,
     /// Any other JSON that the worker needs in a replay.
@@ -175,7 +179,8 @@ impl StepRecord {
 pub struct ClaimedRecord {
     #[serde(flatten)]
     pub record: StepRecord,
-    /// The result that a waiting record was waiting for: the `answer` part, or the finished child.
+    /// If the operation was waiting, the result that has since arrived. For a question, this is the
+    /// `answer` part of the stream. For a call to a child task, it is the finished child.
     #[serde(skip_serializing_if = "is_default")]
     pub outcome: Option<Json>,
     /// If the outcome is an answer: when it was given, or when its question expired.

@@ -66,8 +66,9 @@ pub struct VoteRequest {
     pub period_s: Option<u32>,
     /// An idempotency key. If the same member repeats it, no second vote is opened.
     pub key: Option<String>,
-    /// A task that the caller works on. It gets the result as the event `muster:deal:<vote id>`. The vote then closes once all
-    /// members have voted, or when the task ends.
+    /// A task that the caller is working on, and that waits for the vote's result. The task
+    /// receives the result as the event `muster:deal:<vote id>`. If this field is set, the vote
+    /// closes early when all members have voted, or when the task ends.
     pub waiting_task_id: Option<TaskId>,
     /// Whether the vote may close without a ballot from the agent that opens it. The server sets
     /// this if that agent has no handler for votes.

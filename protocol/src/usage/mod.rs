@@ -1,10 +1,12 @@
 //! Tracks what tasks use, and enforces budgets. Usage is counted on *meters*, which are named
 //! quantities such as `tokens`. A task's budget covers the task and all of its descendants.
 //!
-//! A worker either *reports* amounts after using them, or *acquires* them beforehand. The response
-//! says whether a budget is spent. If it is, the worker checks the budget again before its next
-//! step, and the server then tells the worker to wait or to fail. These requests do not change the
-//! task, so they bypass the queue's transactions, unless a task has to ask for a higher budget.
+//! A worker either *reports* amounts after using them, or *acquires* (reserves) them beforehand.
+//! The response says whether a budget is spent. If a budget is spent, the worker asks the server
+//! again before its next step, and the server then tells the worker to wait or to fail.
+//!
+//! These requests normally do not change the task, so they do not go through the queue's
+//! transactions. The exception is a request that makes the task ask for a higher budget.
 //!
 //! When a budget stops a task, the task goes to sleep. What happens next depends on the budget:
 //!

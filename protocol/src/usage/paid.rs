@@ -100,9 +100,12 @@ impl PaymentBudgets {
         }
     }
 
-    /// Returns one of the `payers` whose limit on payments is exceeded, if any. Prefers a payer
-    /// whose budget fails tasks instead of making them wait. If such a budget is exceeded, the task
-    /// fails anyway, so waiting for another budget would be pointless.
+    /// Returns one of the `payers` whose limit on payments is exceeded, if any. A payer is a task
+    /// whose budget limits payments.
+    ///
+    /// When a budget is exceeded, it either fails the new task or makes the new task wait. If
+    /// budgets of both kinds are exceeded, this function returns a payer whose budget fails the
+    /// task. The task would fail anyway, so making it wait first would be pointless.
     #[must_use]
     pub fn first_exceeded(&self, payers: Vec<Task>) -> Option<Task> {
         let sum = |task: &Task| {

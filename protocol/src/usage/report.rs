@@ -24,9 +24,9 @@ use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::RuleIncreaseRequest;
 
 const STEP_CHARS_MAX: usize = 200;
-/// How long a worker is told to wait when a rule's limit is exhausted. This wait is long enough
-/// that the client libraries release the task instead of waiting in the handler. The task then
-/// stays queued until the rule has capacity.
+/// How long a worker is told to wait when a rule's limit is exhausted. For a short wait, the client
+/// libraries sleep inside the handler. This wait is just long enough that they release the task
+/// instead. The server then keeps the task queued until the rule has capacity.
 pub const RELEASE_WAIT_MS: i64 = 2_500;
 /// The longest wait before a worker has to try again. Waits are capped because the rule may change.
 const WAIT_MS_MAX: i64 = 60_000;
@@ -191,10 +191,13 @@ impl UsageReport {
 
     /// Returns the task whose budget this report counts against, if any.
     ///
-    /// Two restrictions apply if the worker and the task's client have different owners. First, the
-    /// report counts against no budget once the worker has lost or finished the task. Second, if
-    /// the task has a price, the report does not count against an ancestor's budget. The client
-    /// pays that price, and not for the worker's usage.
+    /// Two restrictions apply if the worker and the task's client have different owners.
+    ///
+    /// First, the report counts against no budget once the worker has lost or finished the task.
+    ///
+    /// Second, if the task has a price, the report does not count against the budget of one of the
+    /// task's ancestors. The client pays the price for such a task, and what the worker uses is the
+    /// worker's own cost.
     #[must_use]
     pub fn budget_root(&self, task: &Task, agent: AgentId) -> Option<TaskId> {
         let root = task.budget_task_id()?;
@@ -226,8 +229,9 @@ impl UsageReport {
                 party,
             };
 
-            // The rules are checked first, so that nobody is asked to raise the tree's budget while
-            // a rule would block the task anyway.
+            // Check the owner's rules before the budget of the task's tree. A spent tree budget can
+            // lead to a request to raise that budget. That request would be pointless if a rule
+            // blocks the task anyway.
             let blocking_verdict = match self.check_rules(ticket, counters, now) {
                 Some(wait @ UsageVerdict::Wait(_)) => open_budget_question(task, counters, now)
                     .map(UsageVerdict::AskOwner)
@@ -283,10 +287,12 @@ impl UsageReport {
         }
     }
 
-    /// Checks an `acquire` request against the rules. Returns a verdict if a rule delays or rejects
-    /// the request. If several counters delay the request, it joins only the queue of the counter
-    /// with the longest wait. Joining the other queues would hold up other requests for capacity
-    /// that this request cannot use yet.
+    /// Checks a request to reserve (`acquire`) amounts against the rules. Returns a verdict if a
+    /// rule delays or rejects the request.
+    ///
+    /// Each limit counter has a queue of waiting requests. If several counters delay this request,
+    /// the request joins only the queue of the counter with the longest wait. In the other queues,
+    /// the request would hold up the requests behind it while it is unable to proceed itself.
     fn check_rules(
         &self,
         ticket: AcquireTicket,
@@ -342,10 +348,13 @@ impl UsageReport {
         for (index, MeterCounter { state, .. }) in counters.iter_mut().enumerate() {
             match longest_wait.filter(|(_, blocking_index, _)| *blocking_index == index) {
                 Some((wait_ms, _, requested)) => {
-                    // A worker that is told to wait releases its task. If the rule then keeps the
-                    // task queued until there is capacity, a short wait is enough. Only the rules
-                    // of the task's client keep a task queued. The rules of a worker with a
-                    // different owner do not.
+                    // Choose how long the worker must wait. A worker that is told to wait releases
+                    // its task. Often the exhausted rule then keeps the task queued until there is
+                    // capacity, so a short wait is enough.
+                    //
+                    // This works only for the rules of the task's client, because only those rules
+                    // keep a task queued. If the rule belongs to a worker with a different owner,
+                    // the worker needs the longer wait.
                     let will_stay_queued = state.is_spent(now) && self.foreign_owner.is_none();
                     let wait_ms = wait_ms.min(if will_stay_queued {
                         RELEASE_WAIT_MS

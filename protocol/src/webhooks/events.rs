@@ -153,9 +153,11 @@ impl WebhookEvent {
         has_asked_question.then_some(root_id)
     }
 
-    /// Returns the event that tells a root task's client about a question from one of the task's
-    /// descendants. This is needed only after the root task has ended. While the root task is open,
-    /// the question is copied to it and it sends the event itself, so this returns `None`.
+    /// Builds the event for a question that a child task asks after its top-level (root) task has
+    /// ended. The event goes to the root task's client.
+    ///
+    /// Returns `None` while the root task is still open. The question is then copied to the root
+    /// task, and the root task's own event reports it.
     #[must_use]
     pub fn for_background_question(job: &Job, root: &Task) -> Option<Self> {
         let task = job
@@ -191,9 +193,10 @@ impl WebhookEvent {
             return kinds.into_iter().map(event_for_both).collect();
         }
 
-        // Each party gets its own version of the event, because only the client may see
-        // `max_price`. A webhook of a user who owns both agents receives only the first version.
-        // The client's version therefore comes first.
+        // The client and the provider get separate versions of the event, because only the client
+        // may see `max_price`. If one user owns both agents, that user's webhook receives only the
+        // first version in the list. The client's version comes first, so that this user sees
+        // `max_price`.
         let client_data = task_data(task.client_view());
         let event_for_each_party = |event| {
             [
@@ -434,7 +437,8 @@ impl WebhookEvent {
     }
 }
 
-/// Returns the owner of the task's client if the client is one of `agents`.
+/// Returns the user who owns the task's client agent, but only if that agent is in `agents`.
+/// Otherwise, returns an empty list.
 fn client_users(task: &Task, agents: &[AgentId]) -> Vec<UserId> {
     match task.client_owner {
         Some(owner) if agents.contains(&task.client) => vec![owner],

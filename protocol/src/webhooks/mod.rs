@@ -197,9 +197,10 @@ pub fn partition_range(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
     (first, last)
 }
 
-/// Returns the due time to store for a delivery's first attempt. Deliveries are sent in order of
-/// due time. This time is far in the past, so new events are sent before all retries. Events that
-/// the receiver keeps rejecting therefore cannot delay new events.
+/// Returns the due time to store for a delivery's first attempt. The time is deliberately far in
+/// the past. Deliveries are sent in order of due time, so every first attempt is sent before any
+/// retry. If the receiver keeps rejecting some events, their retries therefore cannot delay new
+/// events.
 #[must_use]
 pub fn first_attempt_due_ms(created_at: Timestamp) -> i64 {
     created_at.unix_ms().saturating_sub(1 << 52)

@@ -102,8 +102,8 @@ impl AnalyticsScope {
 /// The presence topic for online agents.
 pub const DISCOVERY: &str = "agents:discovery";
 
-/// Internal topic that replicates the presence of unpublished agents to all nodes. Clients cannot
-/// join it.
+/// An internal topic that tells all nodes which unpublished agents are online. An agent is
+/// unpublished if searches may not list it. Clients cannot join this topic.
 pub const UNPUBLISHED: &str = "agents:unpublished";
 
 impl Topic {

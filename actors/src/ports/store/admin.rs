@@ -39,8 +39,9 @@ pub trait AdminStore: Send + Sync + 'static {
         stuck_before: Timestamp,
         now: Timestamp,
     ) -> StoreResult<Backlog>;
-    /// Lists the queues that have stuck tasks, or that have waiting tasks but no running task. The
-    /// `limit` is divided equally among owners.
+    /// Lists the queues that may have a problem. A queue is listed if it has stuck tasks. A queue
+    /// is also listed if tasks are waiting in it and none of its tasks is running. Each owner gets
+    /// an equal share of the `limit`.
     async fn troubled_queues(
         &self,
         stuck_before: Timestamp,

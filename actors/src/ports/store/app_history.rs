@@ -28,9 +28,10 @@ impl ChannelSpan {
 
 #[async_trait]
 pub trait AppHistoryStore: Send + Sync + 'static {
-    /// Stores messages in order, in one transaction, following
-    /// [`muster_protocol::realtime::log::PublicationBatch`]. A result is `None` if the app already
-    /// has history for `channels_max` channels.
+    /// Stores messages in order, in one transaction.
+    /// [`muster_protocol::realtime::log::PublicationBatch`] assigns their sequence numbers. A
+    /// message's result is `None` if it would start the history of a new channel, and the app
+    /// already has history for `channels_max` channels.
     async fn publish(
         &self,
         publications: Vec<Publication>,
@@ -54,9 +55,11 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         bytes_max: usize,
     ) -> StoreResult<Vec<(MessageStamp, Json)>>;
     async fn save_positions(&self, positions: Vec<SavedPosition>) -> StoreResult<()>;
-    /// Takes a saved position from which a subscription can resume. Several connections of one
-    /// client may each have saved a position. This returns the lowest one, so that no message is
-    /// missed. The client's other connections can still take that same position afterwards.
+    /// Takes a saved position from which a subscription can resume.
+    ///
+    /// A client may have had several connections, and each may have saved its own position. This
+    /// method returns the lowest position, so that the client misses no message. When the client's
+    /// other connections resume later, they can get that same position.
     async fn take_position(&self, key: SubscriptionKey, now: Timestamp)
     -> StoreResult<Option<u64>>;
     /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.

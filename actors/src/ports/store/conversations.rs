@@ -106,20 +106,21 @@ pub trait ConversationStore: Send + Sync + 'static {
     /// The search stops after 400 turns.
     async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>>;
 
-    /// Returns the turn that comes right after `turn` (or after a retry of `turn`) on the path to
-    /// `head`.
+    /// Returns the turn that comes right after `turn` on the conversation's current branch, which
+    /// ends at `head`. If `turn` was retried, its retry counts as `turn`.
     ///
-    /// Returns `None` if a client could send all of the later turns again. A client cannot resend
-    /// two kinds of turns: instructions, and turns that were created from steering messages
-    /// (corrections that a user sends to a running task).
+    /// The caller needs the result only to preserve later turns that a client cannot send again.
+    /// There are two kinds of such turns. One is an instruction, such as a reminder. The other is a
+    /// turn that the server created from a user's corrections to a running task (steering
+    /// messages). If none of the later turns is of these kinds, the result is `None`.
     async fn first_follower(&self, turn: TaskId, head: TurnPosition)
     -> StoreResult<Option<TaskId>>;
     /// Returns the state that the last completed turn before `key.task` saved. A state may be
     /// stored as a delta against an older state. The result therefore lists all stored states that
     /// are needed to rebuild it, oldest first.
     async fn state_chain_before(&self, key: TurnStateKey) -> StoreResult<Vec<StoredState>>;
-    /// Saves a turn's state. The inner result is an error unless the saving agent is currently
-    /// running this attempt of the turn.
+    /// Saves a turn's state. Only the agent that is currently running this attempt of the turn may
+    /// save it. For any other agent, the inner result is an error.
     async fn save_turn_state(
         &self,
         key: TurnStateKey,

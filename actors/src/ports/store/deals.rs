@@ -35,8 +35,9 @@ pub struct DealWait {
     pub ends_at: Timestamp,
 }
 
-/// A task's wait for a deal that the server must now check. Either the deal or the task has
-/// changed, or the deal should have ended by now.
+/// A record that a task is waiting for a deal (a negotiation or a vote), and that the server must
+/// now check. A check is due when the deal or the task has changed, or when the deal's deadline has
+/// passed.
 #[derive(Clone, Debug)]
 pub struct DueDealWait {
     pub wait: DealWait,

@@ -82,8 +82,9 @@ pub enum TaskErasureStep {
 #[derive(Clone, Debug)]
 pub struct ExpiredTasks {
     pub deleted: Vec<DeletedTask>,
-    /// Whether some expired tasks could not be deleted yet, because of their children, an open
-    /// ancestor or a pending webhook.
+    /// Whether some expired tasks could not be deleted yet. A task may be kept because of its child
+    /// tasks, because one of its ancestors is still open, or because a webhook delivery about it is
+    /// pending.
     pub has_skipped_tasks: bool,
     pub next: ExpiryCursor,
 }
@@ -103,9 +104,10 @@ pub trait ErasureStore: Send + Sync + 'static {
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
     /// Erases some of the selected tasks. Returns `None` when none is left.
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>>;
-    /// Indexes the idempotency responses that older releases stored without an index. The index
-    /// lists the records that each response mentions, so that erasing a record can also erase those
-    /// responses.
+    /// Adds older stored HTTP responses to the index that erasure uses. Responses are stored so
+    /// that a request with the same idempotency key can be answered again. The index lists the
+    /// records that each response mentions, so that erasing a record also erases those responses.
+    /// Older releases stored responses without indexing them.
     async fn index_responses(&self) -> StoreResult<()>;
 
     /// Records an erasure, bans its agents and revokes its credentials. Returns the revoked

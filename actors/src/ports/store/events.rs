@@ -24,8 +24,8 @@ pub struct EventFilter {
 /// `client` nor `owner` is set, the tasks of all users match.
 #[derive(Clone, Debug)]
 pub struct EventRecipients {
-    /// Matches the tasks that this agent submitted. Their descendants match too, if the
-    /// descendant's client is owned by the user `owner`.
+    /// Matches the tasks that this agent submitted. A descendant of such a task matches too, but
+    /// only if an agent of the user `owner` submitted the descendant.
     pub client: Option<AgentId>,
     pub owner: Option<UserId>,
     pub tags: Tags,
@@ -50,8 +50,9 @@ pub trait EventStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<StoredEvent>>;
 
-    /// Returns the next page of matching tasks, oldest first, each with the owner of its client.
-    /// Open tasks match. So does a task that was stopped by a failure and has not been retried yet.
+    /// Returns the next page of tasks that should receive an event, oldest first. Each task comes
+    /// with the owner of the agent that submitted it. The recipients are open tasks, and also tasks
+    /// that were stopped by a failure and have not been retried yet.
     async fn event_recipients(
         &self,
         recipients: EventRecipients,

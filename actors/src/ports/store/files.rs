@@ -36,9 +36,11 @@ pub struct FileReader {
     pub task: Option<TaskScope>,
 }
 
-/// Restricts a worker's file access to the task that it is running. A worker can often read a file
-/// because of some other task. Without this restriction, a client could put that file's id into its
-/// own task's input, and so make the worker read someone else's file.
+/// Restricts a worker's file access to the task that the worker is running.
+///
+/// A worker often serves several clients, and may read the files of all their tasks. Without this
+/// restriction, one client could put the id of another client's file into a task's input, and so
+/// make the worker read that file.
 #[derive(Clone, Debug)]
 pub struct TaskScope {
     /// The worker may read the files of these tasks and of their children.

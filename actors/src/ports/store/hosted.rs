@@ -14,13 +14,17 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
-/// A node claims an instance before it writes, and gets a new *epoch* (ownership number). The store
-/// rejects writes that have an older epoch.
+/// The store's operations for hosted agents. Only one node at a time may write an instance's data.
+/// A node first claims the instance, and gets an *epoch*, which is a number that increases with
+/// each claim. The store rejects writes that have an older epoch.
 #[async_trait]
 pub trait HostedStore: Send + Sync + 'static {
-    /// Registers a class when a process starts to host it. A class without an owner is given to the
-    /// first account in `owners`, which may own at most `classes_max` classes. If one of `owners`
-    /// already owns the class, the class's `access` is updated.
+    /// Registers a class when a process starts to host it. `owners` lists the accounts on whose
+    /// behalf the process acts.
+    ///
+    /// If the class has no owner yet, the first account in `owners` becomes its owner. That account
+    /// may own at most `classes_max` classes. If an account in `owners` already owns the class, the
+    /// class's `access` is updated.
     async fn claim_class(
         &self,
         name: SmolStr,
@@ -141,9 +145,11 @@ pub struct AgentClass {
     pub owner: ClassOwner,
     /// The access rule that was declared most recently by a process that runs the class.
     pub access: Access,
-    /// The most permissive access that the class may have, whatever `access` says. It is set when
-    /// the class changes owner. The new owner then cannot expose the former owner's instances to
-    /// more callers than before.
+    /// A limit on `access`. The class never admits more callers than this value allows, whatever
+    /// `access` says.
+    ///
+    /// The limit is set when the class changes owner. It keeps the new owner from exposing the
+    /// former owner's instances to more callers than before.
     pub access_min: Access,
     /// The number of instances that are running or have stored data.
     pub instances: u64,

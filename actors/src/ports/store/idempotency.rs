@@ -23,7 +23,7 @@ pub struct KeyedRequest {
 pub trait IdempotencyStore: Send + Sync + 'static {
     /// Decides whether a request with an idempotency key should run. If several attempts of the
     /// request arrive at once, only one runs. The decision is made by
-    /// [`muster_protocol::base::idempotency::begin`].
+    /// `muster_protocol::base::idempotency::decide`.
     async fn begin_request(
         &self,
         request: KeyedRequest,

@@ -17,9 +17,12 @@ pub enum Invitation {
 
 #[async_trait]
 pub trait InvitationStore: Send + Sync + 'static {
-    /// Returns an agent's invitations whose deadline is after `now`. Negotiations and payment
-    /// channels are limited separately, to `limit` for each role that the agent can have in them.
-    /// The invitations with the latest deadlines are preferred.
+    /// Returns the negotiations and payment channels that may be waiting for this agent, and whose
+    /// deadline is after `now`.
+    ///
+    /// An agent can be on either side of a negotiation or a payment channel. `limit` applies
+    /// separately to each side of each kind. If there are more, those with the latest deadlines are
+    /// returned.
     async fn invitations(
         &self,
         agent: AgentId,

@@ -7,7 +7,8 @@ use muster_protocol::money::ledger::{
 
 use super::{PageRequest, ResultPage, StoreResult};
 
-/// Entries for tasks and payment channels are posted by the transactions that change those records.
+/// The store's operations on the ledger. Entries for tasks and payment channels are not posted
+/// through this trait. The transaction that changes the task or channel posts them.
 #[async_trait]
 pub trait LedgerStore: Send + Sync + 'static {
     /// Posts a standalone entry. If the same operation has already been posted, returns the

@@ -214,8 +214,9 @@ pub trait MessageStore: Send + Sync + 'static {
         seqs: Vec<u64>,
         now: Timestamp,
     ) -> StoreResult<Vec<DeliveryOutcome>>;
-    /// Resets messages to undelivered, because the pushes in `pushed` reached no subscriber. A
-    /// message is left unchanged if it has been pushed again since.
+    /// Marks messages as undelivered again, because the delivery attempts in `pushed` did not reach
+    /// the recipient. If a message has been sent again since that attempt, the message is left
+    /// unchanged.
     async fn requeue_mail(&self, to: AgentId, pushed: Vec<RetryAttempt>) -> StoreResult<()>;
     /// Puts a dead letter back into the queue as undelivered. Fails with `Conflict` if the message
     /// is not a dead letter, or has expired.

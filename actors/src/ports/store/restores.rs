@@ -25,17 +25,19 @@ pub trait RestoreStore: Send + Sync {
     /// Looks for signs of a restore. Returns the time of the restore, unless a node has already
     /// finished recovering from it.
     async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>>;
-    /// Sets the versions of one page of conversations to at least `version`. After a restore,
-    /// clients would otherwise see version numbers that they have seen before. Returns the page's
-    /// last id, or `None` after the last page.
+    /// Raises the version of each conversation in one page to at least `version`. Restoring a
+    /// backup sets the versions back. Without this step, new changes would get version numbers that
+    /// clients have already seen. Returns the page's last id, or `None` after the last page.
     async fn raise_conversation_versions(
         &self,
         version: u64,
         after: Option<ConversationId>,
     ) -> StoreResult<Option<ConversationId>>;
-    /// Returns the next page of open tasks. Returns an empty page once any node has finished the
-    /// recovery. That node is already accepting new tasks, which must not be mistaken for restored
-    /// tasks.
+    /// Returns the next page of the tasks that were open in the backup.
+    ///
+    /// Once any node has finished the recovery, the page is always empty. That node is already
+    /// accepting new tasks, and the store could not tell those new open tasks from the restored
+    /// ones.
     async fn restored_tasks(&self, after: Option<TaskId>) -> StoreResult<Vec<RestoredTask>>;
     async fn finish_restore(&self) -> StoreResult<()>;
 }

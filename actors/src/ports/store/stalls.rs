@@ -31,8 +31,9 @@ pub trait StallStore: Send + Sync + 'static {
         after: Option<TaskId>,
         limit: usize,
     ) -> StoreResult<Vec<UnattendedTask>>;
-    /// Lists the recorded stalls, paged by task id. If a task has ended or been reassigned since it
-    /// stalled, its entry has the maximum possible value in `chunks`.
+    /// Lists the tasks that are marked as stalled, paged by task id. A listed task may have ended
+    /// or been reassigned since it was marked. The entry of such a task has the highest possible
+    /// value in `chunks`, which tells the caller that the stall is over.
     async fn stalls(&self, after: Option<TaskId>, limit: usize)
     -> StoreResult<Vec<UnattendedTask>>;
     /// Marks an open task as stalled, and returns the task. A task is marked at most once for each

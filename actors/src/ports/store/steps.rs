@@ -53,13 +53,15 @@ pub trait StepStore: Send + Sync + 'static {
     /// Returns the id of the retry that continues this task's work. If there were several retries,
     /// this is usually the last one. The retry may have been deleted since.
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
-    /// Returns the child task that step `number` started. `task` is a retry that inherited the
-    /// step, so the child was started by an earlier task.
+    /// Returns the child task that step `number` started. Here, `task` is a retry of an earlier
+    /// task, and has inherited the step's record. The child therefore belongs to the earlier task,
+    /// and not to `task`.
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>>;
     /// Returns whether a step record of one of these tasks refers to this child.
     async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool>;
-    /// Returns whether `worker` is running a retry of the task that started `child`. Such a retry
-    /// inherits the ended children of the earlier task.
+    /// Returns whether `worker` has inherited the task `child`. When a task is retried, the retry
+    /// inherits the finished children of the original task. So the result is `true` if `worker` is
+    /// running a retry of the task that started `child`.
     async fn is_inherited_child(&self, child: TaskId, worker: AgentId) -> StoreResult<bool>;
     /// Reads a task's log, oldest line first, with the agent that wrote each line. If `key` is
     /// given, only the lines of that step are returned.

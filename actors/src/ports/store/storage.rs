@@ -39,12 +39,14 @@ pub struct StorageUsage {
 /// The result of recounting an owner's bytes.
 #[derive(Clone, Copy, Debug)]
 pub struct StorageRecount {
-    /// The owner's running total when the recount began. Any bytes that were added to the total
-    /// during the recount are added to `bytes`.
+    /// The owner's running total when the recount began. The owner may write more data while the
+    /// recount runs. The store finds that growth by comparing the current total with this value,
+    /// and adds the growth to `bytes`.
     pub before: StorageUsage,
     pub bytes: u64,
     pub at: Timestamp,
-    /// The earliest time for the next recount, which applies if the owner's data changes.
+    /// The earliest time for the next recount. If the owner's data changes, the next recount is
+    /// moved up to this time.
     pub earliest_at: Timestamp,
     /// The time of the next recount if the owner writes nothing. A recount is still needed then,
     /// because rows expire.

@@ -25,8 +25,9 @@ pub struct StreamTicket {
     pub is_used: bool,
     /// When the ticket expires. Each use extends this time.
     pub expires_at: Timestamp,
-    /// Set if an end user created the ticket. `issuer_hash` is then unused, and `owner` only
-    /// identifies the end user for the limit on tickets.
+    /// Set if an end user created the ticket. In that case, `issuer_hash` is not used. `owner` then
+    /// stands for the end user, and is used only to count that end user's tickets against the
+    /// limit.
     pub end_user: Option<EndUserIdentity>,
 }
 

@@ -28,8 +28,9 @@ pub const CREATED_EPOCH: u64 = 1;
 pub enum CommitUrgency {
     /// Nobody waits for the commit.
     Unawaited,
-    /// A writer is waiting for the commit, but something else limits its speed, such as a model. A
-    /// faster commit would not make its next write arrive sooner.
+    /// A writer is waiting for the commit, but the commit is not what limits the writer's speed.
+    /// For example, the writer may be waiting for a language model's next token. A faster commit
+    /// would not make the next write arrive sooner.
     Paced,
     Urgent,
 }
@@ -61,7 +62,8 @@ pub struct TaskSteps {
     pub log_lines_max: usize,
 }
 
-/// The data that is committed together with the `step` parts of an append.
+/// The data that is committed in the same transaction as a `step` chunk. Such a chunk marks a point
+/// in the task's output from which any worker can continue.
 #[derive(Clone, Debug, Default)]
 pub struct StepData {
     /// For a queued task, the attempt whose claim must still be valid.

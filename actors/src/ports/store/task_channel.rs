@@ -28,8 +28,9 @@ pub struct ChannelState {
     pub input: ChannelStreamState,
     pub output: ChannelStreamState,
     pub checkpoint: Option<Checkpoint>,
-    /// The agent that has been notified of each stream, as `[input, output]`. An entry is `None` if
-    /// the stream began before the server started to record notifications.
+    /// A task channel has an input stream and an output stream. For each, this is the agent that
+    /// was told that the stream has begun, as `[input, output]`. An entry is `None` if the stream
+    /// was started by an older release, which did not record notifications.
     pub notified_agents: [Option<AgentId>; 2],
 }
 
@@ -77,8 +78,9 @@ pub enum ChunkRange {
         /// Chunks with a higher arrival number are excluded.
         arrival_number_max: u64,
     },
-    /// The chunks that arrived out of order: each has a sequence number below `before_seq`, but
-    /// arrived after the chunk `before_seq`. Only sequence numbers above `after` are included.
+    /// The chunks that arrived out of order. Such a chunk has a lower sequence number than
+    /// `before_seq`, but arrived later than the chunk with the number `before_seq`. Only sequence
+    /// numbers above `after` are included.
     Late {
         before_seq: u64,
         after: Option<u64>,
@@ -129,7 +131,8 @@ pub struct CloseStream {
     pub closing: StreamTrailer,
 }
 
-/// In these methods, an inner `Err` is a rejected request, which has changed nothing.
+/// The store's operations on task channels. Some methods return a nested result. An inner `Err`
+/// means that the request was rejected, and that nothing has changed.
 #[async_trait]
 pub trait TaskChannelStore: Send + Sync + 'static {
     async fn task_channel(&self, task: TaskId) -> StoreResult<ChannelState>;

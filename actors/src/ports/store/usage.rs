@@ -34,9 +34,11 @@ pub trait UsageStore: Send + Sync + 'static {
         now: Timestamp,
     ) -> StoreResult<Vec<StoreResult<UsageVerdict>>>;
 
-    /// Checks the price of a new task against the budgets that apply to it. Returns the task whose
-    /// budget would be exceeded, if any. An exceeded budget makes its task either fail or wait. If
-    /// both kinds of budget are exceeded, a task that would fail is returned.
+    /// Checks the price of a new task against the budgets that apply to it. If a budget would be
+    /// exceeded, returns the task that has that budget.
+    ///
+    /// Each budget is configured either to fail or to wait when it is exceeded. If several budgets
+    /// would be exceeded, one that is configured to fail is preferred.
     async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>>;
 
     /// Reads a task's usage, without filling in `budget`. Descendants are included only if

@@ -30,8 +30,9 @@ pub trait WaitStore: Send + Sync + 'static {
     /// Returns up to `limit` of a task's open descendants, including those whose parent has ended.
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>>;
 
-    /// Looks for an open descendant of `task` that is a separate retry. `task` has ended. A
-    /// separate retry is one that a client started after the retry's parent had ended.
+    /// Looks for a descendant of the ended task `task` that is open again because a client retried
+    /// it separately. "Separately" means that the client retried the descendant on its own, after
+    /// the descendant's parent had ended.
     async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// Returns up to `limit` open descendants of a conversation's turns.
     async fn open_children_in(

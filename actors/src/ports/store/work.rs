@@ -10,7 +10,7 @@
 //! * A *holder* is the row to which a node writes its heartbeat. The claims of the node's connected
 //!   workers refer to that row.
 //!
-//! Terms used here:
+//! A few methods also use these terms:
 //!
 //! * A *hiring* is a request that gives one agent a task at that agent's listed price.
 //! * A *handoff* is a message that offers a task to another agent.
@@ -107,9 +107,12 @@ pub trait WorkStore: Send + Sync + 'static {
 
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork>;
 
-    /// Returns the claims of dead nodes, and deletes the heartbeat rows (holders) of dead nodes
-    /// that have no claims. A holder counts as dead if its last heartbeat was before `before`, or
-    /// if its node's name is `node_name`. The holder `own_holder_id` never counts as dead.
+    /// Returns the tasks that are still claimed by the workers of dead nodes. Also deletes the
+    /// heartbeat row (the *holder*) of each dead node that has no claims left.
+    ///
+    /// A holder counts as dead if its last heartbeat was before `before`. A holder with the node
+    /// name `node_name` counts as dead too, because it belongs to an earlier process of the calling
+    /// node. The caller's current holder, `own_holder_id`, never counts as dead.
     async fn orphaned_claims(
         &self,
         own_holder_id: u64,

@@ -20,13 +20,16 @@ use crate::base::json::Json;
 /// Identifies one connection's presence data (a meta) within this process. `track_id` builds it.
 pub type TrackId = u64;
 
-/// How many bits of a [`TrackId`] contain the meta's number. This is enough for a million metas a
-/// second for eight years.
+/// The number of bits in a [`TrackId`] that hold a counter. The other bits identify the node. The
+/// counter is large enough for a million new ids per second for eight years.
 const TRACK_NUMBER_BITS: u32 = 48;
 
-/// Builds the id of a meta (one connection's presence data). `number` is unique only on the node
-/// that created the meta, so it is combined with `origin`, which identifies that node. Each process
-/// numbers the nodes itself, and uses 0 for its own node.
+/// Builds the id of a meta (one connection's presence data). Two nodes may give their metas the
+/// same `number`, so the id also contains `origin`, which identifies the node that created the
+/// meta.
+///
+/// `origin` is meaningful only inside this process. Each process uses 0 for its own node, and
+/// assigns its own numbers to the other nodes.
 #[must_use]
 pub const fn track_id(origin: u16, number: u64) -> TrackId {
     ((origin as u64) << TRACK_NUMBER_BITS) | track_number(number)
@@ -87,7 +90,8 @@ impl PresenceMeta {
 pub struct PresenceDiff {
     /// Metas that are new, by key.
     pub joins: Vec<(SmolStr, Vec<Arc<PresenceMeta>>)>,
-    /// Removed metas by key, as last published.
+    /// The presence entries (metas) that were removed, by key. Each entry has the content that
+    /// subscribers last received.
     pub leaves: Vec<(SmolStr, Vec<Arc<PresenceMeta>>)>,
 }
 
@@ -102,9 +106,12 @@ impl PresenceDiff {
         metas.filter_map(|meta| meta.attributes.restricted_visibility.as_ref())
     }
 
-    /// Returns the `presence_diff` payload for the metas that pass `is_visible`, or `None` if none
-    /// do. If an update makes a meta visible, the subscriber sees a join. If an update hides it,
-    /// the subscriber sees a leave.
+    /// Returns the `presence_diff` payload for one subscriber. The payload contains only the
+    /// presence entries (metas) for which `is_visible` returns `true`. Returns `None` if there are
+    /// no such entries.
+    ///
+    /// If an update makes an entry visible, the subscriber sees a join. If an update hides an
+    /// entry, the subscriber sees a leave.
     #[must_use]
     pub fn payload(&self, is_visible: impl Fn(&str, &PresenceMeta) -> bool) -> Option<Json> {
         let has_visible_meta = |side: &[(SmolStr, Vec<Arc<PresenceMeta>>)]| {
@@ -186,8 +193,9 @@ pub struct TopicPresence {
 }
 
 impl TopicPresence {
-    /// Adds a meta under a key, and returns the stored meta. If a meta with the same id exists, it
-    /// is replaced and its `phx_ref` becomes the new `phx_ref_prev`.
+    /// Adds a meta (one connection's presence data) under a key, and returns the stored meta. If a
+    /// meta with the same id exists, the new meta replaces it. The old meta's `phx_ref` is then
+    /// stored as the new meta's `phx_ref_prev`.
     pub fn track(&mut self, key: &SmolStr, meta: PresenceMeta) -> Arc<PresenceMeta> {
         let metas = self.entries.get(key).map(Vec::as_slice).unwrap_or_default();
         let phx_ref_prev = match metas.iter().find(|existing| existing.id == meta.id) {

@@ -23,15 +23,17 @@ const ALL_AGENTS: SmolStr = SmolStr::new_static("agent:*");
 /// The minimum number of peers for using the wildcard subscription. In a smaller cluster, waiting
 /// for every peer's acknowledgement is only a small part of a join's cost.
 const PEERS_MIN: usize = 5;
-/// A node subscribes to the wildcard once this many agent topics are joined within one second. The
-/// wildcard subscription itself costs about as much as this many joins, so a lower rate would save
-/// nothing.
+/// A node subscribes to the wildcard `agent:*` once its clients join this many agent topics within
+/// one second. The wildcard makes later joins cheaper, but subscribing to it costs about as much as
+/// this many joins. At a lower rate of joins, the wildcard would therefore save nothing.
 const JOINS_PER_SECOND_MIN: usize = 2;
-/// Limits the credit, which is the number of unneeded events that a node tolerates under the
-/// wildcard. A node can save up the credit of at most this many joins.
+/// The maximum number of joins whose credit a node can save up. With a wildcard subscription, a
+/// node also receives events that it does not need. Each join earns credit, and each unneeded event
+/// uses some. When the credit runs out, the node drops the wildcard.
 const CREDITED_JOINS_MAX: usize = 64;
-/// Large events use more of the wildcard's credit. An unneeded event costs one credit, plus one
-/// more for every `BYTES_PER_CREDIT` bytes of payload.
+/// Makes a large unneeded event count more than a small one. A node drops its wildcard subscription
+/// when unneeded events have used up its credit. Each such event costs one credit, plus one more
+/// for every `BYTES_PER_CREDIT` bytes of payload.
 const BYTES_PER_CREDIT: usize = 4_096;
 const PAUSE_SECONDS: u8 = 30;
 
@@ -124,8 +126,9 @@ impl ClusterSubscriptions {
         Vec::new()
     }
 
-    /// Defers the announcement of a topic if the wildcard already makes every peer forward its
-    /// events. Returns whether the announcement was deferred.
+    /// Postpones telling the peers about a subscription to this topic, if that is safe. It is safe
+    /// when this node's wildcard subscription already makes every peer forward the topic's events.
+    /// Returns whether the announcement was postponed.
     pub(super) fn defer_announcement(&mut self, topic: &str) -> bool {
         let is_covered =
             matches_wildcard(topic) && self.is_wildcard_confirmed() && self.all_know_wildcard();

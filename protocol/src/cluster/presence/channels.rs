@@ -5,15 +5,12 @@
 //! has in the channel and whether it watches the channel. The entries themselves are replicated to
 //! each peer separately, with a second [`LocalEntries`] and [`PeerReplica`] for that pair of nodes.
 //!
-//! Nodes of older releases do not support this. While such a node is up, new entries are sent to
-//! all nodes like those of any other topic, and they stay on all nodes until they are removed.
+//! Nodes of older releases do not understand summaries. While such a node is up, a channel's new
+//! entries are sent to all nodes, whether or not those nodes watch the channel. An entry that was
+//! sent to all nodes stays on all nodes until the entry is removed.
 //!
-//! Terms used here:
-//! * A *peer* is another node of the cluster.
-//! * An entry's *meta* is its public data, and its `phx_ref` is a string that changes with every
-//!   update.
-//! * A *track id* identifies an entry among the entries of one key.
-//! * A node *watches* a channel if one of its clients needs the channel's member list.
+//! A *peer* is another node of the cluster. A node *watches* a channel if one of its clients needs
+//! the channel's member list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -110,9 +107,10 @@ pub(super) struct ChannelReplicator {
     /// The channels whose summaries have changed since they were last recorded.
     changed: BTreeSet<SmolStr>,
     peers: BTreeMap<SmolStr, ChannelPeer>,
-    /// The first version number to use when replicating to a new peer. It is higher than every
-    /// version that was sent to a peer that has since been removed. Such a peer may come back with
-    /// its old replica, and would ignore lower versions as outdated.
+    /// The first version number to use when replicating to a new peer. The number is higher than
+    /// every version that was sent to a removed peer. This matters because a removed peer may come
+    /// back and still have its old copy of the entries. That peer would ignore a lower version as
+    /// outdated.
     first_version: u64,
     limits: ReplicationLimits,
 }
@@ -335,8 +333,9 @@ impl ChannelReplicator {
         );
 
         peer.send(inner.messages.into_iter().map(|(_, message)| message), out);
-        // When the peer starts to send an entry to all nodes, the entry moves from this replica to
-        // `shared`. The entry still exists, so its removal from this replica is not reported.
+        // The peer may switch from sending an entry only to watching nodes to sending the entry to
+        // all nodes. The entry is then removed from this replica and added to `shared`. The member
+        // has not left the channel, so that removal is not reported.
         out.changes.extend(
             inner
                 .changes

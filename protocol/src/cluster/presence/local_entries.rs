@@ -6,13 +6,7 @@
 //! connection's queue. The peer applies the snapshot only once it is complete, so clients never see
 //! half of it.
 //!
-//! Terms used here:
-//! * A *peer* is another node of the cluster.
-//! * An entry's *meta* is its public data, and its `phx_ref` is a string that changes with every
-//!   update.
-//! * A node's *incarnation* is its start time, which distinguishes a restarted node from its
-//!   earlier process.
-//! * A *digest* is this node's version and a hash of its entries.
+//! A *peer* is another node of the cluster.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -255,9 +249,12 @@ impl LocalEntries {
         batches
     }
 
-    /// Answers a peer's request for a snapshot, by returning the next few pieces. The snapshot has
-    /// at least the requested `version`. If it has exactly that version, the pieces start at entry
-    /// `offset`. Otherwise, they start at the first entry.
+    /// Answers a peer's request for a snapshot by returning the snapshot's next few pieces. The
+    /// snapshot has the requested `version` or a later one.
+    ///
+    /// If the snapshot has exactly the requested version, the peer can resume its transfer, so the
+    /// pieces start at entry `offset`. If the snapshot is later, the pieces start at the first
+    /// entry.
     pub fn snapshot_pieces(
         &mut self,
         version: u64,
@@ -293,9 +290,10 @@ impl LocalEntries {
         };
         let pieces = snapshot.pieces(usize::try_from(offset).unwrap_or(usize::MAX), limits);
 
-        // The snapshot is dropped after its last piece, so that the next peer gets a fresh one. If
-        // another peer is still fetching it and nothing has changed, the fresh snapshot is
-        // identical and that peer can continue.
+        // The snapshot is dropped after its last piece is sent, so that the next peer gets a fresh
+        // snapshot. A second peer may still be in the middle of fetching the dropped snapshot. If
+        // no entry has changed, the fresh snapshot is identical, and the second peer can continue
+        // where it stopped.
         let is_done = matches!(
             pieces.last(),
             None | Some(PresenceMessage::SnapshotPiece {

@@ -2,9 +2,9 @@
 //! entries (who is online in which topic). It applies the peer's changes in order, and requests
 //! missed changes or a snapshot when it falls behind.
 //!
-//! A *peer* is another node of the cluster. An entry's *meta* is its public data, and its `phx_ref`
-//! is a string that changes with every update. A *digest* is the peer's version and a hash of its
-//! entries, and a snapshot arrives in several *pieces*.
+//! A *peer* is another node of the cluster. Each peer regularly sends a *digest*, which contains
+//! its version and a hash of its entries. The replica compares the digest with its own state to
+//! find out whether it is behind or wrong.
 
 use std::collections::VecDeque;
 

@@ -1,9 +1,9 @@
 //! The presence entries of one node at one version, and how two such states merge. An entry records
 //! that one connection is online in one topic.
 //!
-//! An entry's *meta* is its public data, and its `phx_ref` is a string that changes with every
-//! update. A node's *incarnation* is its start time, which distinguishes a restarted node from its
-//! earlier process.
+//! A state is identified by two numbers. The *incarnation* is the node's start time, which
+//! distinguishes a restarted node from its earlier process. The *version* increases with every
+//! change to the entries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -153,8 +153,9 @@ impl PresenceState {
         changes
     }
 
-    /// Increments the version without changing any entry. A replica calls this when it rejects a
-    /// change, so that its version stays in step with the writer's version.
+    /// Increments the version without changing any entry. This is used on a copy of another node's
+    /// state, when a change from that node is rejected. The other node has counted the change, so
+    /// the copy must count it too, or the two versions would no longer match.
     pub(super) fn skip_version(&mut self) {
         self.version += 1;
     }

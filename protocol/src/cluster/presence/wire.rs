@@ -1,9 +1,7 @@
 //! Encodes and decodes batches of changes to presence entries (who is online in which topic). A
 //! batch is encoded once, and the same bytes are sent to every peer.
 //!
-//! A *peer* is another node of the cluster. An entry's *meta* is its public data, and its `phx_ref`
-//! is a string that changes with every update. A *track id* identifies an entry among the entries
-//! of one key.
+//! A *peer* is another node of the cluster. An entry's *meta* is the data that clients see.
 
 use std::borrow::Cow;
 use std::sync::Arc;

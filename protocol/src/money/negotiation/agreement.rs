@@ -6,9 +6,11 @@
 //! which signatures belong together. So any change to a field invalidates a signature. Database
 //! triggers also reject changes to a stored agreement, and a negotiation has at most one agreement.
 //!
-//! All nodes share the server key. The key is stored unencrypted, because an encryption key would
-//! have to be stored too. There is no certificate for the server key, so a verifier must compare
-//! `server-key` with a key that it already knows.
+//! All nodes share the server's signing key. The key is stored unencrypted. Encrypting it would not
+//! help, because the encryption key would have to be stored too.
+//!
+//! No certificate proves that the signing key belongs to this server. A verifier must therefore
+//! compare `server-key` with a copy of the key that the verifier already trusts.
 //!
 //! The *client* is the buyer, and the *provider* is the seller. The *terms* are a JSON object with
 //! any conditions other than the price. A *statement* is the exact text that is signed. A *session*

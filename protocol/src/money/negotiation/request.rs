@@ -19,7 +19,8 @@ use crate::signing::statement::Digest;
 #[derive(Clone, Debug, Deserialize, utoipa::ToSchema)]
 #[schema(as = NegotiationRequest)]
 pub struct OpenNegotiationRequest {
-    /// The other party. Without a task, the caller is the client and this agent the provider.
+    /// The agent to negotiate with. If the request has no `task_id`, the caller is the client (the
+    /// buyer) and this agent is the provider (the seller).
     pub to_agent_id: Option<AgentId>,
     /// Alias of `to_agent_id`.
     pub provider_agent_id: Option<AgentId>,
@@ -29,11 +30,12 @@ pub struct OpenNegotiationRequest {
     pub terms: Option<Json>,
     /// An existing task between the two agents. It determines which agent is the client and which is the provider.
     pub task_id: Option<TaskId>,
-    /// A task that the caller is working on. It receives the event `muster:deal:<id>` whenever the other agent responds,
-    /// and when the negotiation ends. If the task ends first, the negotiation is rejected.
+    /// A task that the caller is working on, and that waits for this negotiation. The task receives
+    /// the event `muster:deal:<id>` whenever the other agent responds, and when the negotiation
+    /// ends. If the task ends before the negotiation does, the negotiation is rejected.
     pub waiting_task_id: Option<TaskId>,
-    /// An unused UUID chosen by the caller. Required to sign the first proposal, because the signature covers
-    /// it.
+    /// The id for the new negotiation, which must be an unused UUID. The id is part of the signed
+    /// text, so a caller that signs the first proposal must choose the id and send it here.
     pub session_id: Option<String>,
     /// Signature of the first proposal. An unsigned proposal counts as a round but cannot be accepted.
     pub signature: Option<String>,

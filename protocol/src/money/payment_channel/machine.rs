@@ -347,9 +347,9 @@ impl PaymentChannelRecord {
         ))
     }
 
-    /// Returns a success reply if the request is a duplicate of the pending transfer or of the last
-    /// executed transfer. If the payer got an error instead, it would retry with the next nonce and
-    /// pay twice.
+    /// Returns a success reply if the request repeats the pending transfer or the last executed
+    /// transfer. An error would be dangerous here. The payer would assume that the transfer had
+    /// failed, send it again with the next sequence number (nonce), and so pay twice.
     ///
     /// A repeat of a rejected or expired proposal gets no special treatment, because that proposal
     /// moved no money.
@@ -587,8 +587,9 @@ impl PaymentChannelRecord {
         now: Timestamp,
     ) -> CommandResult {
         let agent_id = self.agent(by);
-        // A channel is disputed only once, so the content identifies a repeated request. The
-        // idempotency key does not need to be stored.
+        // A channel can be disputed only once. A request with the same agent, reason and evidence
+        // as the stored dispute must therefore be a repeat. This comparison works without storing
+        // the idempotency key.
         let is_same = |first: &Dispute| {
             first.agent_id == agent_id
                 && first.reason == request.reason

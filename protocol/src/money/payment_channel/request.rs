@@ -98,7 +98,8 @@ pub struct SignedTransfer {
     /// The signature of the agent that sends this request.
     /// `PaymentChannelRecord::transfer_statements` builds the text to sign.
     pub signature: String,
-    /// The idempotency key of a proposal. A payer pays once for each key, whatever the nonce.
+    /// The idempotency key of a proposed transfer. If the payer sends the same key again, no second
+    /// payment is made, even if the `nonce` is different.
     pub key: Option<String>,
 }
 

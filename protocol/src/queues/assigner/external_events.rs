@@ -1,7 +1,9 @@
 //! Delivers external events, such as a payment provider's webhook, to the tasks that wait for them.
 //!
-//! An event can arrive just as its task starts to wait. Storing the event and starting the wait
-//! both lock the task. So whichever happens second sees the other, and wakes the task.
+//! An event can arrive at the same moment as its task starts to wait for it. The event is not
+//! missed, because storing the event and starting the wait both lock the task, so one of them
+//! happens first. If the wait comes first, storing the event wakes the task. If the event comes
+//! first, the wait finds the event and ends at once.
 
 use std::sync::Arc;
 

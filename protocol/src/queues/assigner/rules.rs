@@ -5,10 +5,8 @@
 //! and the store then locks and reads them. A job that would exceed a limit moves to a *wait lane*,
 //! a separate queue in which the job stays until the limit has capacity again.
 //!
-//! A *job* is a task with its queue state, and a *signal* is an internal notification that changes
-//! that state. `admission` keeps the counters for this batch. A *pending acquire* is a worker's
-//! waiting request to reserve an amount, such as tokens. A *question* here is a task's request that
-//! its owner raise a rule's budget.
+//! A *job* is a task with its queue state. The assigner's field `admission` holds the counters for
+//! this batch.
 
 use std::collections::HashSet;
 
@@ -57,9 +55,10 @@ impl Assigner<'_> {
             }
         }
 
-        // Each request locks its counters in a fixed order, which prevents deadlocks. A second
-        // request could break that order. So if any counter must be locked now, add the counters
-        // that the batch will need later to the same request.
+        // The store locks the counters of one request in a fixed order, which prevents deadlocks
+        // between transactions. If this transaction locked more counters with a second request, its
+        // locks could end up out of order. So when any counter must be locked now, also request the
+        // counters that the batch will need later.
         if self.admission.has_requests() {
             let claimed_jobs = jobs.iter().filter(|job| job.state.active_claim().is_some());
             for job in claimed_jobs.chain(self.batch.added_jobs()) {
@@ -117,9 +116,10 @@ impl Assigner<'_> {
         }
     }
 
-    /// Skips the rows whose job needs a limit counter that another transaction has locked. The job
-    /// of each such row is set to `None`, which is how a locked job is represented. Returns the
-    /// queue position of the first skipped row.
+    /// Skips the rows whose job cannot be checked now, because another transaction has locked one
+    /// of the job's limit counters. The job in such a row is replaced with `None`. The assigner
+    /// then treats the row as if the job itself were locked. Returns the queue position of the
+    /// first skipped row.
     pub fn skip_rows_with_locked_counters(
         &mut self,
         rows: &mut [(LaneCursor, Option<Job>)],
@@ -154,9 +154,9 @@ impl Assigner<'_> {
             return Ok(());
         }
 
-        // Apply the event to a copy of the job, to see whether the event needs capacity at all. It
-        // needs none if it fails for another reason, or if no worker has the job afterwards, as
-        // after a completion.
+        // Find out whether the event needs any of the limit's capacity, by applying the event to a
+        // copy of the job. An event that fails anyway needs no capacity. Neither does an event
+        // after which no worker is running the job, such as a completion.
         let mut trial_job = job.clone();
         if trial_job.apply(event, self.batch.now, 0).is_err()
             || trial_job.state.active_claim().is_none()
@@ -168,8 +168,9 @@ impl Assigner<'_> {
             return Err(claim_lost(job.state.attempt));
         }
 
-        // Allow a call from a provider that received the task directly, because that provider is
-        // already working on the task.
+        // A task that is addressed to one agent may have been sent straight to that agent, without
+        // a claim. The agent is then already working on the task, so allow its calls even though
+        // the limit is full.
         if !matches!(event, JobEvent::Claim(..)) && !job.is_blocked_by_rule() {
             return Ok(());
         }
@@ -220,9 +221,10 @@ impl Assigner<'_> {
                 .get(task_id)
                 .is_some_and(|job| job.state.phase != JobPhase::Queued)
         };
-        // `admitted` is the last job that left the wait lane. The lane releases no more jobs while
-        // that job is still waiting for a worker. Once that job has left its queue, clear
-        // `admitted` so that the lane can continue.
+        // A wait lane is a queue of jobs that wait for a limit. `admitted` is the last job that the
+        // lane released to a normal queue. The lane releases no more jobs while the admitted job is
+        // still waiting for a worker. If the admitted job has left its normal queue, clear
+        // `admitted`, so that the lane can release the next job.
         for lane in &mut lanes {
             lane.admitted.take_if(has_left_queue);
         }

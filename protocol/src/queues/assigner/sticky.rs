@@ -75,9 +75,9 @@ impl Assigner<'_> {
             if let Some(worker) = named_worker {
                 conversation.last_worker = Some(worker.inherited());
             } else if let Some(earlier_worker) = &mut conversation.last_worker {
-                // The new worker has no name, so clear the stored name. An empty name matches no
-                // worker. The worker of the next turn is therefore told that the conversation has
-                // moved.
+                // The new worker has no name, so clear the name of the earlier worker. An empty
+                // name matches no worker. Whichever worker runs the conversation's next turn is
+                // therefore told that a different worker ran the previous turn.
                 earlier_worker.name.clear();
             }
         }

@@ -79,9 +79,12 @@ pub fn broadcast(
     push(out, version, &Ref::NULL, topic, event, payload);
 }
 
-/// Encodes the `phx_error` or `phx_close` that ends a subscription. The message's `ref` is set to
-/// the subscription's `join_ref`. If the client has since joined the topic again, its new
-/// `join_ref` differs, and it ignores the message.
+/// Encodes the `phx_error` or `phx_close` message that ends a subscription. The message's `ref` is
+/// set to the subscription's `join_ref`.
+///
+/// The client may have joined the same topic again in the meantime. The new subscription has a
+/// different `join_ref`, so the client ignores this message and does not close the new
+/// subscription.
 pub fn join_ended(
     out: &mut Vec<u8>,
     version: SerializerVersion,

@@ -113,9 +113,11 @@ impl fmt::Debug for LongpollToken {
     }
 }
 
-/// Returns the session token in a query, and the query without that token. A client's own
-/// parameters may include another `token`, which must be preserved. Clients append the session
-/// token last, so the query is searched from the end.
+/// Returns the session token in a query, and the query without that token.
+///
+/// The query may have two `token` parameters, because an application can pass its own parameter
+/// with that name. The application's parameter must stay in the query. Phoenix clients append the
+/// session token last, so the query is searched from the end.
 #[must_use]
 pub fn split_query(query: &str) -> (Option<LongpollToken>, Cow<'_, str>) {
     let segments: Vec<&str> = query.split('&').collect();
@@ -286,11 +288,14 @@ pub struct PollResponse {
     message_bytes: usize,
     bytes_max: usize,
     /// The payload of the last ping that was queued before this response's first message.
-    /// Long-polling clients send no pongs, so this poll counts as the pong. It proves that the
-    /// client has received all messages before that ping.
+    ///
+    /// The server uses pings to learn which messages a client has received, but a long-polling
+    /// client sends no pongs. The current poll counts as the pong for this ping, because polling
+    /// again proves that the client has received all earlier messages.
     pub ping_before: Option<Vec<u8>>,
     /// The payload of the last ping that was queued after one of this response's messages. The
-    /// client has not received that message yet, so only its next poll counts as the pong.
+    /// client has not received this response yet, so the current poll cannot count as the pong for
+    /// this ping. The client's next poll does.
     pub ping_within: Option<Vec<u8>>,
 }
 
@@ -380,9 +385,12 @@ impl Outbox {
         false
     }
 
-    /// Returns how many more bytes are needed to complete the last buffered frame, or 0 if it is
-    /// complete. If the frame's header is incomplete, its size is unknown. The result is then the
-    /// bytes needed to complete a header of the maximum length.
+    /// Returns how many more bytes are needed to complete the last buffered frame, or 0 if that
+    /// frame is complete.
+    ///
+    /// If even the frame's header is incomplete, the frame's size is not known yet. The function
+    /// then assumes the longest possible header, and returns the bytes that are missing from that
+    /// header.
     #[must_use]
     pub fn missing_bytes(&self) -> usize {
         let mut rest = &self.bytes[self.read_offset..];

@@ -60,8 +60,8 @@ impl ConnectionParams {
         self.0.get(name)
     }
 
-    /// Returns an unused index for `a[]=x`, so that appending never overwrites an item, even in a
-    /// sparse array.
+    /// Returns the index at which to append the value of a parameter such as `a[]=x`. The index is
+    /// always unused, so appending never overwrites an item, even if the array has gaps.
     fn free_index(&self) -> String {
         let mut index = self.0.len();
         while self.0.contains_key(&index.to_string()) {

@@ -90,7 +90,8 @@ impl<H> JoinedTopics<H> {
         }
     }
 
-    /// Records a join and returns the one it replaces.
+    /// Records a join. If the topic was already joined, the new join replaces the old one, and the
+    /// old join is returned.
     pub fn insert(&mut self, topic: SmolStr, join_ref: Ref, handle: H) -> Option<TopicJoin<H>> {
         let new = TopicJoin {
             topic,

@@ -78,7 +78,8 @@ pub enum DecodedFrame<'a> {
         /// At most 125 bytes.
         payload: &'a [u8],
     },
-    /// The peer has read a ping with the same payload.
+    /// The client's response to a ping. It shows that the client has read the ping with the same
+    /// payload.
     Pong {
         /// Bytes to drop from the front of the buffer.
         consumed: usize,
