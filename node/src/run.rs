@@ -1,10 +1,9 @@
 //! A node's lifecycle: starts the store, actors, listeners and jobs, and shuts them down
 //! gracefully.
 //!
-//! A node is one server process. To *drain* is to stop accepting work and to finish, or hand over,
-//! the current work. A task's output *stream* is written by one node at a time, and so is a *hosted
-//! agent* (a long-lived object that a user has written), so both move to another node during a
-//! drain. *Drills* are fault injections for tests.
+//! A node is one server process. A graceful shutdown is called a *drain*: the node stops accepting
+//! work, and finishes its current work or hands it over. For example, each task's output stream and
+//! each hosted agent lives on one node at a time. A draining node moves them to another node.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -44,8 +44,9 @@ const SERVICE_NAME: &str = "service.name";
 const TIMEOUT_MS: u64 = 10_000;
 /// The default of `OTEL_BSP_MAX_QUEUE_SIZE`.
 const QUEUED_MAX: usize = 2_048;
-/// Each span of a task has a number. Steps are numbered from this value, so that their numbers
-/// differ from those of the task's periods (its times queued, running or waiting).
+/// Each span of a task needs a number that is unique within the task. Small numbers are used for
+/// the periods in which the task was queued, running or waiting. The numbers for the task's steps
+/// start at this value, so that the two ranges never overlap.
 const FIRST_STEP_SPAN: u64 = 1 << 32;
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -172,9 +173,9 @@ impl OtlpExporter {
     }
 
     fn enqueue(&self, span: SpanData) {
-        // Record only dropped spans in this log, and never successes. The log treats a success
-        // after a failure as a recovery. While the queue is overflowing, the log would report such
-        // recoveries constantly.
+        // `DROPPED` is told only about dropped spans, and never about spans that were queued. A
+        // `FailureLog` writes a "recovered" line whenever a success follows a failure. In an
+        // overflowing queue, successes and failures alternate, so those lines would flood the log.
         static DROPPED: FailureLog = FailureLog::new("trace queue");
         if self.queued.fetch_add(1, Ordering::Relaxed) < self.queued_max {
             self.processor.on_end(span);

@@ -1,8 +1,9 @@
 //! Serves one connection with HTTP/1.1, or with HTTP/2 if TLS has negotiated it, and applies the
 //! configured limits.
 //!
-//! A half-closed connection counts as a disconnect (RFC 9112 leaves this to the server). Otherwise
-//! every event stream whose reader has left would stay open.
+//! If a client closes only its sending side of the connection, the server treats that as a
+//! disconnect, which RFC 9112 allows. The server cannot tell such a client from one that has left.
+//! Without this rule, an event stream would stay open after its reader had left.
 
 use std::pin::Pin;
 use std::sync::Arc;

@@ -1,9 +1,9 @@
 //! Support for HTTP/2. It is used only if TLS negotiates it (ALPN), so the protocol is never
 //! guessed from a connection's first bytes.
 //!
-//! Many requests share one connection. A timeout that would close an HTTP/1.1 connection therefore
-//! ends only the task and stream of one request. For example, a browser tab that stops reading its
-//! event stream does not affect other tabs.
+//! With HTTP/2, many requests share one connection. A timeout must therefore not close the
+//! connection, as it does with HTTP/1.1. It ends only the request that timed out. For example, a
+//! browser tab that stops reading its event stream does not affect other tabs.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -38,8 +38,10 @@ const RESETS_WAITING_MAX: usize = 20;
 /// limit closes the connection.
 const RESETS_FOR_ERRORS_MAX: usize = 256;
 
-/// The flow control window of one request. It is an eighth of the connection's window, so that a
-/// rate-limited upload of chunks does not block the bodies of other requests.
+/// The HTTP/2 flow control window of one request, which is how many body bytes the client may send
+/// before the server reads them. It is an eighth of the whole connection's window. If the server
+/// reads one upload slowly, that upload therefore cannot fill the connection's window and block
+/// other requests.
 const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
 
 #[must_use]

@@ -182,9 +182,10 @@ impl Future for ReadTimeout {
             match self.phase {
                 HttpConnectionPhase::Head => return Poll::Ready(TimeoutKind::Head),
                 HttpConnectionPhase::Idle => return Poll::Ready(TimeoutKind::Idle),
-                // A busy connection does not time out. Clear `version` to check the phase again and
-                // restart the timer, because the request may have finished without waking this
-                // task.
+                // The timer expired while a request was being handled, which is not a timeout.
+                // Clear `version`, so that the next iteration reads the connection's phase again
+                // and restarts the timer. The timer must keep running, because this task may not be
+                // woken when the request finishes.
                 HttpConnectionPhase::Busy => self.version = None,
             }
         }

@@ -1,8 +1,9 @@
-//! Accepts TCP connections, and registers them with tokio only once they have to wait.
+//! Accepts TCP connections without registering them with tokio. A connection is registered only
+//! when a read or write on it would block.
 //!
-//! A WebSocket handshake has usually arrived by the time its connection is accepted, and the
-//! response is written immediately. The connection then moves to one of the server's own event
-//! loops, so registering it with tokio and deregistering it again would be wasted work.
+//! This saves system calls for WebSockets. The client's handshake has usually arrived by the time
+//! the connection is accepted, and the response can be written at once. The connection then moves
+//! to one of the server's own event loops, so it never needs tokio.
 
 use std::io::{self, IoSlice, Read, Write};
 use std::net::SocketAddr;
@@ -66,8 +67,9 @@ enum TcpRegistration {
     Closed,
 }
 
-/// Counts the reads from a socket before it is registered with tokio. Such reads never make the
-/// task yield to other tasks, so at most two are allowed.
+/// Counts the reads from a socket that is not yet registered with tokio. Tokio makes a busy task
+/// yield to other tasks, but it does not see these reads. At most two are allowed, so that one fast
+/// client cannot keep the thread to itself.
 #[derive(Clone, Copy)]
 enum UnregisteredReads {
     None,
@@ -139,10 +141,10 @@ impl AsyncRead for LazyTcpStream {
             }
 
             if !is_first {
-                // hyper reads a second time before it runs the handler, to check whether the client
-                // has disconnected. There is no data and no end of stream, so the client is still
-                // connected. Return `Pending`, but wake the task immediately. hyper then goes on to
-                // respond, and the socket never has to be registered with tokio.
+                // This is hyper's second read. hyper makes it before running the handler, only to
+                // check whether the client has disconnected. The read would block, so the client is
+                // still connected. Return `Pending` and wake the task at once, without registering
+                // the socket with tokio. hyper then runs the handler and responds.
                 context.waker().wake_by_ref();
                 return Poll::Pending;
             }

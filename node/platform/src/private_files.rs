@@ -68,8 +68,9 @@ pub fn protect(path: &Path) -> Result<()> {
     ))
 }
 
-/// If this process runs as root, changes a file's owner to the owner of the file's folder. The node
-/// runs as the folder's owner, and could not otherwise open a file that root has created.
+/// If this process runs as root, gives the file to the user who owns the file's folder. An operator
+/// may run a command such as `muster restore` as root, while the node runs as the folder's owner.
+/// The node could not open a private file that belongs to root.
 pub fn give_to_owner_of_folder(path: &Path) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());

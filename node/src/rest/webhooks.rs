@@ -95,7 +95,8 @@ pub struct WebhookView {
     pub agent_id: Option<AgentId>,
     /// The owner, if it is a user.
     pub user_id: Option<UserId>,
-    /// The key or token that created it. The webhook ends with that credential, but survives its rotation.
+    /// The key or token that created the webhook. The webhook ends when that credential is revoked
+    /// or expires. Rotating the credential does not end the webhook.
     pub made_by: Option<CredentialId>,
     /// False for webhooks created before `made_by` was recorded. These last until they are removed.
     pub maker_known: bool,

@@ -25,9 +25,10 @@ use crate::http::connection_info::{ConnectionInfo, OpenConnection};
 use crate::http::connection_slots::ConnectionSlots;
 use crate::http::incoming::SmallBodyBudget;
 
-/// A node that is at its connection limit still accepts a few connections, in case they are health
-/// probes. Such a connection is closed after this time, so that other clients cannot occupy the
-/// slots for probes.
+/// A node that is at its connection limit still accepts a few extra connections, so that health
+/// probes can reach it. The node cannot tell in advance whether a connection is a probe. Each extra
+/// connection is therefore closed after this time, so that ordinary clients cannot keep the probes
+/// out.
 const PROBE_CONNECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Accepts connections until `stop` is cancelled. Open connections then finish their requests.

@@ -4,8 +4,10 @@
 use http::Uri;
 use http::uri::PathAndQuery;
 
-/// Whether the path must be left as it is. Hosted agents parse their own paths, and the namespace
-/// `room/` differs from the namespace `room`.
+/// Returns whether the slashes in this path must not be normalized. That applies to two kinds of
+/// path. The path of a hosted agent is passed to a user's code, which interprets it. The path of a
+/// realtime namespace ends in a prefix of channel names, and the prefix `room/` differs from
+/// `room`.
 fn has_significant_slashes(path: &str) -> bool {
     let prefix = path
         .strip_prefix("/api/v1/apps/")

@@ -328,10 +328,10 @@ fn node_full_response(app: &App, request_id: &str) -> Response<Body> {
     )
 }
 
-/// Returns the status in the request's `x-draining-status` header. A load balancer sets this header
-/// to recognise a node that is shutting down. Such a node responds with this status instead of 503,
-/// and the load balancer retries on another node. A store outage still returns 503, because it
-/// affects all nodes and retries would only add load.
+/// Returns the status code in the request's `x-draining-status` header. A load balancer can add
+/// this header to requests. If the node is shutting down, it then responds with that status instead
+/// of 503, and the load balancer retries the request on another node. During a store outage the
+/// node still responds with 503, because a retry on another node would fail too.
 fn draining_status(headers: &HeaderMap) -> Option<StatusCode> {
     let status = StatusCode::from_bytes(headers.get("x-draining-status")?.as_bytes()).ok()?;
     Some(status).filter(StatusCode::is_server_error)
@@ -509,8 +509,9 @@ async fn spawn_handler(
         .handlers
         .spawn(Span::current().instrument(handling));
 
-    // The store permit is held until memory has been reserved for the response. This limits how
-    // many responses can be waiting for memory.
+    // Keep the request's database permit until memory has been reserved for the response. A tenant
+    // has only a few such permits, so only a few of its finished responses can be waiting for
+    // memory at once.
     let (response, _permit) = handled.await.map_err(|_panicked| ErrorCode::Internal)?;
     Ok(admission.track_response_memory(tenant, response).await)
 }

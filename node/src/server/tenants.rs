@@ -11,9 +11,10 @@ use crate::http::credentials::presented_secret;
 use crate::http::route_options::{AcceptedCredential, RouteOptions};
 use crate::rest::realtime::caller::AppBackend;
 
-/// Returns the request's tenant. If the credential is not in this node's cache, a small request
-/// counts against its IP address, which saves a read of the store. For a large request, the
-/// credential is looked up.
+/// Returns the request's tenant (the user or IP address whose quotas the request uses). The tenant
+/// normally comes from this node's cache of credentials. If the credential is not cached and the
+/// request is large, the credential is looked up in the store. If the request is small, that lookup
+/// is skipped, and the request counts against its IP address.
 pub async fn identify(
     app: &App,
     options: &RouteOptions,

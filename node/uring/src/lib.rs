@@ -1,8 +1,8 @@
 //! Sends to many sockets with one system call, through io_uring.
 //!
-//! Only sends use io_uring. A send never waits for its socket to become writable, because epoll
-//! still handles that. The ring is therefore empty between calls, and the kernel never uses a
-//! buffer or descriptor after the call has returned.
+//! Only sends use io_uring, and they are non-blocking. If a socket's buffer is full, its send fails
+//! at once, and the caller waits with epoll as usual. Every send has therefore completed when the
+//! call returns. The kernel never touches a buffer or a file descriptor after that.
 
 use std::io;
 use std::os::fd::BorrowedFd;

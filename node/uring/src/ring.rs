@@ -27,8 +27,9 @@ pub fn send_all(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
     let mut results = Vec::with_capacity(sends.len());
     RING.with_borrow_mut(|slot| {
         for part in sends.chunks(ENTRIES as usize) {
-            // The ring is put back only if all sends completed. A ring with leftover entries is
-            // closed, so that those entries are never submitted.
+            // Take the ring out of the thread-local slot, and put it back only if all sends
+            // completed. Otherwise the ring may still contain entries that point to the caller's
+            // buffers. Dropping the ring ensures that those entries are never submitted.
             let Some(mut ring) = slot.take() else { return };
             if submit(&mut ring, part, &mut results) == part.len() {
                 *slot = Some(ring);

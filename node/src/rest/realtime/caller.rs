@@ -88,8 +88,9 @@ impl AppBackend {
     ) -> Result<(), RealtimeError> {
         check_channel(channel)?;
         self.require_action(action)?;
-        // If agents are bound to the app, some channel names refer to the agents' topics, such as a
-        // task's stream. Those channels are rejected here, because they have their own endpoints.
+        // If the app lists agents in its `agents` field, some channel names are reserved for those
+        // agents' data, such as a task's output stream. Reject those channel names here, because
+        // that data has its own REST endpoints.
         let is_ordinary_channel = !self.app_key.app.is_bound || topic_of(channel, false)?.is_none();
         let is_allowed = is_ordinary_channel && self.app_key.key.channel_patterns.matches(channel);
         if is_allowed {
@@ -99,8 +100,9 @@ impl AppBackend {
         }
     }
 
-    /// Validates a peer id that the backend wants to publish as, or to issue a token for. If agents
-    /// are bound to the app, the backend may not use an agent's peer id.
+    /// Validates a peer id (the id of a realtime client) that the backend wants to publish as, or
+    /// to issue a token for. If the app lists agents in its `agents` field, ids of the form
+    /// `agent-<id>` are reserved for those agents, and are rejected.
     pub(super) fn check_peer_id(&self, peer: &str) -> Result<(), RealtimeError> {
         check_peer(peer)?;
         let is_reserved = self.app_key.app.is_bound && agent_of(peer).is_some();

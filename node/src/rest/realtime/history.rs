@@ -23,7 +23,7 @@ const MESSAGES_MAX: usize = 1_000;
 /// Default messages per response.
 const MESSAGES_DEFAULT: usize = 100;
 
-/// Which part of the messages.
+/// The query parameters that select messages from a channel's history.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ChannelHistoryParams {
@@ -61,8 +61,8 @@ pub async fn history(
     Query(params): Query<ChannelHistoryParams>,
     uri: Uri,
 ) -> RealtimeResult {
-    // The meter counts the app's usage on this node, and also holds its settings, such as which
-    // channels keep a history.
+    // The "meter" is this node's in-memory state for the app. Besides usage counters, it holds the
+    // app's settings, including which channels keep a history.
     let meter = app.realtime.meters.configure(&backend.app_key.app);
     let channel = meter.parse_channel_name(&channel)?.0.to_owned();
     backend.require_channel_action(AppPermission::Subscribe, &channel)?;

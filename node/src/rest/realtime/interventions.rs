@@ -38,7 +38,9 @@ fn parse_intervention_id(PathName(id): PathName) -> Result<InterventionId, Probl
     id.parse().map_err(|_| Problem::NoQuestion)
 }
 
-/// Asks a person a question. Until it is answered, it is delivered to all their current and future connections.
+/// Asks a person a question. The question is delivered to each of the person's open connections.
+/// Until the question is answered, it is also delivered to each new connection that the person
+/// opens.
 #[utoipa::path(post, path = "/v1/interventions", request_body = InterventionRequest, security(("realtime" = [])),
     responses((status = 201, body = Intervention), RealtimeErrorResponses))]
 pub async fn create_intervention(app: State, backend: AppBackend, body: Bytes) -> RealtimeResult {
@@ -60,7 +62,7 @@ pub async fn create_intervention(app: State, backend: AppBackend, body: Bytes) -
     RealtimeResponse::created(&intervention)
 }
 
-/// Which open questions.
+/// The query parameters for listing open questions.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct OpenInterventionParams {
@@ -125,7 +127,7 @@ pub async fn list_interventions(
     })
 }
 
-/// Whether to wait.
+/// The query parameter that makes the request wait for the answer.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct WaitParams {

@@ -120,7 +120,7 @@ pub struct RealtimeRefusal<'a> {
     pub message: &'a str,
 }
 
-/// Refusals that any of these endpoints may answer.
+/// The errors that any endpoint of the realtime API can return.
 #[derive(utoipa::IntoResponses)]
 #[allow(dead_code, reason = "only describes responses in the OpenAPI document")]
 pub enum RealtimeErrorResponses {

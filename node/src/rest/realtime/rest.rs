@@ -39,7 +39,8 @@ pub struct PublishRequest {
     from: Option<String>,
     /// Sender metadata, for subscribers that request it.
     peer_metadata: Option<Json>,
-    /// On a channel with history, repeats with the same key within a day are published once. 1 to 128 characters.
+    /// A key of 1 to 128 characters that prevents duplicates on a channel with history. If you send
+    /// the same key again within a day, the message is published only once.
     idempotency_key: Option<String>,
 }
 
@@ -137,7 +138,7 @@ pub async fn publish(
 /// Maximum peers per response.
 const PEERS_MAX: usize = 1_000;
 
-/// Which part of the peers.
+/// The query parameter that selects one page of a channel's peers.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct PeersParams {

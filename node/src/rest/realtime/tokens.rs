@@ -89,9 +89,10 @@ pub async fn create_token(
     match realtime_caller {
         RealtimeCaller::App(backend) => {
             let claims = build_claims(&app, request, lifetime_s)?;
-            // Run the realtime checks only if the token's subject is a valid peer id. An end user's
-            // name may be too long to be a peer id. Skipping the checks is safe in that case,
-            // because `build_claims` gives such a token no channels.
+            // The checks below apply to realtime clients, so they run only if the token's subject
+            // is a valid realtime peer id. A token can also be for an end user whose name is too
+            // long to be a peer id. Such a token needs no checks, because `build_claims` gives it
+            // no access to any channel.
             if let Some(peer) = claims.sub.as_deref()
                 && check_peer(peer).is_ok()
             {
@@ -282,9 +283,10 @@ fn build_claims(
         sub: Some(peer),
         exp: Some(expires_at as f64),
         nbf: None,
-        // If an end user's token requests no channels, store an empty list instead of omitting the
-        // field. An older node does not recognise end users' tokens, and would read a missing list
-        // as access to all of the key's channels.
+        // An end user's token that requests no channels must get an empty list, and not a missing
+        // field. During a rolling upgrade, an older node may treat this token as an ordinary
+        // realtime token. That node would read a missing list as permission to use all of the key's
+        // channels.
         channels: request
             .channels
             .or(request.targets.as_ref().map(|_| Vec::new())),

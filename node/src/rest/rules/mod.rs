@@ -62,7 +62,7 @@ pub async fn list_rules(app: State, caller: Caller) -> ApiResult {
     )
 }
 
-/// Whose use to show.
+/// The query parameter that selects which part of a rule's usage to return.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct RuleUsageParams {

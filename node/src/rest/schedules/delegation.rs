@@ -87,7 +87,7 @@ pub async fn remove_task_schedule(
     ApiResponse::ok(&RemovedResponse { removed: true })
 }
 
-/// Where to post.
+/// The query parameter that selects the conversation to which the turn is added.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct PostParams {
@@ -117,8 +117,9 @@ pub async fn post_turn(
         .ok_or_else(no_conversation)?;
 
     let request = delegation.turn_request(request)?;
-    // The new turn's worker can add another turn, and so on. All turns in such a chain share the
-    // budget of the task that added the first turn.
+    // The task for the new turn could add another turn, which could add another, without end. To
+    // bound such a chain, all of its turns share one budget: the budget of the task that added the
+    // first turn.
     let chain = Box::pin(app.core.schedules.post_chain(id)).await?;
     let (turn, is_new) =
         Box::pin(

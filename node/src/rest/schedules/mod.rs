@@ -24,7 +24,7 @@ use crate::app::App;
 use crate::auth::Caller;
 use crate::http::api_response::{ApiResponse, ApiResult};
 
-/// Whose schedule.
+/// The query parameter that says which end user the schedule belongs to.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ScheduleOwnerParams {
@@ -53,7 +53,7 @@ fn resolve_schedule_id(
     schedule_id(&schedule_owner(app, caller, query.external_client)?, name)
 }
 
-/// Which schedules.
+/// The query parameters for listing schedules.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ScheduleListParams {

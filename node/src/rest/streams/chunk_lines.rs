@@ -65,7 +65,7 @@ pub(crate) const NEEDS: RouteOptions = RouteOptions {
     ..RouteOptions::PLAIN
 };
 
-/// What every line has, unless it says otherwise.
+/// Default values for the chunks of a request. A line can override them with its own fields.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct LineDefaults {
@@ -227,15 +227,17 @@ struct LargeLine {
     deadline: Pin<Box<Sleep>>,
 }
 
-/// The position of a chunk in its request, from which the chunk's idempotency key is derived. Blank
-/// lines and empty chunks are not counted. Clients send them as keep-alives, so a repeated request
-/// may have them in different places.
+/// The position of a chunk within its request. The chunk's idempotency key is derived from this
+/// position, so the position must be the same when the client resends the request. Blank lines and
+/// empty chunks are therefore not counted. Clients send those as keep-alives, at different places
+/// each time.
 #[derive(Default)]
 struct ChunkPosition {
     /// The number of chunks so far whose `content` was not empty.
     content_chunks: u64,
-    /// The number of idempotency keys generated for the latest chunk with content and for the
-    /// chunks after it. Those later chunks have only a `part`, such as a tool call.
+    /// Numbers the chunks that have no text, but only a `part` such as a tool call. It counts the
+    /// idempotency keys that have been generated since the latest chunk with text, including the
+    /// key of that chunk.
     keys_since_content: u64,
 }
 
@@ -256,10 +258,12 @@ impl ChunkPosition {
         self.keys_since_content += u64::from(needs_key);
     }
 
-    /// Returns the chunk's idempotency key. The Nth chunk with content gets `KEY:N`. Any following
-    /// chunks that have only a `part` get `KEY:N.2`, `KEY:N.3` and so on. Older nodes number only
-    /// the chunks with content, and this scheme gives those chunks the same keys. A request that is
-    /// resent during an upgrade therefore creates no duplicates.
+    /// Returns the chunk's idempotency key. The Nth chunk with text gets `KEY:N`. If chunks without
+    /// text follow it, they get `KEY:N.2`, `KEY:N.3` and so on.
+    ///
+    /// Chunks without text do not advance N, because older nodes count only chunks with text. Old
+    /// and new nodes thus give each text chunk the same key, so a request that is resent during an
+    /// upgrade creates no duplicates.
     fn key(&self, request_key: &str) -> String {
         match self.keys_since_content {
             0 | 1 => format!("{request_key}:{}", self.content_chunks),
@@ -339,8 +343,9 @@ impl LineEmitter<'_> {
         }
 
         if self.progress.accepted == 0 {
-            // The body had no chunks. An empty chunk appends nothing, but it checks the caller's
-            // access and returns the stream's last sequence number.
+            // The body had no chunks, but the caller's access must still be checked, and the
+            // response still needs the stream's last sequence number. Emitting an empty chunk does
+            // both, and appends nothing.
             self.emit(1, br#"{"content":""}"#).await?;
             self.await_acks().await?;
             self.progress.accepted = 0;

@@ -52,8 +52,9 @@ pub async fn open(
     reader: ReaderOptions,
 ) -> Result<Response<Body>, Refusal> {
     admit(app, caller.principal())?;
-    // Check the end user's limit on concurrent requests. The HTTP layer does this only for requests
-    // that carry the end user's token, and a request with a stream ticket carries no token.
+    // Check the end user's limit on concurrent requests. The router normally does this, but only if
+    // the request carries the end user's token. A request that authenticates with a stream ticket
+    // has no token, and would otherwise bypass the limit.
     if let Some(limit) = caller.end_user().map(|user| user.settings.request_limit())
         && app
             .core
@@ -224,10 +225,10 @@ fn encode(
 /// Returns whether the connection may serve further requests after the stream, which saves a client
 /// from opening a new connection for each task.
 ///
-/// Some clients, such as Python's `sseclient`, ask for `keep-alive` but notice the end of a stream
-/// only when the connection closes. They can be recognised by their `Cache-Control` header, which
-/// all `EventSource` polyfills send. The connection is therefore closed whenever that header is
-/// present.
+/// Some clients, such as Python's `sseclient`, ask for `keep-alive`, but notice the end of a stream
+/// only when the connection closes. Like all `EventSource` polyfills, those clients send a
+/// `Cache-Control` header. So if the request has that header, the connection is closed after the
+/// stream.
 fn may_keep_connection(request: &HeaderMap) -> bool {
     let asks_for_keep_alive = request
         .get(CONNECTION)
@@ -245,10 +246,12 @@ pub fn is_resuming(uri: &Uri, headers: &HeaderMap) -> bool {
             .any(|name| query.contains(name))
 }
 
-/// Turns a transient error (a shutdown, overload, store outage or rate limit) into an event stream.
-/// That stream tells the client when to retry, and then ends. If the client is resuming, reaching
-/// the limit on open streams also counts as transient, because the client's old stream may still be
-/// counted as open.
+/// Replaces a transient error response (a shutdown, overload, store outage or rate limit) with a
+/// short event stream. A browser's `EventSource` gives up on an error status, but reconnects when a
+/// stream ends. The stream tells the client when to retry, and then ends.
+///
+/// If the client is resuming, an error about too many open streams is treated as transient too. The
+/// client's previous stream may just not have been closed yet.
 pub fn refusal_as_event(app: &App, response: &mut Response<Body>, is_resuming: bool) {
     let Some(refusal) = response.extensions().get::<Refusal>() else {
         return;

@@ -7,13 +7,13 @@
 //! then continues, its stream gets a new generation number. A resuming reader passes the generation
 //! that it knows, so that the server can tell whether the reader's chunks are still valid.
 //!
-//! A reader can resume with the id of the stream's final event. This node then asks the store
-//! whether the stream has ended. Its own copy of the stream may be out of date, because another
-//! node may have delivered the final event.
+//! A reader may reconnect with the id of the stream's final event (`ResumeCursor::End`). This node
+//! then asks the store whether the stream has really ended. The node cannot rely on its in-memory
+//! copy of the stream. The reader may have received the final event from another node, before this
+//! node learned of it.
 //!
 //! A task's *parties* are the agents that submit and run it, and their owners. An *end user* is a
-//! person who uses an app, and is not shown the internal details of errors. `ResumeCursor::End` is
-//! the event id of a stream's final event.
+//! person who uses an app. End users are not shown the internal details of errors.
 
 pub mod chunk;
 pub mod chunk_lines;
@@ -44,7 +44,8 @@ use crate::http::api_response::{ApiRejection, ApiResponse};
 use crate::http::connection_info::RequestOrigin;
 use crate::http::event_stream;
 
-/// Where to start: a seq or an event `id`. The first valid one applies.
+/// The query parameters for reading a stream. Several of them can set the start position, as a
+/// sequence number or an event `id`. The first valid position is used.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct ReadParams {
@@ -64,8 +65,9 @@ pub struct ReadParams {
     /// An end user's token, for clients that cannot set headers.
     #[serde(rename = "token")]
     _token: Option<String>,
-    /// Set this if your reader keeps the chunks up to `keep_seq` when the stream restarts. Otherwise the server sends
-    /// their text again.
+    /// Says how your reader handles a restart, which happens when a new attempt of the task
+    /// replaces all output after the chunk `keep_seq`. Set this if your reader keeps the chunks up
+    /// to `keep_seq`. Otherwise the server sends the text of those chunks again.
     parts: Option<bool>,
     /// The `generation` from the response that you are resuming, if it included one.
     generation: Option<u64>,
@@ -144,7 +146,8 @@ pub struct Part {
     pub seq: u64,
     /// The first sequence number that this read covers, or 0 if there are no chunks.
     pub first_seq: u64,
-    /// Set if the task has continued after a restore. Pass it together with `after`.
+    /// The stream's generation number. It is set only if the task has continued after the store was
+    /// restored from a backup. When you read the next page, pass this value together with `after`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<u64>,
     /// The task's state.
@@ -249,9 +252,10 @@ pub async fn read_stream(
             generation = None;
             Some(last_seq)
         }
-        // The reader saw the stream end, but the store has since been restored from an earlier
-        // backup. The restore gave the stream a new generation number. Read with the outdated
-        // generation 0, so that the stream tells the reader to start over.
+        // The reader has seen the stream end, but the store was later restored from a backup in
+        // which the stream had not ended. The restore gave the stream a generation number above 0.
+        // Read with generation 0 on purpose. The mismatch makes the stream tell the reader to start
+        // over.
         Some(ResumeCursor::End(last_seq))
             if Box::pin(app.core.streams.read(task, None, 0))
                 .await?

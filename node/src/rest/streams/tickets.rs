@@ -66,9 +66,9 @@ pub async fn create(app: State, creator: TicketCreator, Id(task): Id<TaskId>) ->
     let owner = match (principal.user, principal.agent) {
         (Some(user), _) => CredentialOwner::User(user),
         (None, Some(agent)) => CredentialOwner::Agent(agent),
-        // The number of tickets is limited per owner, but an end user is neither a user nor an
-        // agent. Use the end user's credential id as an agent id, so that each end user has their
-        // own quota.
+        // Each ticket needs an owner, because the number of tickets is limited per owner. An owner
+        // must be a user or an agent, and an end user is neither. So make up an agent id from the
+        // end user's credential id. Each end user then gets a separate quota.
         (None, None) if party.end_user().is_some() => {
             CredentialOwner::Agent(AgentId::from_bytes(*principal.credential.as_bytes()))
         }
@@ -151,8 +151,9 @@ impl FromRequestParts<Arc<App>> for StreamReaderCaller {
             None
         };
         let Some(presented_ticket) = presented_ticket else {
-            // A first read usually comes right after the task was submitted, so a cached check of
-            // the credential is enough. A read that resumes is checked like any other request.
+            // If this is the first read of the stream, a cached check of the credential is enough.
+            // Such a read usually comes right after the same client submitted the task, when its
+            // credential was just checked. A read that resumes a stream gets the normal check.
             if parts.uri.query().is_none_or(|query| query == "parts=true")
                 && !is_resuming(&parts.uri, &parts.headers)
             {
@@ -193,8 +194,9 @@ async fn authenticate_ticket(
     client_ip: IpAddr,
 ) -> Result<AccountOrEndUser, ApiRejection> {
     let ticket = Secret::parse(presented_ticket.trim()).ok_or_else(invalid_ticket)?;
-    // The revocation count is read before the store, so that a concurrent revocation also closes
-    // the stream that is being opened.
+    // Read the node's revocation count before reading the ticket from the store. If the ticket's
+    // credential is revoked during that read, the revocation has a higher count. The node then
+    // notices the revocation, and closes the new stream.
     let revocations_seen = app.core.connections.revocation_count();
     let now = app.core.environment.now();
     let ticket_error = |error: StoreError| {

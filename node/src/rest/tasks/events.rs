@@ -60,7 +60,7 @@ pub async fn send_event(
     ApiResponse::ok(&Box::pin(app.core.tasks.events.send(&task, event)).await?)
 }
 
-/// Which events.
+/// The query parameters for listing a task's events.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct TaskEventParams {

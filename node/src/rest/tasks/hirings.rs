@@ -122,7 +122,7 @@ pub async fn hire(
     })
 }
 
-/// Which hirings.
+/// The query parameters for listing hirings.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct HiringListParams {
@@ -275,7 +275,7 @@ pub async fn cancel(
     end_hiring(&app, &caller, id, TaskRole::Client, outcome).await
 }
 
-/// Whether to wait.
+/// The options for retrying a hiring.
 #[derive(Deserialize, ToSchema)]
 pub struct Retry {
     /// Whether to wait for an agent that is offline.

@@ -4,11 +4,10 @@
 //! Access depends on the caller's role in a task. The client is the agent that submitted the task,
 //! and the provider is the agent that runs it. Anyone with a role is a party to the task.
 //!
-//! A task can start *child* tasks, which forms a tree. The `RootClient` (or `tree_client`) is the
-//! agent that submitted the task at the top of that tree. A *capability* is a named kind of work. A
-//! *checkpoint* is a JSON value that a worker saves for the task's next attempt. A *turn* is a task
-//! that answers one message of a conversation, and an *end user* (`external_client`) is the person
-//! on whose behalf a task was submitted.
+//! A task can start *child* tasks, which can start their own children, so tasks form a tree. The
+//! agent that submitted the task at the top of the tree has the role `RootClient` (stored in
+//! `tree_client`). If an agent submits a task on behalf of a person, that person is the task's *end
+//! user* (`external_client`).
 
 pub mod bulk;
 pub mod cleanups;
@@ -143,9 +142,10 @@ pub async fn require_role(
     }
 }
 
-/// Returns the provider (the agent that runs the task) on whose behalf the caller ends a task. The
-/// caller can also be an earlier worker of the task. A worker's result can still be accepted after
-/// its claim has expired.
+/// Returns the agent on whose behalf the caller completes or fails a task. This is normally the
+/// task's provider, which is the agent that is running the task. It can also be an agent that ran
+/// the task earlier, because a worker's result can still be accepted after the worker's claim has
+/// expired.
 pub async fn acting_provider(
     app: &App,
     caller: &Caller,
@@ -227,7 +227,7 @@ pub async fn create(
     ApiResponse::created(&NewTask::new(&app, &task).await)
 }
 
-/// Which tasks.
+/// The query parameters for listing tasks.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct TaskListParams {
@@ -318,9 +318,10 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
         None => Vec::new(),
     };
 
-    // A role in the parent task normally lets the caller list all children. That does not apply if
-    // the request filters by tag. The tags of other owners' children are hidden from the caller,
-    // and a filter would reveal them.
+    // A caller with a role in the parent task may normally list all of its children, including
+    // children that belong to other owners. The tags of those children are hidden from the caller,
+    // but filtering by tag would reveal them. So if the request filters by tag, ignore the caller's
+    // roles in the parent.
     let parent_roles = if filter.selection.tags.is_empty() {
         parent_roles
     } else {
@@ -410,7 +411,9 @@ async fn roles_if_any(app: &App, caller: &Caller, id: TaskId) -> Result<Vec<Task
 pub struct TaskWithCheckpoint<'a> {
     #[serde(flatten)]
     task: TaskView<'a>,
-    /// The newest checkpoint, if any. A client sees only checkpoints that were written on the task's channel.
+    /// The latest checkpoint, if any. A checkpoint is a value that a worker saves for the task's
+    /// next attempt. The task's client sees a checkpoint only if the worker wrote it through the
+    /// task's WebSocket channel.
     #[serde(skip_serializing_if = "Option::is_none")]
     checkpoint: Option<Checkpoint>,
 }
@@ -604,7 +607,7 @@ pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResu
     ApiResponse::ok(&timeline)
 }
 
-/// Which messages about a task.
+/// The query parameter for listing the messages about a task.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct MessageParams {
@@ -652,8 +655,12 @@ pub struct NewMessage {
 
 /// Sends a message about a task.
 ///
-/// The other parties receive it as `new_message`. A client's message answers the first open `input` question. If a turn
-/// has no such question, the message steers the worker. If the worker ignores the message, it becomes the next turn.
+/// The other parties receive the message as a `new_message` event. If the task's client sends the
+/// message and the task has an open `input` question, the message answers the first such question.
+///
+/// If the task is a conversation turn without such a question, the worker receives the message as
+/// an extra instruction. If the worker ignores that instruction, the message becomes the
+/// conversation's next turn.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/messages", request_body = NewMessage,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<TaskMessage>), ErrorResponses))]

@@ -14,7 +14,7 @@ use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::common::extract::{PageParams, Params, State};
 use crate::rest::common::views::{Envelope, ErrorResponses};
 
-/// Whose questions.
+/// The query parameters that select the tasks whose questions are listed.
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct QuestionParams {

@@ -26,8 +26,9 @@ use crate::http::api_response::{ApiRejection, ApiResponse, ApiResult};
 use crate::rest::common::extract::{Body, Id, IdPair, PageParams, Params, State};
 use crate::rest::common::views::{Envelope, ErrorResponses};
 
-/// Checks that the caller has a role in the task, or acts for the task's last worker. The second
-/// case is for a parked (waiting) task, which has no current worker.
+/// Checks that the caller may inspect the task. The caller must have a role in the task, or act for
+/// the worker that ran the task last. A waiting task has no current worker, so its last worker
+/// would otherwise lose access while the task waits.
 async fn require_inspectable(app: &App, caller: &Caller, task: &Task) -> Result<(), ApiRejection> {
     let tasks = &app.core.tasks;
     let is_party = !tasks
@@ -137,7 +138,7 @@ pub async fn logs(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
     ApiResponse::ok(&lines)
 }
 
-/// Which records.
+/// The query parameters for listing a task's step records.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct RecordParams {
@@ -178,8 +179,10 @@ pub async fn records(
 
 /// Lists the children that cannot start yet.
 ///
-/// A worker polls this while it waits for a child without releasing the parent. If the child needs the parent's slot or
-/// rule capacity, the worker parks the parent.
+/// A worker can wait for a child task while it keeps running the parent task. The worker then polls
+/// this endpoint to detect a deadlock. A child may be unable to start because the parent occupies
+/// the worker's slot, or uses up a rule's limit. In that case, the worker releases (parks) the
+/// parent, so that the child can run.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/children/queued", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<QueuedChildren>), ErrorResponses))]
 pub async fn queued_children(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
@@ -203,8 +206,8 @@ pub struct ParkedTask {
     pub version: Option<u32>,
 }
 
-/// Lists the tasks that wait to be continued and that the caller may replay, newest first. A page may be short or empty
-/// and still have a cursor.
+/// Lists the waiting tasks that the caller is allowed to replay, newest first. A page can have few
+/// or no items even if more pages follow, so keep reading while the response has a cursor.
 #[utoipa::path(get, path = "/api/v1/queues/parked", params(PageParams),
     responses((status = 200, body = Envelope<Vec<ParkedTask>>), ErrorResponses))]
 pub async fn list_parked(

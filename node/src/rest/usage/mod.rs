@@ -81,7 +81,7 @@ pub async fn change_budget(
     ApiResponse::ok(&Box::pin(app.core.usage.change_budget(&task, &change)).await?)
 }
 
-/// Which usage, and by what.
+/// The query parameters that select and group usage totals.
 #[derive(Default, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct UsageParams {
