@@ -132,9 +132,9 @@ pub enum StoreError {
     /// A check that needs the transaction's locks has rejected the change.
     #[error("{0}")]
     Refused(Box<Refusal>),
-    /// Another node has taken over the task's output stream, so the caller may no longer write to
-    /// it. The store detects this from the caller's outdated epoch (a number that increases with
-    /// each new owner) or outdated sequence number.
+    /// Another node has taken over a task's output stream or a hosted agent's instance, so the
+    /// caller may no longer write to it. The store detects this from the caller's outdated epoch (a
+    /// number that increases with each new owner) or outdated sequence number.
     #[error("the write was rejected because another node has taken over from this node")]
     Fenced,
     /// The credential's user is suspended.

@@ -121,7 +121,7 @@ impl TaskReplies {
     }
 
     /// Returns the role in which the caller answers these questions. The role `Owner` may answer
-    /// any question, and `Client` only those that are meant for end users.
+    /// any question. `Client` may not answer a question that is addressed to the owner.
     ///
     /// A question may have been forwarded from a descendant task that belongs to a different user.
     /// In that case, the caller gets only the role `Client`.

@@ -412,8 +412,8 @@ impl Authenticator {
     }
 
     /// Looks a secret up in the cache first, and then in the store. An address that has sent too
-    /// many wrong secrets is locked out. If a locked-out address sends a secret that the cache has
-    /// never seen, the request must wait for a permit before it reads the store.
+    /// many wrong secrets is locked out. If a locked-out address sends a secret that is not in the
+    /// cache, the request must wait for a permit before it reads the store.
     async fn look_up(
         &self,
         secret: &Secret,

@@ -1,6 +1,6 @@
-//! A periodic job that handles everything that has a deadline. It starts scheduled tasks that are
-//! due. It also expires overdue payment proposals, negotiations, team votes and interventions
-//! (requests for a person's decision).
+//! A periodic job that handles several kinds of deadline. It starts scheduled tasks that are due.
+//! It also expires overdue payment proposals, negotiations, team votes and interventions (requests
+//! for a person's decision).
 //!
 //! A task can be waiting for the outcome of a negotiation or a vote. `deal_waits` tracks those
 //! tasks, and this job wakes them when the outcome is known.

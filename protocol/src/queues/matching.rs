@@ -22,7 +22,7 @@ use crate::tasks::steps::versions::ReplaySupport;
 /// An agent is barred from public tasks after losing or releasing this many of them in a row.
 const STRIKES_MAX: u32 = 5;
 /// How long an agent is barred from public tasks after losing or releasing too many of them. Each
-/// further ban is twice as long as the one before.
+/// further ban is twice as long as the one before, up to one hour.
 const BAN_BACKOFF: Backoff = Backoff {
     first_ms: 60_000,
     max_ms: 3_600_000,

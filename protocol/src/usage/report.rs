@@ -25,8 +25,8 @@ use crate::tasks::record::budget::RuleIncreaseRequest;
 
 const STEP_CHARS_MAX: usize = 200;
 /// How long a worker is told to wait when a rule's limit is exhausted. For a short wait, the client
-/// libraries sleep inside the handler. This wait is just long enough that they release the task
-/// instead. The server then keeps the task queued until the rule has capacity.
+/// libraries sleep inside the handler. This wait is long enough that they release the task instead.
+/// The server then keeps the task queued until the rule has capacity.
 pub const RELEASE_WAIT_MS: i64 = 2_500;
 /// The longest wait before a worker has to try again. Waits are capped because the rule may change.
 const WAIT_MS_MAX: i64 = 60_000;

@@ -1,9 +1,9 @@
 //! Administrative actions on tasks, messages, schedules and connections. The operator can act on
 //! anybody's resources, and a user only on their own.
 //!
-//! The handlers check access as if the caller were the agent that owns the resource.
-//! `caller_on_behalf_of(agent)` gives the operator the rights of that agent. A user keeps only
-//! their own rights. For a task or a schedule, the owning agent is called the *client*.
+//! `caller_on_behalf_of(agent)` gives the operator the rights of the agent that owns the resource.
+//! A user keeps only their own rights. For a task or a schedule, the owning agent is called the
+//! *client*.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{ConnectionId, MessageId, ScheduleId, TaskId};

@@ -42,7 +42,6 @@ pub struct Inspection {
 /// Connects as a node would and reads the server's settings.
 ///
 /// # Errors
-/// # Errors
 /// Fails if it finds a problem that would prevent a node from starting. The problems that
 /// `Inspection` has a field for, such as a read-only server, are reported in that field instead.
 pub async fn inspect(

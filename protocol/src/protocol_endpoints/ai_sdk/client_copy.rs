@@ -130,9 +130,9 @@ impl ClientCopy {
         copy
     }
 
-    /// Returns how many bytes of a text the client already has, or `None` if the client lacks the
-    /// text. Texts are matched in order, so this consumes the client's next unmatched part of the
-    /// type `kind`.
+    /// Returns how many bytes of a part the client already has, or `None` if the client lacks the
+    /// part. `length` is 0 for a part that is not text. Parts are matched in order, so this
+    /// consumes the client's next unmatched parts of the type `kind`.
     pub fn match_text(&mut self, kind: &str, seq: u64, length: usize) -> Option<usize> {
         let mut client_bytes = None;
         // The client splits a text into several parts if the task asked a question in the middle of

@@ -213,10 +213,10 @@ pub async fn erase_next_tasks(
     Ok(Some(TaskErasureStep::Deleted(deleted)))
 }
 
-/// Keeps the ended child tasks that belong to another client's work, instead of erasing them. For
-/// example, client A gives a task to agent B, and B creates a child task to help with it. When B is
-/// erased (B is in `workers`), A becomes the child's client. Returns how many children were
-/// transferred.
+/// Keeps the ended child tasks that belong to another client's work, instead of erasing them. The
+/// client of the root task becomes their client. For example, client A gives a task to agent B, and
+/// B creates a child task to help with it. When B is erased (B is in `workers`), A becomes the
+/// child's client. Returns how many children were transferred.
 async fn transfer_children(
     sql: &Sql<'_>,
     tasks: &[SelectedTask],

@@ -79,7 +79,7 @@ pub(super) fn find_for_caller(
     };
     // If a task is addressed to one specific agent, any process of that agent may normally act on
     // the task. That does not hold if the caller and the claim both have a socket. The sockets then
-    // show which process owns the claim, and only that process qualifies.
+    // show which process owns the claim, and any other process must send the attempt number.
     let both_have_sockets = worker.socket.is_some() && claim.socket.is_some();
     let is_open_to_any_process = state.policy.has_named_provider && !both_have_sockets;
     if attempt.is_some() || is_attempt_obvious || is_open_to_any_process {
