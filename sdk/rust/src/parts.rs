@@ -29,7 +29,7 @@ pub struct PartView<'a> {
     /// True if no later part continues this part.
     #[serde(deserialize_with = "or_default")]
     pub done: bool,
-    /// True if the model call for this part's turn failed, and this part may have been the cause.
+    /// True if this part may have caused its turn, or a later turn, to fail.
     #[serde(deserialize_with = "or_default")]
     pub suspect: bool,
 

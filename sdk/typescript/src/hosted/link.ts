@@ -19,8 +19,8 @@ import { sizesOf } from "./size-limits.js";
 
 /**
  * The host ends its session, and stops its instances, if it cannot reconnect within `RESUME_WITHIN_MS` or hears nothing
- * for `SILENCE_MAX_MS`. Muster waits longer than that before it starts the instances on another host. An instance
- * therefore never runs on two hosts at once.
+ * for `SILENCE_MAX_MS`. Muster waits longer than that before it starts the instances on another host, so that they
+ * stop on this host first.
  */
 const RESUME_WITHIN_MS = 1_500;
 const SILENCE_MAX_MS = 6_000;

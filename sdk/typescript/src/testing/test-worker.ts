@@ -1,5 +1,5 @@
 // The test kit's worker. It can replace steps with mocks, and simulate crashes. It also gives a task back to the server
-// (parks it) as soon as the task waits, so that every wait in a test is followed by a replay.
+// (parks it) as soon as the task waits, so that a replay follows the wait. A short sleep does not park the task.
 //
 // The worker notes in `TestControls` what each task is waiting for. The test server uses those notes to decide how to
 // make the task continue.

@@ -129,7 +129,7 @@ class _TestConsumer(Consumer):
     steps: StepMocks
 
     # Pretend that the worker is always full. A full worker gives a waiting task back to the server at once,
-    # so every wait in a test is followed by a replay.
+    # so a wait in a test is followed by a replay. A short sleep still keeps the task on the worker.
     def needs_slot(self) -> bool:
         return True
 

@@ -1,8 +1,8 @@
 // Handles the connections that Muster routes to one Durable Object. A connection is either a client's WebSocket or a
 // tunnel. Other objects open a tunnel through Muster to make RPC calls to this object, or to open a WebSocket to it.
 //
-// Most connections are closed when the object is unloaded from memory. The exception is a WebSocket that the object has
-// passed to `ctx.acceptWebSocket`. Muster keeps such a socket open, which is called hibernation.
+// An open WebSocket normally keeps the object in memory. The exception is a socket that the object has passed to
+// `ctx.acceptWebSocket`. Muster keeps such a socket open while the object is unloaded, which is called hibernation.
 
 import { Deferred } from "../../deferred.js";
 import { decodeBytes, messageField, opaqueJson } from "../encoding.js";

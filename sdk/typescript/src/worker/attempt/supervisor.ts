@@ -25,7 +25,7 @@ const HOLD_MS = 2_000;
 const RECORDS_PER_HOLD = 200;
 const HOLDS_MAX = 30;
 /**
- * A waiting task is never parked before this short time has passed. The delay lets all of the handler's parallel
+ * A waiting task normally keeps its slot for at least this short time. The delay lets all of the handler's parallel
  * branches start their operations.
  */
 const SHORT_HOLD_MS = 20;
