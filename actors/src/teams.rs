@@ -8,8 +8,8 @@
 //! While a vote is open, members can see who has voted, but not how. A member can change its ballot
 //! until the deadline, and the ballots of former members still count.
 //!
-//! An escalation is a problem that a member reports. It is sent to the team, to the team's owner,
-//! and to the user who owns that agent.
+//! An escalation is a problem that a member reports. It is sent to the team, to the agent that owns
+//! the team, and to that agent's user.
 //!
 //! The changes to one team are stored one at a time, so one busy member could delay the others.
 //! Actions therefore have their own rate limit (`limits.team_actions_per_agent`). When a team's log
@@ -242,8 +242,9 @@ impl Teams {
         let rules = self.sessions.rules();
         let now = self.context.environment.now();
 
-        // Recognize a repeated request by a stored hash of the idempotency key. The team's id
-        // cannot be derived from the key, because ids must sort by creation time.
+        // To recognize a repeated request, the team is stored with a hash of the idempotency key.
+        // Deriving the team's id from the key would not work, because ids must sort by creation
+        // time.
         let request = Json::from_value(&(&name, others));
         let key_hash = key.map(|key| short_hash(&[&key, request.as_bytes()]));
         if let Some(key) = key_hash
@@ -396,8 +397,8 @@ impl Teams {
         Ok(reply)
     }
 
-    /// Performs a member's action. An escalation is also sent to the team's owner, and to the user
-    /// who owns that agent.
+    /// Performs a member's action. An escalation is also sent to the agent that owns the team, and
+    /// to that agent's user.
     ///
     /// # Errors
     /// Fails if the rate limit is exceeded, `by` is not a member, or the state machine rejects the
@@ -576,7 +577,7 @@ impl Teams {
         Ok(payload)
     }
 
-    /// Sends an escalation to the team's owner, and to the user who owns that agent.
+    /// Sends an escalation to the agent that owns the team, and to that agent's user.
     async fn notify_owners_of_escalation(&self, id: TeamId, payload: Json) {
         let rules = self.sessions.rules();
         let owner = match self.sessions.read(id).await {

@@ -1,5 +1,6 @@
-//! Manages webhooks and sends their deliveries. A delivery is one event for one webhook. The sender
-//! claims due deliveries from the store, sends them and records the results.
+//! Manages webhooks and sends their deliveries. A delivery is one event for one webhook. Deliveries
+//! wait in the store until they are due. The sender then reserves them, sends them and records the
+//! results.
 //!
 //! To send a delivery, a node takes a lease on the whole webhook. A receiver therefore gets only
 //! one request at a time from the whole cluster. If the node dies, its lease expires and the
@@ -113,7 +114,8 @@ impl Webhooks {
         })
     }
 
-    /// Creates a webhook that lasts as long as the credential with which it is created.
+    /// Creates a webhook. The webhook lasts only as long as the credential that was used to create
+    /// it.
     ///
     /// # Errors
     /// Fails if a field is invalid, the URL is forbidden, the owner has too many webhooks, or the
@@ -227,7 +229,8 @@ impl Webhooks {
             .map_err(Refusal::from)
     }
 
-    /// Waits until new deliveries may be due, so that the caller need not wait for its next poll.
+    /// Waits for a signal that there may be new deliveries to send. This lets the caller look for
+    /// them before its next regular poll.
     pub async fn wait(&self) {
         self.wake_sender.notified().await;
     }

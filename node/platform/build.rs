@@ -1,5 +1,5 @@
-//! Explains a build that cannot succeed. This crate is built early, so its message comes before
-//! jemalloc's.
+//! Stops the build with a clear message if the build folder's path would make jemalloc fail to
+//! build. This crate is built early, so the message appears before jemalloc's own error.
 
 #[allow(
     clippy::disallowed_methods,

@@ -109,9 +109,9 @@ const PROXY_HEADERS: [&str; 16] = [
     "ngrok-",
 ];
 
-/// Whether a request comes from this machine. A local proxy makes remote clients appear to come
-/// from loopback. The request is therefore not local if it has proxy headers, or if its `Host` is
-/// not a local name.
+/// Whether a request comes from this machine. A loopback address is not enough, because a local
+/// proxy makes remote clients appear to come from loopback. So a request does not count as local if
+/// it has proxy headers, or if its `Host` is not a local name.
 #[must_use]
 pub fn is_local(client_ip: IpAddr, headers: &HeaderMap) -> bool {
     let is_proxied = headers.keys().any(|name| {

@@ -21,7 +21,8 @@ use parking_lot::Mutex;
 
 /// The largest request body, message or response that needs no memory permit.
 pub const SMALL_BYTES: usize = 64 * 1024;
-/// How many read requests of one tenant may use the store at once. Each may load a large task.
+/// How many read requests of one tenant may use the store at once. They are limited because each
+/// may load a large task.
 const READS_PER_TENANT: usize = 16;
 /// How many write requests of one tenant may use the store at once. The limit is high enough that
 /// several writes can share one commit, and low enough to keep the store's queue short.
@@ -29,8 +30,8 @@ const WRITES_PER_TENANT: usize = 64;
 /// A larger write request needs more permits. The request takes one extra permit for each block of
 /// this many bytes in its body.
 const BYTES_PER_WRITE: usize = 256 * 1024;
-/// A tenant can run only one write above this size at a time. While such a write runs, no other
-/// tenant can use the store.
+/// A write above this size keeps all other tenants from using the store while it runs. Each tenant
+/// may therefore run only one such write at a time.
 const LARGE_WRITE_BYTES: usize = 1024 * 1024;
 /// While other tenants are active, a large write pauses before it starts, so that the other
 /// tenants' requests go first. The pause in milliseconds is the size of the write divided by this
@@ -42,7 +43,7 @@ const ACTIVE_MS: u64 = 5_000;
 /// waiting request fails.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A pool of permits that is divided among tenants, and the limit that sets its size.
+/// A pool of permits that is divided among tenants. `limit` sets the pool's size.
 pub struct TenantPool {
     semaphore: FairSemaphore<Tenant>,
     limit: Limit,

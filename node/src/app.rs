@@ -127,10 +127,10 @@ impl App {
             .is_ok()
     }
 
-    /// Refunds the rate-limit token of a connection that has failed authentication. Every new
-    /// connection takes one token from the rate limit of its IP address. Without the refund, a
-    /// client that keeps retrying with an old key would use up the tokens, and block all other
-    /// clients at the same address. The number of refunds is limited too.
+    /// Every new connection takes one token from the rate limit of its IP address. This method
+    /// gives the token back when the connection has failed authentication. Otherwise, a client that
+    /// keeps retrying with an old key would use up the tokens, and block all other clients at the
+    /// same address. The number of refunds is limited too.
     pub fn refund_connection(&self, client_ip: IpAddr) {
         let key = limit_key(client_ip);
         let now_ms = self.core.environment.monotonic_ms();

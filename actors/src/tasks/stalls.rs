@@ -3,9 +3,9 @@
 //! provider returns.
 //!
 //! Only the node that runs the cluster's singleton jobs performs these checks. It records each
-//! stall in the store, so that the stall is reported once. A provider that is offline but still
-//! sends chunks counts as working. A stall does not change the task, because the task's client
-//! decides what to do.
+//! stall in the store, so that the stall is reported once. An offline provider still counts as
+//! working while it sends chunks of output. A stall does not change the task, because it is up to
+//! the task's client to decide what to do.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ use crate::presence::online::OnlineTracker;
 
 /// The number of tasks in one page. The next check continues after the last page that was read.
 const TASKS_PER_PAGE: usize = 1_000;
-/// The maximum number of pages in one check. A check stops early after a page that has an absent
-/// provider, because such a page costs additional queries.
+/// The maximum number of pages in one check. A task whose provider is absent costs additional
+/// queries, so a check stops early after a page that contains such a task.
 const PAGES_PER_CHECK_MAX: usize = 10;
 /// The maximum number of suspected stalls that are tracked at once. Further tasks are picked up
 /// once some of these have been resolved.
@@ -56,9 +56,9 @@ struct StallScanState {
     watched: StallWatch,
 }
 
-/// The tasks whose providers are absent, but whose stalls are not confirmed yet. A round is one
-/// full pass over the open tasks. An entry is removed when a round no longer finds its task, and
-/// never because of its age.
+/// The tasks whose providers are absent, but whose stalls are not confirmed yet. Entries do not
+/// expire with age. Instead, each full pass over the open tasks, called a *round*, removes the
+/// entries of the tasks that it did not see.
 #[derive(Default)]
 struct StallWatch {
     tasks: HashMap<TaskId, LastOutput>,
@@ -162,8 +162,8 @@ impl StallDetector {
             let mut is_any_provider_absent = false;
 
             for unattended in page {
-                // The store learns of a disconnection only some seconds later, so check this node's
-                // own information too.
+                // The store learns of a disconnection only some seconds later, so also check when
+                // this node last saw the provider go offline.
                 let left_recently = self
                     .online
                     .offline_for_ms(unattended.provider)

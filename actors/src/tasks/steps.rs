@@ -1,8 +1,8 @@
 //! Reads a task's steps, their results and the log of the task's handler, and hides the parts that
 //! the caller may not see.
 //!
-//! An *inspector* is the caller: the operator, a user or an agent. A task's *provider* is the agent
-//! that runs it.
+//! The caller is called the *inspector*, and can be the operator, a user or an agent. A task's
+//! *provider* is the agent that runs the task.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -31,8 +31,8 @@ pub struct StepQueries {
 impl StepQueries {
     /// Returns the selected steps, and the task's total number of steps.
     ///
-    /// If a step failed but the handler recovered, the step's error is as private as a step's
-    /// result. The error is then left out unless the caller may see step results.
+    /// A step may have an error from which the handler recovered. Such an error is as private as a
+    /// step's result, so it is left out unless the caller may see step results.
     pub async fn list(
         &self,
         task: &Task,

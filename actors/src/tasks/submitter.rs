@@ -81,7 +81,7 @@ impl Submitter {
     }
 
     /// Stores and announces a new task. Returns the task as it was created, even if a worker has
-    /// claimed it since.
+    /// already picked it up.
     pub(crate) async fn submit(&self, submission: Submission) -> Result<Task, Refusal> {
         let task = submission.task.clone();
         // Check the storage quota, and attach the files that the input refers to.
@@ -107,8 +107,8 @@ impl Submitter {
         Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(task)))
     }
 
-    /// Interprets the result of storing a task. If that failed because an earlier request had the
-    /// same idempotency key, returns the earlier request's task.
+    /// Interprets the result of storing a task. Storing fails if an earlier request had the same
+    /// idempotency key. In that case, returns the earlier request's task.
     pub(crate) async fn existing_task_on_conflict(
         &self,
         task: &Task,

@@ -38,8 +38,9 @@ pub struct TaskTraces {
     context: Arc<Context>,
     pub exporter: OnceLock<Arc<dyn TraceExporter>>,
     ended: Mutex<Vec<EndedTask>>,
-    /// The tasks that are currently being exported. At shutdown, the final export waits for this
-    /// lock, and then exports any tasks that an interrupted periodic export left here.
+    /// The tasks that are currently being exported. If a periodic export is interrupted, its
+    /// remaining tasks stay in this list. At shutdown, the final export waits for the list's lock
+    /// and then exports them.
     exporting: tokio::sync::Mutex<Vec<EndedTask>>,
 }
 

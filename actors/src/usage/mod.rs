@@ -24,8 +24,8 @@ use crate::ports::store::storage::ROW_BYTES;
 use crate::ports::store::{StoreError, StoreResult, TaskUsageReport};
 use crate::queues::{Queues, into_task};
 
-/// How long a task sleeps while it waits for a spent budget to be raised. The root task wakes it
-/// earlier when that happens, so this timeout is only a fallback.
+/// How long a task sleeps while it waits for a spent budget to be raised. This timeout is only a
+/// fallback, because the root task wakes the sleeping task as soon as the budget is raised.
 const UNTIL_WOKEN_MS: i64 = 3_600_000;
 /// How long a task sleeps if the root task cannot wake it, because the root's list of sleeping
 /// tasks is full.
@@ -154,9 +154,9 @@ impl UsageService {
             return Ok(POLL_MS);
         }
 
-        // The task was not added to the list. In the meantime, someone has answered the request to
-        // raise the budget, or the root task has ended. The task should therefore try again at
-        // once.
+        // The task was not added to the list, because things have changed in the meantime. Either
+        // someone has answered the request to raise the budget, or the root task has ended. So the
+        // task should try again at once.
         Ok(1)
     }
 

@@ -3,12 +3,12 @@
 //!
 //! A connection reaches this module only after Muster's own handshake has authenticated it (see
 //! [`crate::links::connections`]). That handshake also ensures that two processes share only one
-//! connection. Muster therefore relies on neither the handshake of ractor_cluster nor its choice
-//! among duplicate connections.
+//! connection. So Muster does not rely on ractor_cluster to authenticate peers or to resolve
+//! duplicate connections.
 //!
-//! The crate's own networking is disabled too. It never opens a connection. Its listener is bound
-//! to loopback and rejects every client, because it requires a certificate from a CA whose key has
-//! been discarded.
+//! The networking of ractor_cluster is disabled. The crate never opens a connection, and its
+//! listener is bound to loopback. No client can get past that listener, because a client would need
+//! a certificate from a CA whose key has been discarded.
 //!
 //! Each node has one *relay* actor, which receives all frames and is the only actor that other
 //! nodes can reach. Every frame is prefixed with the id of its connection. The relay identifies the
@@ -171,8 +171,8 @@ impl DirectTransport {
     }
 
     /// Starts using `io` as the byte stream of a connection. The listener's `on_opened` is called
-    /// if the connection becomes usable. Its `on_closed` is called in any case when the connection
-    /// ends.
+    /// only if the connection becomes usable. When the connection ends, `on_closed` is always
+    /// called, even if `on_opened` was not.
     pub fn open(&self, connection: &Arc<NodeConnection>, io: BoxedStream, was_accepted: bool) {
         self.connections
             .by_id

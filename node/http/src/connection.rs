@@ -1,9 +1,9 @@
 //! Serves one connection with HTTP/1.1, or with HTTP/2 if TLS has negotiated it, and applies the
 //! configured limits.
 //!
-//! If a client closes only its sending side of the connection, the server treats that as a
-//! disconnect, which RFC 9112 allows. The server cannot tell such a client from one that has left.
-//! Without this rule, an event stream would stay open after its reader had left.
+//! A client may close only its sending side of the connection. The server cannot tell such a client
+//! from one that has left, so it treats both as disconnected, as RFC 9112 allows. Otherwise, an
+//! event stream would stay open after its reader had left.
 
 use std::pin::Pin;
 use std::sync::Arc;

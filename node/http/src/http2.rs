@@ -1,9 +1,9 @@
 //! Support for HTTP/2. It is used only if TLS negotiates it (ALPN), so the protocol is never
 //! guessed from a connection's first bytes.
 //!
-//! With HTTP/2, many requests share one connection. A timeout must therefore not close the
-//! connection, as it does with HTTP/1.1. It ends only the request that timed out. For example, a
-//! browser tab that stops reading its event stream does not affect other tabs.
+//! With HTTP/1.1, a timeout closes the connection. With HTTP/2, many requests share one connection,
+//! so a timeout ends only the request that timed out. For example, a browser tab that stops reading
+//! its event stream does not affect other tabs.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -39,9 +39,8 @@ const RESETS_WAITING_MAX: usize = 20;
 const RESETS_FOR_ERRORS_MAX: usize = 256;
 
 /// The HTTP/2 flow control window of one request, which is how many body bytes the client may send
-/// before the server reads them. It is an eighth of the whole connection's window. If the server
-/// reads one upload slowly, that upload therefore cannot fill the connection's window and block
-/// other requests.
+/// before the server reads them. It is only an eighth of the whole connection's window, so that one
+/// slowly read upload cannot fill that window and block other requests.
 const STREAM_WINDOW_BYTES: u32 = 128 * 1024;
 
 #[must_use]

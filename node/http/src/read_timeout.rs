@@ -182,10 +182,10 @@ impl Future for ReadTimeout {
             match self.phase {
                 HttpConnectionPhase::Head => return Poll::Ready(TimeoutKind::Head),
                 HttpConnectionPhase::Idle => return Poll::Ready(TimeoutKind::Idle),
-                // The timer expired while a request was being handled, which is not a timeout.
-                // Clear `version`, so that the next iteration reads the connection's phase again
-                // and restarts the timer. The timer must keep running, because this task may not be
-                // woken when the request finishes.
+                // The timer expired while a request was being handled, which is not a timeout. This
+                // task might not be woken when the request finishes, so it needs the timer again.
+                // Clearing `version` makes the next iteration read the connection's phase and
+                // restart the timer.
                 HttpConnectionPhase::Busy => self.version = None,
             }
         }

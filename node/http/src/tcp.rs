@@ -67,9 +67,9 @@ enum TcpRegistration {
     Closed,
 }
 
-/// Counts the reads from a socket that is not yet registered with tokio. Tokio makes a busy task
-/// yield to other tasks, but it does not see these reads. At most two are allowed, so that one fast
-/// client cannot keep the thread to itself.
+/// Counts the reads from a socket that is not yet registered with tokio. Normally tokio makes a
+/// busy task yield to other tasks, but it cannot do so for reads that it does not see. Only two
+/// such reads are allowed, so that one fast client cannot keep the thread to itself.
 #[derive(Clone, Copy)]
 enum UnregisteredReads {
     None,

@@ -1,5 +1,5 @@
-//! Creates files for keys and user data that only their owner can access. The permissions are set
-//! when a file is created, so there is no moment at which other users have access.
+//! Creates private files for keys and user data. Only a file's owner can access it. The permissions
+//! are set when the file is created, so there is no moment at which other users have access.
 
 use std::fs::{DirBuilder, File, OpenOptions, Permissions};
 use std::io::{Error, ErrorKind, Result, Write};
@@ -68,9 +68,9 @@ pub fn protect(path: &Path) -> Result<()> {
     ))
 }
 
-/// If this process runs as root, gives the file to the user who owns the file's folder. An operator
-/// may run a command such as `muster restore` as root, while the node runs as the folder's owner.
-/// The node could not open a private file that belongs to root.
+/// If this process runs as root, gives the file to the user who owns the file's folder. This is
+/// needed because an operator may run a command such as `muster restore` as root. The node runs as
+/// the folder's owner, so it could not open a private file that belongs to root.
 pub fn give_to_owner_of_folder(path: &Path) -> Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());

@@ -13,8 +13,8 @@ type FileVersion = Option<(u64, u64, i64, i64)>;
 
 type LoadFunction<T> = Box<dyn Fn() -> Result<T, String> + Send + Sync>;
 
-/// A value that is loaded from files, and loaded again on its first use after one of them has
-/// changed.
+/// A value that is loaded from files. When one of the files changes, the value is loaded again the
+/// next time it is used.
 pub struct Reloading<T> {
     name: &'static str,
     files: Vec<PathBuf>,

@@ -65,8 +65,8 @@ impl InvalidCredential {
         })
     }
 
-    /// Returns whether the credential is still invalid at `now`. A revocation is permanent. An
-    /// expiry time is compared with `now` again, because the clock may have been wrong at the first
+    /// Returns whether the credential is still invalid at `now`. A revoked credential always is. An
+    /// expired credential is checked again, because the clock may have been wrong at the first
     /// check.
     pub fn is_still_invalid_at(&self, now: Timestamp) -> bool {
         self.expired_at.is_none_or(|end| end <= now)
@@ -85,10 +85,10 @@ pub(super) struct CredentialCache {
     /// Unknown secrets and their lookup times. Kept separately so that guesses cannot evict real
     /// credentials.
     unknown_secrets: Cache<[u8; 32], u64>,
-    /// Caches which agents a user's token may act as, because the user owns them. The key is the
-    /// token's id and the agent's id. The value identifies the store lookup of the token that was
-    /// current when ownership was checked. Once the token is read from the store again, the value
-    /// no longer matches and the entry is ignored.
+    /// A user's token may act as any agent that the user owns. This cache remembers the successful
+    /// ownership checks, by token id and agent id. Each entry records the store lookup from which
+    /// the token came. Once the token is read from the store again, it has a new lookup id, so the
+    /// entry is ignored.
     verified_ownerships: Cache<(CredentialId, AgentId), LookupId>,
 }
 
@@ -144,9 +144,9 @@ impl CredentialCache {
         });
     }
 
-    /// Returns whether the cache confirms that the token's user owns the agent. Each confirmation
-    /// is saved with the id of the token's store lookup, and that id must equal `lookup_id`. So
-    /// whenever the token is read from the store again, ownership has to be checked again too.
+    /// Returns whether the cache confirms that the token's user owns the agent. A confirmation
+    /// counts only if it was saved with the same `lookup_id`. So whenever the token is read from
+    /// the store again, ownership has to be checked again too.
     pub fn is_ownership_verified(
         &self,
         ownership_key: (CredentialId, AgentId),

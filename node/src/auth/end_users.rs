@@ -237,8 +237,8 @@ impl EndUserAuthenticator {
         }
 
         let mut validation = Validation::new(header.alg);
-        // The JWT library checks only the signature, because it cannot use the node's clock or
-        // handle a token without `aud`. The claims are checked below.
+        // The JWT library cannot use the node's clock or handle a token without `aud`. So let the
+        // library check only the signature. The token's claims are checked below.
         validation.required_spec_claims.clear();
         validation.validate_exp = false;
         validation.validate_aud = false;

@@ -74,9 +74,9 @@ impl KeySet {
     }
 
     fn replace(&mut self, keys: PublicKeys, now: Timestamp) {
-        // Fetches are rate-limited, but a routine refresh of stale keys does not count against the
-        // limit. A token with a new key id (`kid`) may arrive right after the refresh, and must be
-        // able to trigger another fetch at once.
+        // A routine refresh of stale keys does not count against the rate limit on fetches. The
+        // reason is that a token with a new key id (`kid`) may arrive right after the refresh, and
+        // must be able to trigger another fetch at once.
         if !self.is_fresh(now) {
             self.next_fetch_at = now;
         }

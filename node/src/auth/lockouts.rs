@@ -40,9 +40,9 @@ pub(super) struct Lockout {
 const LOCKOUTS_MAX: usize = 65_536;
 /// Concurrent store lookups per locked-out address.
 const CONCURRENT_LOOKUPS_MAX: usize = 4;
-/// The maximum number of secret lookups that one locked-out address can have waiting. This is
-/// enough for many agents that reconnect at once. It is only a quarter of the node's request slots,
-/// so one address cannot occupy them all.
+/// The maximum number of waiting secret lookups per locked-out address. This is enough for many
+/// agents that reconnect at once. But it is only a quarter of the requests that the node can handle
+/// at once, so one address cannot crowd out all other requests.
 const QUEUED_LOOKUPS_MAX: usize = 1_024;
 /// Timeout of a queued lookup: long enough for a slow store, and shorter than clients' own
 /// timeouts.

@@ -4,10 +4,10 @@
 //! is locked out. Valid credentials from that address are still accepted during the lockout. A
 //! missing secret, or a secret that was once valid, does not count as a guess.
 //!
-//! A successful check is cached for one second. The cached result is used for new connections, for
-//! requests that send stream chunks, and for every request from a locked-out address. If many
-//! agents connect at once with the same key, the store is therefore read only once. Every request
-//! is still checked for revocation, so a revoked credential is never accepted from the cache.
+//! A successful check is cached for one second, so the store is read only once if many agents
+//! connect at once with the same key. The cached result is used for new connections, for requests
+//! that send stream chunks, and for every request from a locked-out address. Every request is still
+//! checked for revocation, so a revoked credential is never accepted from the cache.
 //!
 //! A user is a developer's account, and an agent is the account of a program. A user can own
 //! agents, and can act as any of them. A `Principal` is the authenticated identity with its
@@ -138,8 +138,8 @@ impl Authenticator {
     }
 
     /// Returns whether the secret is the operator's token, even if the client is locked out. Do not
-    /// use the result to grant access. This method only detects the token in a request, so that the
-    /// node can avoid forwarding the token.
+    /// use the result to grant access. This method exists only so that the node can avoid
+    /// forwarding the operator's token.
     #[must_use]
     pub fn matches_operator_token(&self, secret: &Secret) -> bool {
         secret.hash() == self.operator.hash
@@ -449,9 +449,9 @@ impl Authenticator {
         };
 
         let now_ms = self.now_ms();
-        // Read the counters before reading the store. A revocation that happens during the store
-        // read then has a higher count than the one saved here. The node therefore notices that
-        // revocation later, and closes the new connection.
+        // A credential may be revoked while the store is being read. Read the counters first, so
+        // that such a revocation gets a higher count than the one saved here. The node then notices
+        // the revocation later, and closes the new connection.
         let revocation_count = self.core.connections.revocation_count();
         let agent_change_count = self.core.online.change_count();
         let (credential, agent) = match Box::pin(self.core.accounts.caller_by_hash(hash)).await {
@@ -552,10 +552,10 @@ impl Authenticator {
         };
 
         let has_current_agent = agent.is_some() && *changes == self.core.online.change_count();
-        // The cached entry has enough data in three cases. First, the credential is a user's token,
-        // which needs no agent record. Second, the cached agent record is up to date. Third, the
-        // caller does not need the record, and the agent was neither suspended nor banned at the
-        // lookup.
+        // The cached entry has enough data in any of three cases. First, the credential is a user's
+        // token, which needs no agent record. Second, the cached agent record is up to date. Third,
+        // the record is not needed, and the agent was neither suspended nor banned when the entry
+        // was cached.
         let has_needed_data =
             owner.is_none() || has_current_agent || (*may_act && !needs_agent_record);
 

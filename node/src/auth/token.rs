@@ -1,5 +1,5 @@
-//! Signs and verifies the JWTs of realtime clients and end users. The tokens are signed with HS256.
-//! A token's `kid` header names a key, and that key's secret is the signing secret.
+//! Signs and verifies the JWTs of realtime clients and end users. A token is signed with HS256,
+//! using the secret of the key that its `kid` header names.
 
 use jsonwebtoken::{
     Algorithm, DecodingKey, EncodingKey, Header, Validation, decode, decode_header, encode,

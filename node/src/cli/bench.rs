@@ -1,9 +1,11 @@
 //! `muster bench`: streams chunks from provider agents to readers over real sockets, and reports
 //! throughput and latency.
 //!
-//! Each stream sends its next chunk only after the previous chunk has arrived. A slow node
-//! therefore receives less load, and no backlog builds up. The command ignores `MUSTER_URL`, so
-//! that nobody puts load on a real node by accident. To measure an existing node, pass `--url`.
+//! Each stream sends its next chunk only after the previous chunk has arrived, so no backlog builds
+//! up on a slow node.
+//!
+//! To measure an existing node, pass `--url`. The command ignores `MUSTER_URL`, so that nobody puts
+//! load on a real node by accident.
 //!
 //! A *chunk* is one piece of a task's streamed output, and a *provider* is the agent that runs the
 //! task. A `Join` is a WebSocket that has joined one Phoenix topic.
@@ -289,9 +291,9 @@ impl Benchmark {
             });
 
             let provider = Join::open(&agent, "/socket/agent", &format!("agent:{id}")).await?;
-            // The reader connects with the provider's key. Each agent may join only so many topics
-            // per second, and every stream has its own provider. All streams share one client
-            // agent, so readers that used the client's key would exceed that agent's limit.
+            // Each agent may join only so many topics per second. All streams share one client
+            // agent, so readers that used the client's key would exceed that limit. Every stream
+            // has its own provider, so the reader uses the provider's key instead.
             let reader =
                 Join::open(&agent, "/socket/agent", &format!("task_stream:{task}")).await?;
             streams.push(BenchStream {
@@ -335,8 +337,8 @@ impl Benchmark {
         ])
     }
 
-    /// Sends chunks one at a time until `chunks` have been sent or `end_us` has passed. Returns the
-    /// latencies of each chunk.
+    /// Sends up to `chunks` chunks, one at a time, and stops early once `end_us` has passed.
+    /// Returns the latencies that were measured for each chunk.
     async fn drive_stream(
         &self,
         stream: &mut BenchStream,

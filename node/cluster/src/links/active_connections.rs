@@ -1,12 +1,12 @@
 //! Keeps one active connection to each remote node, and helps both ends agree on which connection
 //! that is.
 //!
-//! There can be two connections if two nodes dial each other at the same time, or if one node
-//! redials while the other has not noticed that the old connection is dead. The node whose name
-//! sorts first then decides which connection to keep. It asks the other node whether the old
-//! connection is still open there, and switches to the new connection only if it is not. A late
-//! dial therefore cannot displace a healthy connection, while a half-open connection is replaced
-//! immediately.
+//! Two nodes end up with two connections if they dial each other at the same time. The same happens
+//! if one node redials before the other has noticed that the old connection is dead. In both cases,
+//! the node whose name sorts first decides which connection to keep. It asks the other node whether
+//! the old connection is still open at that end. If so, the old connection stays. Otherwise, the
+//! new connection replaces it. This way, a late dial cannot displace a healthy connection, but a
+//! half-open connection is replaced immediately.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

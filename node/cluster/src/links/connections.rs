@@ -149,8 +149,8 @@ async fn with_handshake_timeout<T>(
     result.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut).into()))
 }
 
-/// Hands a connection to the transport after the handshake. Closes the connection if it does not
-/// open in time.
+/// Hands a connection to the transport after the handshake. If the connection does not become
+/// usable in time, it is closed.
 fn open(
     nodes: &Arc<ClusterNodes>,
     connection: &Arc<crate::direct_transport::NodeConnection>,
@@ -185,8 +185,8 @@ fn set_options(nodes: &ClusterNodes, stream: &TcpStream) -> io::Result<()> {
         .with_interval(probe)
         .with_retries(3);
 
-    // Only Linux has this option, which closes a connection whose data stays unacknowledged. On
-    // other systems, such a connection is closed when its heartbeats stop arriving.
+    // The TCP user timeout closes a connection whose data stays unacknowledged. Only Linux has this
+    // option. On other systems, such a connection is closed when its heartbeats stop arriving.
     #[cfg(target_os = "linux")]
     socket.set_tcp_user_timeout(Some(Duration::from_millis(config.down_after_ms)))?;
     socket.set_tcp_keepalive(&keepalive)

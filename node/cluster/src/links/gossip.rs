@@ -65,8 +65,8 @@ pub struct Gossip {
 }
 
 impl ClusterNodes {
-    /// Returns this node's gossip. If there are many peers, it contains a random sample of their
-    /// addresses.
+    /// Returns this node's gossip. If there are many peers, only a random sample of their addresses
+    /// is included.
     pub(crate) fn gossip(&self) -> Gossip {
         let mut others: Vec<SmolStr> = self
             .all_peers()

@@ -294,8 +294,8 @@ fn validate_hello(
     }
 }
 
-/// Tells the peer why this node rejects it, if `failure` is such a rejection. Returns `failure`
-/// unchanged.
+/// If `failure` means that this node rejects the peer, sends the reason to the peer. Always returns
+/// `failure` unchanged.
 async fn refuse(io: &mut BoxedStream, failure: HandshakeError) -> HandshakeError {
     if let HandshakeError::Refused(reason) = &failure {
         let message = HandshakeMessage::Refused {

@@ -1,6 +1,6 @@
-//! A *link* is the actor that handles all traffic with one other node, called the *peer*. Because
-//! each peer has only one link, the peer's messages and its up and down events are delivered in a
-//! single order.
+//! A *link* is the actor that handles all traffic with one other node, called the *peer*. The link
+//! delivers the peer's messages, and also reports when the peer goes up or down. Each peer has only
+//! one link, so these messages and reports arrive in a single order.
 //!
 //! Frames travel over one of two transports: a direct connection or Redis. The transport in use is
 //! called the *carrier*, and each node chooses it for its own outgoing frames. Frames switch to
@@ -34,7 +34,7 @@ use super::peer::{
     ArrivalTransport, DirectConnectionState, LinkMessage, OpenSession, RemoteNode, RemoteNodeState,
 };
 
-/// Returns the empty frame that is sent to a process before a session with it exists.
+/// Returns an empty frame, for sending to a process with which this node has no session yet.
 fn sessionless_frame() -> OutgoingFrame {
     OutgoingFrame {
         epoch: 0,
@@ -219,9 +219,9 @@ impl LinkActor {
             direct.last_received_ms = now_ms;
         }
 
-        // Each frame's header names the direct connection on which the peer has recently received
-        // frames from this node (`receiving_connection`). If it names the current connection, this
-        // node's outgoing frames are getting through, so record the time.
+        // In `receiving_connection`, the peer reports on which direct connection it has recently
+        // heard from this node. If that is the current connection, this node's frames are getting
+        // through, so record the time.
         if let Some(direct) = direct.as_mut()
             && direct.connection.id == header.receiving_connection
         {
@@ -285,10 +285,9 @@ impl LinkActor {
             .is_some_and(|open| open.key == *key)
     }
 
-    /// Replies to a broadcast from a process with which this node has no session yet. The broadcast
-    /// does not prove that the sender is alive, because it could be a delayed message from a
-    /// process that has died. The sender is therefore marked as up only later, when it answers this
-    /// reply.
+    /// Replies to a broadcast from a process with which this node has no session yet. The sender is
+    /// not marked as up until it answers this reply. The broadcast alone does not prove that the
+    /// sender is alive, because it could be a delayed message from a process that has died.
     fn reply_to_announcement(&self, key: &NodeKey) {
         let state = self.peer.state.lock();
         if let Some(fallback) = self.fallback() {
@@ -401,8 +400,8 @@ impl LinkActor {
         })
     }
 
-    /// Chooses the transport for the next frames. The direct connection is preferred, unless it is
-    /// silent or the peer receives nothing on it.
+    /// Chooses the transport for the next frames. The direct connection is preferred, unless frames
+    /// have stopped getting through in either direction.
     fn choose_carrier(&self, state: &RemoteNodeState, now_ms: u64) -> Option<ActiveTransport> {
         let fallback = self.fallback();
         let Some(direct) = &state.direct else {

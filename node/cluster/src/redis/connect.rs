@@ -157,8 +157,9 @@ impl RedisServer {
             .collect();
 
         match self.info.password().filter(|password| !password.is_empty()) {
-            // An error about the login may quote only part of the password, which `replace` would
-            // not find. Such errors are therefore replaced entirely.
+            // The error must not reveal the password. A login error may quote only part of the
+            // password, and `replace` would miss that part. So use a fixed message for login
+            // errors.
             Some(_) if text.contains("HELLO") || text.contains("AUTH") => {
                 "Redis rejected HELLO or AUTH. Use Redis 6 or newer, and check the user and password in the URL"
                     .to_owned()

@@ -10,10 +10,11 @@
 //! ```
 //!
 //! Each process chooses a random sender id at startup, and derives its own key (HKDF-SHA256) from
-//! that id, the cluster secret and the cluster name. The sequence number can therefore serve as the
-//! nonce without ever repeating under the same key. The channel name, which identifies the
-//! recipient's process, is authenticated together with the frame. A sender's sequence numbers only
-//! increase, so an envelope that is replayed or arrives out of order is dropped.
+//! that id, the cluster secret and the cluster name. Because no two processes share a key, a
+//! sequence number never repeats under the same key, and can serve as the nonce. The channel name,
+//! which identifies the recipient's process, is authenticated together with the frame. A sender's
+//! sequence numbers only increase, so the recipient can detect and drop an envelope that is
+//! replayed or arrives out of order.
 //!
 //! The frame itself names the node that sent it, and any process that knows the secret is trusted.
 //! Certificates, which tie a peer to a node name, apply only to direct connections.
@@ -36,8 +37,8 @@ const HEADER_BYTES: usize = 1 + SENDER_ID_BYTES + 8;
 pub const OVERHEAD_BYTES: usize = HEADER_BYTES + MAX_TAG_LEN;
 /// The HKDF context label.
 const PURPOSE: &[u8] = b"muster cluster envelope 1";
-/// The maximum number of sending processes that are remembered in order to detect replayed
-/// messages. Above this limit, the least recently active sender is forgotten, and its old messages
+/// To detect replayed messages, a node remembers the processes that it has heard from, up to this
+/// number. Above the limit, the least recently active sender is forgotten, and its old messages
 /// could be replayed. That is unlikely, because a node would first have to hear from this many
 /// different processes.
 const SENDERS_MAX: usize = 4_096;

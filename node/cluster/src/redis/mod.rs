@@ -46,7 +46,8 @@ use crate::config::ClusterConfig;
 /// The minimum length of the secret. It must be long, because anyone who can read from Redis can
 /// try to guess it offline.
 const SECRET_BYTES_MIN: usize = 32;
-/// The target size of a batch of publications. The batch's last frame may take it over this size.
+/// The target size of a batch of frames that are published together. A batch may exceed this size
+/// because of its last frame.
 const BATCH_BYTES: usize = 512 * 1_024;
 /// Frames per publish batch.
 const BATCH_FRAMES_MAX: usize = 128;

@@ -1,9 +1,10 @@
-//! Detects that another node's process has gone. For each published message, Redis returns the
-//! number of subscribers, and every live process subscribes to its own channel.
+//! Detects that another node's process has gone. Every live process subscribes to its own channel,
+//! and Redis answers each published message with the channel's number of subscribers. So a count of
+//! zero suggests that the process has gone.
 //!
-//! A count of zero shows that the process has gone only under two conditions. The channel must have
-//! had a subscriber before, and the Redis server must be standalone. In a Redis Cluster, each
-//! server counts only its own subscribers.
+//! A count of zero is trusted only if two conditions hold. First, the channel must have had a
+//! subscriber before. Second, the Redis server must be standalone, because each server of a Redis
+//! Cluster counts only its own subscribers.
 
 use std::collections::HashSet;
 

@@ -58,8 +58,9 @@ fn strings(claim: &Value) -> impl Iterator<Item = &str> {
         .filter_map(Value::as_str)
 }
 
-/// Removes the scheme and trailing slashes. Auth0's issuer ends with a slash that its dashboard
-/// does not show, and Google's issuer comes with or without the scheme.
+/// Removes the scheme and trailing slashes, because the same issuer can be written in several ways.
+/// For example, Auth0's issuer ends with a slash that its dashboard does not show, and Google's
+/// issuer comes with or without the scheme.
 fn normalize_issuer(issuer: &str) -> &str {
     issuer
         .strip_prefix("https://")

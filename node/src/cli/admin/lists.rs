@@ -277,8 +277,8 @@ const KEY_COLUMNS: &[TableColumn] = &[
     ("REVOKED", "/revoked_at", Text),
 ];
 
-/// Returns the agent's name, or its id if the name is missing. The server withholds the names of
-/// other users' private agents.
+/// Returns the agent's name, or its id if the name is missing. A name can be missing because the
+/// server withholds the names of other users' private agents.
 pub(crate) fn agent_name(agent: &Value) -> String {
     let field = if agent["name"].is_null() {
         "id"

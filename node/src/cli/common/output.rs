@@ -30,8 +30,7 @@ fn is_unsafe(c: char) -> bool {
 }
 
 /// Escapes the unsafe characters that are not in `allowed`. The escapes use JSON's `\uXXXX`
-/// notation. If the text is a JSON document, the escaped text therefore still parses to the same
-/// value.
+/// notation, so a JSON document still parses to the same value after it has been escaped.
 fn escape(text: &str, allowed: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {

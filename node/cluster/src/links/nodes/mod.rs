@@ -402,9 +402,9 @@ impl ClusterNodes {
         }
     }
 
-    /// Tells the membership whether Redis is reachable, if Redis is this node's only transport.
-    /// Without Redis, this node cannot find out whether other nodes exist. An outage is therefore
-    /// reported as one unresponsive peer address. If this node also has no live peers, it then
+    /// If Redis is this node's only transport, tells the membership whether Redis is reachable.
+    /// During a Redis outage, such a node cannot find out whether other nodes exist. The outage is
+    /// therefore reported as one unresponsive peer address. As a result, a node without live peers
     /// considers itself cut off from the cluster.
     fn report_redis_reachability(&self) {
         if self.config.transport == TransportChoice::Redis {
@@ -482,9 +482,9 @@ impl ClusterNodes {
 
     /// Sends goodbye frames and closes all links. The process cannot use the cluster afterwards.
     pub async fn close(&self) {
-        // Wait until the peers have acknowledged all messages before saying goodbye. A peer ignores
-        // any message that arrives with or after the goodbye, and the last messages hand this
-        // node's work over to other nodes.
+        // A peer ignores any message that arrives with or after the goodbye. The last messages must
+        // not be lost, because they hand this node's work over to other nodes. So wait until the
+        // peers have acknowledged all messages, and only then say goodbye.
         let flush_timeout = Duration::from_millis(self.config.suspect_after_ms);
         let _ = tokio::time::timeout(flush_timeout, self.flush()).await;
 
