@@ -328,9 +328,9 @@ impl PubSub {
         self.shard(topic).may_have_subscribers(topic) || !self.recipients(topic).is_empty()
     }
 
-    /// Returns whether a topic has subscribers on this node, or another node has announced that it
-    /// has some. For an agent's topic, other nodes may announce a new subscriber up to a second
-    /// late.
+    /// Returns whether a topic has subscribers on any node. This node knows about remote
+    /// subscribers only once their node has announced them. For an agent's topic, that announcement
+    /// may come up to a second late.
     #[must_use]
     pub fn has_subscribers(&self, topic: &str) -> bool {
         let shard = self.shard(topic);
@@ -400,9 +400,9 @@ impl PubSub {
         payload: Json,
     ) {
         // When agents connect, this node temporarily subscribes to all agent topics with a
-        // wildcard. Other nodes then also send publications that no local subscriber needs. Count
-        // the publications that match the wildcard, so that the node can cancel the wildcard if
-        // there are too many.
+        // wildcard. The cost is that other nodes also send publications that no local subscriber
+        // needs. Count the publications that match the wildcard, so that this node can cancel the
+        // wildcard if it causes too much traffic.
         if matches_wildcard(&topic) {
             let mut table = self.interests.lock();
             self.send_interests(
@@ -454,8 +454,8 @@ impl PubSub {
 
     fn send_interests(&self, interests: Vec<(NodeKey, SubscriptionUpdate)>) {
         for (node, interest) in interests {
-            // A failure can be ignored. It means that the node is going down, and the node receives
-            // all topics again when it is back up.
+            // A failed send can be ignored. It means that the peer is going down, and the peer
+            // receives the full list of this node's topics when it is back up.
             let _ = self.cluster.send(&node, NodeMessage::Interest(interest));
         }
     }
@@ -485,9 +485,9 @@ impl InterestTable {
 }
 
 impl PubSubShard {
-    /// Returns `false` only if the topic certainly has no subscribers on this shard. The shard
-    /// holds its locks while it delivers events, which can be slow. If a lock is taken, this method
-    /// returns `true` instead of waiting.
+    /// Returns `false` only if the topic certainly has no subscribers on this shard. If one of the
+    /// shard's locks is in use, this returns `true` instead of waiting. Waiting could be slow,
+    /// because the shard holds its locks while it delivers events.
     fn may_have_subscribers(&self, topic: &str) -> bool {
         self.pending_subscriptions.load(Ordering::SeqCst) > 0
             || self

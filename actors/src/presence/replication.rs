@@ -71,9 +71,9 @@ impl Presence {
     }
 
     /// Returns whether this node runs the periodic jobs that only one node in the cluster needs to
-    /// run. The healthy node with the lowest key is chosen. Nodes that are shutting down are
-    /// skipped, unless all healthy nodes are shutting down. While nodes disagree about membership,
-    /// two nodes or none may be chosen.
+    /// run. The healthy node with the lowest key runs them. Nodes that are shutting down are
+    /// skipped, unless all healthy nodes are shutting down. The nodes may temporarily disagree
+    /// about who is in the cluster. During that time, the jobs may run on two nodes, or on none.
     pub fn runs_singleton_jobs(&self) -> bool {
         let members = self.cluster.members();
         let members = members.borrow();
@@ -101,8 +101,8 @@ impl PresenceActorState {
         service: &Arc<Presence>,
     ) {
         let mut outcome = ReplicationEffects::default();
-        // When clients leave normally, their node sends a message that removes their entries. Any
-        // other kind of event removes entries only if the other node has restarted or failed.
+        // When a client leaves normally, its node reports that in a `Message`. So if any other
+        // event removes presence entries, the reason is that their node has restarted or failed.
         let is_node_lost = !matches!(event, ReplicationEvent::Message(..));
         match event {
             ReplicationEvent::Up(peer) => {
@@ -146,9 +146,9 @@ impl PresenceActorState {
         self.apply_outcome(outcome, service);
     }
 
-    /// Sends this node's pending changes to all other nodes. Normally, this does nothing if changes
-    /// were sent too recently. But if a callback is waiting for the changes to be sent, they are
-    /// sent right away.
+    /// Sends this node's pending changes to all other nodes. If the previous send was too recent,
+    /// the changes stay pending. The exception is when a callback is waiting for them to be sent.
+    /// In that case, they are sent right away.
     pub(super) fn replicate_local_changes(&mut self, service: &Arc<Presence>) {
         let now_ms = service.environment.monotonic_ms();
         if now_ms < self.next_push_ms && self.flush_callbacks.is_empty() {
@@ -239,9 +239,9 @@ impl PresenceActorState {
         }
 
         for (peer, message) in outcome.messages {
-            // A failed send can be ignored, because the loss is always repaired. Either the cluster
-            // reports that the link was reset or that the other node is down, or that node detects
-            // the missed change from the next checksum (digest).
+            // A failed send can be ignored, because the loss is always repaired. If the link was
+            // reset or the peer is down, the cluster reports that. Otherwise, the peer detects the
+            // missed change from the next checksum (digest).
             let _ = service
                 .cluster
                 .send(&peer, cluster::NodeMessage::Presence(message));

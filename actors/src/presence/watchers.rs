@@ -321,8 +321,8 @@ impl PresenceTopic {
         });
     }
 
-    /// Writes the frame that `frame` returns to each watcher. A watcher whose queue is full becomes
-    /// a slow watcher.
+    /// Calls `frame` for each watcher, and writes the result to that watcher. A watcher whose queue
+    /// is full is marked as slow.
     pub fn send_to_watchers(
         &mut self,
         name: &SmolStr,

@@ -10,9 +10,10 @@ use muster_protocol::tasks::lifecycle::event::{WorkerIdentity, WorkerSocket};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::Task;
 
-/// A claim is a worker's exclusive right to run a task, and each output chunk normally renews it.
-/// To save writes, a chunk does not renew the claim if the last renewal was less than this long
-/// ago. As a result, a claim can expire early by at most this many milliseconds.
+/// The minimum time between two renewals of a claim by output chunks. A claim is a worker's
+/// exclusive right to run a task, and each chunk normally renews it. To save writes, a chunk that
+/// arrives within this interval after the last renewal does not. As a result, a claim can expire
+/// early by up to this interval.
 const RENEWAL_INTERVAL_MS: i64 = 250;
 
 /// The caller of an operation on a claim.
@@ -59,8 +60,9 @@ impl StoredRenewal {
     }
 }
 
-/// The result of an event: the job (queue entry) after the transaction, and the job's attempt
-/// number right after the event.
+/// The result of applying an event to a job (a queue entry). The first value is the job at the end
+/// of the transaction. The second is its attempt number (which run of the job this is) right after
+/// the event.
 pub type AppliedEvent = (Arc<Job>, u32);
 
 pub(crate) fn into_task(applied: AppliedEvent) -> Result<Task, Refusal> {

@@ -37,8 +37,8 @@ const CALL_BYTES_PER_AGENT: usize = 8 * 1024 * 1024;
 const CALL_BYTES_MAX: usize = 32 * CALL_BYTES_PER_AGENT;
 
 /// Returns how many bytes a request counts against its agent's quota. Small requests are rounded up
-/// to a minimum size. This limits the number of an agent's pending requests, so that they always
-/// fit in one batch.
+/// to a minimum size, so that the quota also limits the number of requests. As a result, an agent's
+/// pending requests always fit in one batch.
 fn permit_bytes(bytes: usize) -> usize {
     bytes.max(CALL_BYTES_PER_AGENT / BATCH_MAX)
 }
@@ -197,10 +197,10 @@ impl TaskCalls {
     async fn check_wait(&self, task_id: TaskId, wait: &WaitRequest) -> Result<(), Refusal> {
         let context = &self.state.context;
 
-        // Call `require` even if this wait does not need step records (stored results of steps).
-        // The call also caches whether all nodes support them. The dispatcher cannot query the
-        // store for that, and needs the cached value to decide whether it may move a task's older
-        // answers to a separate table.
+        // Call `require` even if this wait does not need step records (stored results of steps),
+        // because the call also caches whether all nodes support step records. The dispatcher
+        // relies on that cache, since it cannot ask the store. It uses the cached value to decide
+        // whether it may move a task's older answers to a separate table.
         if let Err(refusal) = context.upgrades.require(Feature::StepRecords).await
             && wait.requires_step_record_support()
         {
@@ -265,8 +265,9 @@ impl TaskCalls {
             let known_attempt = attempt.or_else(|| self.renew_in_memory(caller, task_id, None));
             let attempt = known_attempt.unwrap_or(1);
 
-            // When a later attempt completes the task, discard any unfinished output of earlier
-            // attempts, so that it does not become part of the result.
+            // Each run of a task is called an attempt. If this is not the first attempt and it
+            // completes the task, discard any unfinished output of the earlier attempts. Otherwise,
+            // that output would become part of the result.
             let restarts_stream = attempt > 1 && matches!(action, WorkerAction::Complete(_));
             // Setting `is_last` makes the stream flush its pending chunks. If `resume` is true, the
             // stream keeps the output of earlier attempts.

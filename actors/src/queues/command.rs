@@ -43,9 +43,9 @@ pub(super) enum DispatcherCommand {
     AddTurn(Box<NewTurn>, Reply<AddedTurn>),
     /// Adds the copies of a realtime message, one for each consumer group, in a single batch.
     AddMessages(Vec<Job>, Reply<()>),
-    /// Rules can limit tasks, for example how many may start per minute. This command makes the
-    /// next transaction check whether such limits allow more tasks by now. If so, the tasks that
-    /// were held back can run.
+    /// A rule can hold tasks back, for example by limiting how many may start per minute. This
+    /// command makes the next transaction check such limits again, and let the tasks run if the
+    /// limits now allow it.
     CheckDueCounters(Reply<()>),
     RegisterWorker(u64, Box<WorkerRegistration>),
     /// Sets a worker's slots, filters and lanes.

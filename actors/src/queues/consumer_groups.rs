@@ -39,9 +39,9 @@ const GROUPS_PER_CHANNEL_MAX: usize = 32;
 const RECORD_USE_EVERY_MS: i64 = 60_000;
 /// A group that has not been used for this long counts as abandoned.
 const ABANDONED_AFTER_MS: i64 = 300_000;
-/// Each refresh reads the consumer groups that were used since the previous refresh. To miss none,
-/// the query's time range starts this many milliseconds before the previous refresh. The value must
-/// exceed the clock skew plus the duration of a transaction.
+/// Each refresh reads the consumer groups that were used since the previous refresh. The query
+/// looks further back by this many milliseconds, so that it misses no group. The value must exceed
+/// the clock skew plus the duration of a transaction.
 const LOOK_BACK_MS: i64 = 60_000;
 
 pub(crate) struct ConsumerGroups {

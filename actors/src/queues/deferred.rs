@@ -21,10 +21,9 @@ use super::worker_table::WorkerTable;
 
 /// The pause before a batch that contains only deferred commands.
 pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);
-/// A command is deferred when it has to wait for a lock in the store. Once this many commands are
-/// deferred, they get a shorter timeout. The reason is that each owner may have only this many
-/// submissions pending. Deferred commands count towards that limit, and could otherwise block the
-/// owner's new tasks.
+/// Once this many commands are deferred, they get a shorter timeout. The number equals the limit on
+/// how many new tasks one owner may have waiting for a batch. Deferred commands count towards that
+/// limit, so with the full timeout they could block the owner's new tasks.
 const CROWDED_COMMAND_COUNT: usize = super::submissions::WAITING_PER_OWNER;
 
 #[derive(Default)]
@@ -155,9 +154,9 @@ impl DeferredCommands {
             .map(|(task_id, _)| task_id)
             .collect();
 
-        // When a worker asks to end a claim, the worker table marks the claim as ending. If that
-        // request times out, the mark must be removed. `confirm_claim` does that by comparing the
-        // claim with the store.
+        // A request that timed out may have been a worker's request to end its claim (its right to
+        // run the task). In that case, the worker table has marked the claim as ending, and the
+        // mark must be removed. `confirm_claim` removes it by checking the claim against the store.
         for task_id in &timed_out {
             workers.confirm_claim(*task_id);
         }

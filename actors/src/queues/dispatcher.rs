@@ -247,8 +247,9 @@ impl QueueDispatcher {
         }
         drop(deferred);
 
-        // Deferred events do not count against the limit. Otherwise, one blocked client could fill
-        // every batch.
+        // The batch may already hold deferred events, which are being retried because their tasks
+        // were locked. They do not count against the limit. Otherwise, one client's locked tasks
+        // could fill every batch.
         let events_max = batch.events.len() + BATCH_MAX;
         while batch.events.len() < events_max
             && let Some((task_id, event, reply)) = workers.pending_events.pop_front()
@@ -374,8 +375,8 @@ impl InboxProcessor for QueueDispatcher {
 
             match result {
                 Ok(result) => {
-                    // The store leaves out (defers) the commands whose tasks another transaction
-                    // has locked. Keep those for a later batch.
+                    // If another transaction has locked a task, the store leaves out (defers) that
+                    // task's commands. Keep those commands for a later batch.
                     if !(batch.deferred.is_empty() && result.deferred.is_empty()) {
                         self.deferred.lock().defer(
                             &batch,

@@ -44,7 +44,8 @@ const EVENT: &str = "hints";
 struct HintMessage {
     /// The lanes that have new work, each with the lowest new position.
     queued: Vec<(Lane, i64)>,
-    /// The tasks whose claim or record has changed, each with its provider if that is known.
+    /// The tasks whose record or claim (assignment to a worker) has changed. Each entry includes
+    /// the task's provider, if the provider is known.
     changed: Vec<(TaskId, Option<AgentId>)>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     erased: Vec<TaskId>,
@@ -176,8 +177,8 @@ impl QueueHints {
             if let Some(task) = job.task() {
                 self.streams.on_task_updated(task, job.last_seq);
             }
-            // Other nodes need to hear only about existing tasks. They cannot have a stale copy of
-            // a task that was just created.
+            // Leave out tasks that this batch has just created, because other nodes cannot have a
+            // stale copy of them.
             if job.as_created.is_none() {
                 changed.push((job.id, job.task().map(|task| task.provider)));
             }

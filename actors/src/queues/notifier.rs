@@ -42,9 +42,9 @@ pub fn revoked_payload(task_id: TaskId, attempt: u32, reason: ClaimEndReason) ->
 /// Decides whether this module must announce a new task. If so, returns the task's label for the
 /// metrics.
 ///
-/// This module announces children, turns, cleanups and scheduled tasks, because it is not known
-/// until the transaction commits whether such a task was added. All other tasks are announced by
-/// the code that submits them.
+/// For children, turns, cleanups and scheduled tasks, only the committed transaction shows whether
+/// the task was really added. So this module announces those. All other tasks are announced by the
+/// code that submits them.
 fn new_task_label(task: &Task) -> Option<&'static str> {
     let is_retry = task
         .queue
@@ -84,8 +84,8 @@ impl BatchNotifier {
         self.listener.conversations_changed(&result.conversations);
     }
 
-    /// Returns whether a job's notifications may be sent after the batch's replies. This is the
-    /// case if the job was only claimed or ended.
+    /// Returns whether a job's notifications may be sent after the batch's replies. They may if the
+    /// batch did nothing to the job except assign it to a worker or end it.
     pub fn may_notify_after_replies(job: &Job) -> bool {
         job.effects.iter().all(|effect| {
             matches!(
@@ -100,8 +100,9 @@ impl BatchNotifier {
         for job in jobs {
             state.wake_sweeper_if_due_soon(job.state.due_at());
             if job.state.cancellation.is_some() {
-                // The task is only marked as cancelled so far. Send a tick to end it now, instead
-                // of waiting for the periodic sweep.
+                // The task is marked as cancelled, but has not ended yet. Send a `Tick` event,
+                // which applies the cancellation now. Otherwise, the task would end only at the
+                // next periodic sweep.
                 state.send(DispatcherCommand::ApplyEvent(
                     job.id,
                     WorkEvent::Tick,

@@ -46,8 +46,8 @@ const LANES_PER_ROUND: usize = 64;
 const TASKS_PER_LANE: usize = 32;
 /// The maximum number of agents that are read from the store for one round of offers.
 const CANDIDATES_MAX: usize = 64;
-/// How long a task's past offers are remembered after the task was last seen at the front of its
-/// lane.
+/// How long to remember which agents were offered a task. The time runs from when the task was last
+/// seen at the front of its lane.
 const HISTORY_RETENTION_MS: u64 = 600_000;
 
 /// Returns the topic to which the sockets of an agent's worker pool subscribe. Nothing is published
@@ -57,8 +57,8 @@ pub fn pool_topic(agent: AgentId) -> String {
     subtopic(&agent_topic(agent), "pool")
 }
 
-/// Returns the topic that shows that an agent has a worker for one version of a capability. Nothing
-/// is published on it.
+/// Returns the topic for one version of an agent's capability. Nothing is published on it. A
+/// subscription only shows that the agent has a worker for that version.
 #[must_use]
 pub fn version_topic(agent: AgentId, capability: &str, version: u32) -> String {
     subtopic(

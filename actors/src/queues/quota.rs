@@ -17,8 +17,8 @@ use crate::context::Context;
 /// Minimum interval between recounts for an owner at its limit.
 const RECOUNT_INTERVAL_MS: u64 = 250;
 /// If the estimate leaves room for fewer than this many jobs, the jobs are counted again in the
-/// store. The estimate is not precise enough so close to the limit, because the last count missed
-/// the tasks that were still being stored.
+/// store. Near the limit, the estimate is not precise enough, because the last count missed any
+/// tasks that were still being stored.
 const ESTIMATED_CAPACITY_MIN: u64 = 128;
 /// How long a count is used before it expires.
 const COUNT_TTL_MS: u64 = 60_000;
@@ -96,8 +96,8 @@ impl OpenJobQuota {
             .is_some_and(|estimate| estimate.total() > self.open_max / 2)
     }
 
-    /// Returns how many tasks background work, such as schedules, may add. The last tenth of the
-    /// limit is reserved for clients' requests, which cannot wait.
+    /// Returns how many more tasks may be added by background work, such as schedules. The last
+    /// tenth of the limit is reserved for clients' requests, which cannot wait.
     pub(crate) async fn spare_capacity(&self, owner: [u8; 16]) -> Result<u64, Refusal> {
         let spare_capacity_of = |estimate: &EstimatedTotal| {
             (self.open_max - self.open_max / 10).saturating_sub(estimate.total())

@@ -42,8 +42,8 @@ impl QueueState {
         Self {
             context: context.clone(),
             settings,
-            // The inbox needs no limit of its own, because the senders' permits and the number of
-            // connections limit it.
+            // The inbox needs no limit of its own. Its size is already bounded by the senders'
+            // quotas for pending requests, and by the number of connections.
             inbox: Inbox::new(usize::MAX),
             workers: Mutex::new(WorkerTable::new(new_random_id(&context.environment))),
             uptime: Mutex::default(),

@@ -33,8 +33,8 @@ use crate::ports::store::{PageRequest, ResultPage};
 use crate::presence::online::OnlineTracker;
 use crate::runtime::cache::Cache;
 
-/// How many times per second a lane is counted for one client. Further requests use the cached
-/// value.
+/// How many times per second one client's requests may cause a lane's tasks to be counted. Further
+/// requests get the cached count.
 const COUNTS_PER_SECOND_MAX: u32 = 5;
 const CACHED_MAX: usize = 16_384;
 
@@ -201,9 +201,9 @@ impl QueueStats {
     async fn count_lane(&self, lane: Lane, task: &Task) -> Result<LaneStats, Refusal> {
         let min_position = {
             let workers = self.state.workers.lock();
-            // Skip counting in the store if the planner knows that the lane is empty. The planner
-            // may not know about the new task yet, so trust the planner only if a worker has
-            // already claimed that task.
+            // If the planner says that the lane is empty, there is no need to count in the store.
+            // However, the planner may not have heard of `task` yet, which was just submitted. So
+            // trust the planner only if a worker has already claimed `task`.
             let is_empty = workers.claims.contains_key(&task.id) && workers.planner.is_empty(lane);
             (!is_empty).then(|| workers.planner.min_position(lane))
         };

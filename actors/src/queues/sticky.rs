@@ -14,8 +14,8 @@ use muster_protocol::wire::topic::{agent_topic, subtopic};
 
 use crate::pubsub::PubSub;
 
-/// Returns the topic that shows that a sticky worker is connected for a capability. Nothing is
-/// published on it.
+/// Returns a sticky worker's topic for one capability. Nothing is published on it. A subscription
+/// only shows that the worker is connected.
 #[must_use]
 pub fn sticky_topic(agent: AgentId, name: &str, capability: &str) -> String {
     let hash = short_hash(&[name.as_bytes(), normalized(capability).as_bytes()]);

@@ -1,8 +1,8 @@
 //! Stores new queued tasks.
 //!
-//! Most tasks join the dispatcher's next batch (one transaction over many tasks), in which a free
-//! worker can claim them as they are written. A task that the store might reject, or that is slow
-//! to write, gets its own transaction, so that it cannot fail or delay a batch.
+//! Most tasks join the dispatcher's next batch (one transaction over many tasks). That same
+//! transaction can also assign them to a free worker. If the store might reject a task or be slow
+//! to write it, the task gets its own transaction, so that it cannot fail or delay a batch.
 //!
 //! Terms used here:
 //!
@@ -61,10 +61,10 @@ impl Submission {
         };
         job.state.steering_messages.clone_from(&self.steering);
 
-        // A user can send corrections (steering messages) to a running turn. If the handler does
-        // not read them, they become a new turn, and that turn needs the limits of the user who
-        // sent them. The user's token is no longer available here, so use the limits that were
-        // saved in the task's record.
+        // A user can send corrections (steering messages) to a running turn. Corrections that the
+        // handler does not read become a new turn, to which that user's limits must apply. The
+        // user's token is no longer available here, so use the limits that were saved in the task's
+        // record.
         let limits = self
             .task
             .queue
@@ -293,9 +293,8 @@ impl Submissions {
             ));
             added.await
         } else {
-            // A running task can post a turn, but only while that task is still open. Add a `Tick`
-            // event for the posting task, which makes the batch lock that task and check its
-            // status.
+            // A turn may be posted by another task, which must not have ended yet. Add a `Tick`
+            // event for the posting task, so that the batch locks that task and checks its status.
             let events = turn
                 .poster
                 .map(|poster| (poster, JobEvent::Tick))
@@ -318,9 +317,9 @@ impl Submissions {
         added
     }
 
-    /// Stores a task in its own transaction after its shared batch has failed, because another task
-    /// may have caused that failure. The failed batch may have committed after all, so the task may
-    /// already exist.
+    /// Tries again to store a task whose shared batch has failed. Another task may have caused the
+    /// failure, so this task now gets its own transaction. The task may already exist, because a
+    /// batch that reports a failure may still have committed.
     async fn store_after_failed_batch(
         &self,
         task: &Arc<Task>,
@@ -402,8 +401,8 @@ fn may_be_refused(task: &Task) -> bool {
 }
 
 fn may_join_batch(job: &Job) -> bool {
-    // `inheritance` holds the step records that a retry copies from the earlier task, which can be
-    // many.
+    // A retry counts as large if it copies the earlier task's step records (`inheritance`), because
+    // there can be many of them.
     let is_large = job.input_bytes > BATCHED_INPUT_BYTES_MAX || job.inheritance.is_some();
     !job.task().is_some_and(may_be_refused) && !is_large
 }

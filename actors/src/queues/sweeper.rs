@@ -40,17 +40,15 @@ const SECOND: Duration = Duration::from_secs(1);
 /// The minimum time between two sweeps, so that jobs that are due at almost the same time share a
 /// transaction.
 const MIN_SWEEP_PAUSE: Duration = Duration::from_millis(20);
-/// How many nodes of the cluster check for due work even when they have no workers. One node would
-/// not be enough. If that node failed, its replacement could not expire claims right away, because
-/// a node must first have been in contact with the store for a while.
+/// How many nodes of the cluster check for due work even when they have no workers. A node may
+/// expire claims only after it has been in contact with the store for a while. So if only one node
+/// checked and that node failed, its replacement could not expire claims right away.
 const SWEEPING_NODES: usize = 3;
 /// How long a node keeps checking for due work (sweeping) after it last had workers or due work.
-/// The few nodes that always sweep ignore this setting. The period is long, because a node extends
-/// all claim timeouts each time that it starts sweeping. Frequent stops and starts would delay
-/// those timeouts.
+/// The few nodes that always sweep ignore this setting. Each time a node starts sweeping, it
+/// extends the timeouts of all claims. The period is long so that this happens rarely.
 const KEEP_SWEEPING_MS: u64 = 600_000;
-/// On every Nth poll, the node also looks for tasks that were sent to one specific agent. This
-/// constant is N.
+/// One poll in this many also looks for tasks that were sent to one specific agent.
 const THOROUGH_EVERY: u64 = 5;
 /// The maximum number of pages of locked jobs that one sweep skips.
 const LOCKED_PAGES_MAX: usize = 40;
@@ -105,9 +103,9 @@ impl Sweeper {
                     None
                 };
 
-                // Start the timer for the minimum pause now, so that it runs during the wait below.
-                // The timer has usually expired when that wait ends, so awaiting it causes no extra
-                // wake-up.
+                // Start the timer for the minimum pause now, so that it runs while we wait for due
+                // work below. That wait usually takes longer, so awaiting `min_pause` afterwards
+                // causes no extra wake-up.
                 let min_pause = tokio::time::sleep(MIN_SWEEP_PAUSE);
                 let woken =
                     tokio::time::timeout(pause.unwrap_or(SECOND), self.state.due_soon.notified())
@@ -184,8 +182,9 @@ impl Sweeper {
     async fn tick_due_jobs(&self, now: Timestamp) -> StoreResult<NextDue> {
         let horizon = now.plus_ms(SWEEP_INTERVAL_MS);
 
-        // A job that another transaction has locked stays at the front of the due jobs. Remember
-        // such jobs and skip them, or the sweep would never reach the jobs behind them.
+        // If another transaction has locked a job, the job cannot be handled and stays first among
+        // the due jobs. Remember such jobs and skip them. Otherwise, the sweep would never reach
+        // the jobs behind them.
         let mut locked_tasks = HashSet::new();
         loop {
             let found = self
@@ -272,8 +271,8 @@ impl Sweeper {
         let silent_since = self.state.now().plus_ms(-HEARTBEAT_TIMEOUT_MS);
 
         // After an outage of the store, every node's heartbeat looks old, although the nodes are
-        // alive. Treat old heartbeats as expired only if this node has been in contact with the
-        // store for the whole timeout.
+        // alive. So no heartbeat counts as expired until this node has been in contact with the
+        // store for a full heartbeat timeout.
         let expired_before = if self.state.serving().since <= silent_since {
             silent_since
         } else {

@@ -12,8 +12,8 @@
 
 use muster_protocol::base::time::Timestamp;
 
-/// If the store has not responded for longer than this, the node counts as interrupted. The node
-/// queries the store at least once a second.
+/// If the store has not responded for longer than this, the node counts as interrupted. A healthy
+/// node has no gaps this long, because it queries the store at least once a second.
 const INTERRUPTION_MS: u64 = 3_000;
 
 #[derive(Debug, Default)]

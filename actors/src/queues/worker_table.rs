@@ -94,7 +94,8 @@ pub(super) struct LocalClaim {
     /// worker may run at once.
     suspect_limit: Option<u32>,
     /// The highest number of jobs that the worker has run at once during this claim. If the worker
-    /// crashes, this shows whether one of its other jobs could have caused the crash.
+    /// crashes, this shows whether the job ran alone, or whether another job could have caused the
+    /// crash.
     ///
     /// The worker's current number of jobs cannot be used for that. After a crash, the worker's
     /// claims may be ended in separate transactions, so the last job would appear to have run
@@ -257,8 +258,8 @@ impl WorkerTable {
         }
     }
 
-    /// Ends the long-poll requests whose wait time is over. A request for which a job may still be
-    /// available stays open, unless the store has failed.
+    /// Ends the long-poll requests whose wait time is over. If there may still be a job for a
+    /// request, that request stays open. After a store failure, it is ended anyway.
     pub fn end_expired_requests(&mut self, has_store_failed: bool, now: Timestamp) {
         let is_done =
             |worker_id: &u64| has_store_failed || self.planner.has_no_jobs_for(*worker_id);
@@ -419,9 +420,9 @@ impl WorkerTable {
                 .is_some_and(|socket| socket.id == claim.worker_id)
             && attempt.is_none_or(|attempt| attempt == claim.attempt)
         {
-            // The worker ran the job in a separate process (a host), and that process has died.
-            // Treat this like a crash of the worker, and report how many jobs the worker was
-            // running.
+            // `HostLost` means that the worker ran the job in a separate process (a host), and that
+            // the process has died. Treat this like a crash of the worker, and report how many jobs
+            // the worker was running.
             if let WorkerAction::HostLost(load) = action {
                 *load = claim.peak_load;
             }

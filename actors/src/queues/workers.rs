@@ -128,8 +128,9 @@ impl WorkerHandle {
         }))
     }
 
-    /// Records on all of the worker's claimed tasks why one of its messages was rejected before it
-    /// was parsed.
+    /// Records why a message from this worker was rejected before it was parsed. It is unknown
+    /// which task the message was about, so the reason is recorded on all of the worker's claimed
+    /// tasks.
     pub fn record_rejection(&self, reason: String) {
         self.state
             .send(DispatcherCommand::RecordRejection(self.id, reason));
@@ -162,9 +163,9 @@ impl WorkerHandle {
                 .all(|listed| listed.task_id != *task_id)
         });
 
-        // Release the claims on behalf of the agent, and not on behalf of this socket. A socket
-        // gets no notification when it releases a claim itself. Here, the socket does need to be
-        // notified that the claims have ended.
+        // This socket must be notified that the claims have ended, but a socket gets no
+        // notification when it releases a claim itself. So release the claims on behalf of the
+        // agent instead.
         let agent = ClaimCaller::from(self.agent).into();
         let release = WorkerAction::Release {
             delay_ms: Some(0),
@@ -189,8 +190,8 @@ impl WorkerHandle {
         Ok(lost_task_ids)
     }
 
-    /// Returns the reasons why the claims on these tasks were lost. Only two reasons are reported:
-    /// a cancellation and a missed deadline. Other tasks are left out of the result.
+    /// Returns why the claims on these tasks were lost. The result includes only the tasks that
+    /// were cancelled or missed their deadline.
     pub async fn revocation_reasons(
         &self,
         lost_task_ids: &[TaskId],

@@ -55,9 +55,9 @@ pub(super) struct BridgedTopic {
 /// Returns the Phoenix topic that a channel maps to, or `None` for an ordinary channel.
 ///
 /// # Errors
-/// Fails if the channel maps to a Phoenix topic, the peer is not an agent, and the peer's token
-/// does not name that exact channel. A wildcard in the token is not enough, because these channels
-/// expose the agents and tasks of the app's owner.
+/// Fails if the peer may not use the Phoenix topic. A peer that is not an agent needs a token that
+/// names the exact channel. A wildcard in the token is not enough, because these channels expose
+/// the agents and tasks of the app's owner.
 pub(super) fn bridged_topic(
     peer: &dyn PeerHandle,
     meter: &AppMeter,
@@ -612,9 +612,9 @@ impl InProcessListener for Bridge {
         }
     }
 
-    /// Closes the peer's connection when one of its Phoenix sockets ends, which happens if the
+    /// Closes the peer's connection when one of its Phoenix sockets ends. A socket ends if the
     /// credential is revoked or the peer is too slow. The close code makes the client reconnect and
-    /// authenticate again. This does nothing during a shutdown, because the node then closes the
+    /// authenticate again. During a shutdown, this method does nothing, because the node closes the
     /// peer's connection itself.
     fn on_closed(&self) {
         if let Some(peer) = self.peer.upgrade()

@@ -78,8 +78,8 @@ impl PeerDirectory {
         self.entries.lock().insert(key, entry);
     }
 
-    /// Subscribes to the peer's topic, so that other nodes can reach the connection until it is
-    /// removed.
+    /// Subscribes to the peer's topic, so that other nodes can reach the connection. The
+    /// subscription lasts until the connection is removed from the directory.
     pub(super) async fn listen(&self, peer: Arc<dyn PeerHandle>) {
         let socket = peer.socket();
         let listener = Arc::new(PeerListener(Arc::downgrade(&peer)));

@@ -38,8 +38,8 @@ pub struct EndUserApp {
 #[derive(Clone, Copy)]
 struct CacheStamp {
     ms: u64,
-    /// The node's count of revoked credentials and agents when the entry was read. The entry is no
-    /// longer valid once that count has changed.
+    /// How many credentials and agents this node had revoked by the time the entry was read. Any
+    /// later revocation changes the count, which makes the entry invalid.
     revocation_count: u64,
 }
 

@@ -17,8 +17,8 @@ use crate::ports::environment::Environment;
 /// A connection is closed this many milliseconds before its token expires. Clients rely on this
 /// margin.
 const CLOSE_MARGIN_MS: i64 = 250;
-/// The longest sleep while waiting for an expiry. It is short because the wall clock can be changed
-/// during the sleep.
+/// The wait for an expiry is split into sleeps of at most this length, because the wall clock may
+/// be changed during a sleep.
 const SLEEP_MAX_MS: i64 = 1_000;
 
 /// A connection that can be closed when its token expires.

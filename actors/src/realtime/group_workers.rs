@@ -169,8 +169,8 @@ impl DeliveryClaims<'_> {
         request_id: Option<&str>,
     ) {
         let GroupDeliveryId { id, attempt } = delivery;
-        // If this connection holds the claim, a plain renewal is finished in memory. Every other
-        // request goes to the queue, which stores its effect.
+        // If this connection holds the claim, `renew` renews it in memory, so a `renew` frame needs
+        // nothing more. Every other request goes to the queue, which stores its effect.
         let claim_owner = self.renew(delivery);
         if claim_owner.is_some() && !action.ends_claim() {
             return peer.socket().acknowledge(request_id);
@@ -184,8 +184,9 @@ impl DeliveryClaims<'_> {
         let request_id = request_id.map(Box::<str>::from);
         let reply = Reply::<AppliedEvent>::new(move |result| match result {
             Ok((job, _)) => {
-                // The message is still claimed, so this request was a renewal. The peer made the
-                // claim on an earlier connection. Transfer the claim to this connection.
+                // If the message is still claimed, the request was a renewal. A renewal gets this
+                // far only if the peer claimed the message on an earlier connection, so transfer
+                // the claim to this connection.
                 if job.state.active_claim().is_some()
                     && let Some(worker) = workers.iter().find(|worker| worker.lane == job.lane)
                 {

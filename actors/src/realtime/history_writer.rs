@@ -94,8 +94,8 @@ impl HistoryWriter {
             reply: Reply::new(on_stored),
             _byte_permit: permit,
         };
-        // Submitting cannot fail, because the queue has no size limit. The byte permit that was
-        // acquired above already limits how much can be queued.
+        // Submitting cannot fail, because the queue has no size limit. It needs none, since
+        // `pending_bytes` already limits how much can be queued.
         let _ = self.queue.try_submit(weight, item);
         Ok(())
     }

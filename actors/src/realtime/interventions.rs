@@ -99,8 +99,9 @@ impl Interventions {
         let is_new = stored.id == intervention.id;
         if is_new {
             reservation.charge();
-            // Tell all nodes that the app has an open question before sending the question. A peer
-            // that connects between the two steps then looks in the store and finds the question.
+            // First tell all nodes that the app has an open question, and only then send the
+            // question. That way, a peer that connects too late to be sent the question still looks
+            // in the store and finds it there.
             meter.questions.record_possible_question();
             self.nodes.request(NodeRequest::QuestionOpened(app)).await;
             self.directory

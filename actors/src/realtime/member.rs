@@ -1,6 +1,7 @@
 //! One subscriber of a channel, with the messages that are buffered for it. A new subscriber first
 //! receives the member list, then the history that it requested, and then the messages that were
-//! published in the meantime. On a channel with history, each message has a sequence number (seq).
+//! published in the meantime. Sending stored messages is called a *replay*. On a channel with
+//! history, each message has a sequence number (seq).
 //!
 //! Terms used here:
 //! * A *peer* is a client of the realtime (publish/subscribe) channels.
@@ -42,17 +43,17 @@ pub(super) struct RoomMember {
     extras: Option<Box<MemberExtras>>,
 }
 
-/// The maximum size of buffered live messages that are sent in one write. A larger buffer is
-/// discarded if all of its messages are in the store. Those messages are then read from the store
-/// and sent one page at a time.
+/// When a replay ends, the live messages that were buffered during it are sent in one write. If the
+/// buffer is larger than this and all of its messages are stored, it is discarded instead. The
+/// messages are then read from the store and sent one page at a time.
 const FLUSH_BYTES_MAX: usize = 64 * 1024;
 
 /// Fields that few subscribers need. They are boxed to keep the other subscribers small.
 struct MemberExtras {
-    /// The id of the member's connection. Usually, the member uses the same id. A member gets an id
-    /// of its own if it is in a group, or if the channel name that it subscribed with contains
-    /// options or escape sequences. One connection can have several such members in the same
-    /// channel.
+    /// The id of the member's connection, which is usually also the member's id. A member gets an
+    /// id of its own if it is in a group, or if it subscribed with a channel name that contains
+    /// options or escape sequences. The reason is that one connection can have several such members
+    /// in the same channel.
     connection_id: u64,
     /// The channel name to use in this subscriber's frames.
     label: Option<SmolStr>,
@@ -66,9 +67,9 @@ struct MemberCatchUp {
     replay: ReplayRange,
     /// Messages published during the replay.
     buffer: Vec<Bytes>,
-    /// The sequence number of the last message in `buffer`. It allows the buffer to be discarded,
-    /// and its messages to be read from the store later. That is impossible if a buffered message
-    /// was not stored, and this field is then `None`.
+    /// The sequence number of the last message in `buffer`. If the buffer is discarded, the
+    /// messages up to this number are read from the store instead. The field is `None` if a
+    /// buffered message was not stored, because the buffer must then be kept.
     last_buffered_seq: Option<u64>,
     /// Whether a task is reading the replay from the store.
     is_reading: bool,
@@ -233,9 +234,9 @@ impl RoomMember {
 
     /// Writes messages to the subscriber, or buffers them if the subscriber is still catching up.
     ///
-    /// `stored_range` has the seqs of the messages if they are in the store. A subscriber that is
-    /// too slow can then get them later through a replay. If the messages are not stored, a
-    /// subscriber that is too slow is disconnected.
+    /// If the messages are in the store, `stored_range` holds their seqs. A subscriber that is too
+    /// slow can then get the messages later through a replay. Without `stored_range`, such a
+    /// subscriber is disconnected.
     pub fn deliver(&mut self, frames: Bytes, stored_range: Option<ReplayRange>) -> WriteOutcome {
         let fits = |buffer: &[Bytes]| total_bytes(buffer) + frames.len() <= BUFFERED_BYTES_MAX;
 

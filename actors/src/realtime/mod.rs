@@ -235,10 +235,9 @@ impl Realtime {
             }
             NodeRequest::CountConnections(app) => {
                 runtime::spawn(async move {
-                    // The reply contains only this node's number of connections. The requesting
-                    // node reads the app's message count from the store, so write that count before
-                    // replying. `write_usage` can also raise the stored peak of connections.
-                    // Passing 0 leaves the peak unchanged.
+                    // The requesting node also needs the app's message count, which it reads from
+                    // the store and not from the reply. So write that count before replying. The
+                    // argument 0 leaves the stored peak number of connections unchanged.
                     if let Err(error) = self.meters.write_usage(app, 0).await {
                         tracing::warn!(%error, "cannot store the number of realtime messages that an app has used");
                     }

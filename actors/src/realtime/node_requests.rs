@@ -207,9 +207,9 @@ impl BatchCommitter for PresenceFlusher {
         let _ = flush_local().await;
         nodes.request(NodeRequest::FlushPresence).await;
         if !nodes.context.cluster.is_alone() {
-            // Flush a second time, because the other nodes may have sent presence entries just
-            // before their replies. They do that when this node has just started to watch a
-            // channel. Local subscribers must receive those entries too.
+            // If this node has just started to watch a channel, the other nodes send their presence
+            // entries for it just before their replies. Flush a second time, so that local
+            // subscribers receive those entries too.
             let _ = flush_local().await;
         }
 

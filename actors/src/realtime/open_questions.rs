@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 pub(super) struct OpenQuestionTracker {
     /// Incremented whenever a question was, or may have been, opened.
     version: AtomicU64,
-    /// The lowest `version` at which the app may have open questions. If a store query at some
-    /// version finds no open questions, this is set to that version plus 1. No further query is
-    /// then needed until `version` increases.
+    /// The lowest `version` at which the app may have open questions. When a store query at version
+    /// N finds none, this field becomes N + 1. No further query is then needed until `version`
+    /// increases.
     first_unchecked_version: AtomicU64,
 }
 

@@ -130,8 +130,8 @@ impl PeerConnection {
             }
         });
 
-        // Direct messages can arrive as soon as the connection is registered, but the welcome frame
-        // must come first.
+        // The welcome frame must be the first frame, but direct messages can arrive as soon as the
+        // connection is registered. So hold them back until the welcome frame is written.
         let socket = &peer.socket;
         let pause = socket.pause_direct_messages();
         peer.register(as_of, owner, address).await;
@@ -504,10 +504,10 @@ impl ClientConnection for PeerConnection {
                 socket.write(&frame::going_away(RETRY_AFTER_MS));
                 socket.close(CloseCode::Disconnected, "the node is shutting down");
             }),
-            // The connection is being closed while it is still registering. That happens if its
-            // credential may have been revoked since authentication. The token may well be valid,
-            // so do not report it as invalid. The code `Disconnected` makes the client reconnect
-            // and authenticate again.
+            // The connection is still registering. The registry closes it at this point if it
+            // cannot rule out that the credential was revoked since authentication. That does not
+            // prove that the token is invalid, so do not report it as such. The code `Disconnected`
+            // makes the client reconnect and authenticate again.
             CloseCode::Disconnected if self.registration.get().is_none() => {
                 self.socket.close(code, reason)
             }

@@ -85,8 +85,8 @@ impl Publisher {
     /// Publishes a message on all nodes. The messages of one caller keep their order.
     ///
     /// Returns `true` if the message was published immediately. Returns `false` if the message must
-    /// be stored first. The result is then passed later to the callback that `make_callback`
-    /// creates. A duplicate message does not count against the app's quota.
+    /// be stored first. In that case, `make_callback` creates a callback, which receives the
+    /// `PublishResult` later. A duplicate message does not count against the app's quota.
     pub(super) fn publish<F: FnOnce(PublishResult) + Send + 'static>(
         &self,
         meter: &Arc<AppMeter>,

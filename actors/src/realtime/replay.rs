@@ -53,8 +53,8 @@ pub(super) fn replay_start(
                 .min(position),
             None,
         ),
-        // This channel has not reached the requested seq. The client must have got the seq from
-        // another channel, or from a deleted channel with the same name.
+        // The requested seq is higher than any that this channel has delivered. The client must
+        // have got it from another channel, or from a deleted channel with the same name.
         Some(ReplayStart::Since(seq)) if seq > position => (position, Some(false)),
         Some(ReplayStart::Since(seq)) => (
             seq.max(last_expired).min(position),

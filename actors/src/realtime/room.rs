@@ -79,8 +79,9 @@ impl RoomRegistry {
     }
 
     pub fn all(&self) -> impl Iterator<Item = Arc<Room>> + use<> {
-        // Upgrade the weak references only after the lock is released. Dropping the last reference
-        // to a room takes the same lock, which would deadlock.
+        // Upgrade the weak references only after the lock is released. An upgraded reference may
+        // turn out to be the last one to its room. Dropping it then takes the same lock, which
+        // would deadlock.
         let rooms: Vec<_> = self.by_topic.lock().values().cloned().collect();
         rooms.into_iter().filter_map(|room| room.upgrade())
     }
@@ -190,8 +191,9 @@ impl Room {
         members.into_iter().map(|(_, peer)| peer).collect()
     }
 
-    /// Adds a member. The member is added to presence under the room's lock. Otherwise another peer
-    /// could see the new member and publish a message that the new member would miss.
+    /// Adds a member to the room and, if needed, to presence. Both happen under the room's lock.
+    /// Otherwise, another peer could see the member in presence, and publish a message before the
+    /// member is in the room to receive it.
     fn add_member(&self, state: &mut RoomState, mut member: RoomMember) {
         let track = |member: &mut RoomMember| {
             let key = member.peer_id().clone();
@@ -319,8 +321,8 @@ impl Room {
             _ => None,
         };
 
-        // Most members get identical frames, so they are encoded once without metadata and once
-        // with it.
+        // Most members get identical frames, so they share two encodings: one without metadata, and
+        // one with it.
         let mut shared_frames: [Option<Bytes>; 2] = [None, None];
         let delivered = &self.registry.context.metrics.delivered;
         let write = |member: &mut RoomMember| {
@@ -499,8 +501,8 @@ impl Room {
         sink.when_drained(Box::new(resume));
     }
 
-    /// Sends the current state of the peers that joined or left while the subscriber's output was
-    /// full.
+    /// A subscriber misses presence changes while its outgoing queue is full. This sends it the
+    /// current state of each peer that joined or left during that time.
     fn send_missed_presence(&self, id: u64) {
         let mut state = self.state.lock();
         let RoomState { peers, members, .. } = &mut *state;
