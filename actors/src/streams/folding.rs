@@ -46,12 +46,12 @@ impl StreamRegistry {
         Ok(())
     }
 
-    /// Prepares chunks for a reader that does not understand typed parts. That reader discards all
-    /// its text when the stream restarts, so the text that survives the restart is inserted into
-    /// the restarting chunk.
+    /// Prepares chunks for a reader that does not understand typed parts. When the stream restarts,
+    /// such a reader discards all its text, even the text that should survive. This function
+    /// therefore inserts the surviving text into the chunk that announces the restart.
     ///
-    /// Only one restart is handled at a time. If `chunks` contains a second restart, it is cut off
-    /// there, and the next read continues from that point.
+    /// Only one restart is handled at a time. If there is a second restart, `chunks` is truncated
+    /// just before it, and the next read continues from there.
     pub async fn insert_surviving_text(
         &self,
         task: TaskId,
@@ -93,8 +93,8 @@ fn is_lost_chunk_marker(part: &StreamPart) -> bool {
 }
 
 impl StreamService {
-    /// Folds all stored chunks of a task's stream. Also returns whether the stream was complete,
-    /// which is false if chunks were deleted before they could be read.
+    /// Folds all stored chunks of a task's stream. The returned flag is false if the result is
+    /// incomplete because chunks were deleted before they could be read.
     pub(crate) async fn fold(
         &self,
         task: &Task,
@@ -132,9 +132,9 @@ impl StreamService {
             return Err(limit.refusal(ErrorCode::StreamTooLarge));
         }
 
-        // Report lost chunks as an error only if the task has ended and is not a conversation turn.
-        // In a turn, the loss is shown as a part, because an error would make the whole
-        // conversation unusable. In an open task, a restart may still discard the lost chunks.
+        // Lost chunks are normally an error, with two exceptions. A conversation turn shows the
+        // loss as a part, because an error would make the whole conversation unusable. And if the
+        // task has not ended, a restart may still discard the lost chunks.
         if task.conversation_if_turn().is_none()
             && task.status.is_final()
             && fold.parts().iter().any(is_lost_chunk_marker)

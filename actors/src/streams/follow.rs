@@ -29,8 +29,9 @@ use tokio::time::timeout;
 
 use super::{ReaderOptions, StreamReadResult, StreamService, StreamTail};
 
-/// If no new chunks arrive for this long, the stream is read again. This detects an owner node that
-/// has become unreachable, and an actor that has stopped sending updates.
+/// If no new chunks arrive for this long, the stream is read again. The read reveals whether the
+/// node that owns the stream has become unreachable, or the stream's actor has stopped sending
+/// updates.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -70,9 +71,9 @@ pub enum StreamEvent {
 }
 
 impl StreamService {
-    /// Checks that a principal may read a task's stream, and returns its identity as a reader.
-    /// Access to any ancestor of the task is also sufficient. Fails with `not_found` if the task
-    /// does not exist, and also if the principal may not read it.
+    /// Checks that a principal may read a task's stream, and returns the identity to read it with.
+    /// A principal that has access to an ancestor of the task may read the stream too. Fails with
+    /// `not_found` if the task does not exist or the principal may not read it.
     pub async fn authorize(
         &self,
         reader: &Principal,

@@ -10,9 +10,8 @@
 //! A chunk is validated in `emitting`, gets its seq in `actor::appending`, is acknowledged in
 //! `actor::storing` and reaches readers in `actor::delivery`.
 //!
-//! The thread that queues a chunk usually processes the stream's command queue itself. The actor
-//! wakes only for a command that has to wait, or if the stream has many readers
-//! (`actor::scheduling`).
+//! A stream's commands are usually processed directly by the thread that submits a chunk. The actor
+//! wakes up only if a command has to wait, or if the stream has many readers (`actor::scheduling`).
 //!
 //! When a task asks a question or gets an answer, the server adds a `wait` or `answer` part to the
 //! task's stream. These *server parts* are first committed to the table `server_parts`, together
@@ -99,8 +98,8 @@ struct StreamHandle {
     inbox: Inbox<StreamCommand>,
     /// The stream's state while no thread is processing its commands.
     parked: Mutex<ParkedStream>,
-    /// Whether the actor is waiting for a commit. If so, the commit's callback must trigger the
-    /// processing of the inbox.
+    /// Whether the actor is waiting for a write to the store. If so, the callback that reports the
+    /// write's result must make sure that the inbox is processed.
     awaits_store: AtomicBool,
     rate_limit: Mutex<Option<TokenBucket>>,
     tail: watch::Sender<StreamTail>,
@@ -302,9 +301,11 @@ impl StreamService {
         Ok(result)
     }
 
-    /// Returns whether the stream ends at `last_seq`, because the task has ended there or the next
-    /// chunk is lost. This queries the store, because this node may lag behind the node that served
-    /// the reader.
+    /// Returns whether `last_seq` is the end of the stream. It is the end if the task has ended
+    /// without further chunks, or if the next chunk is lost.
+    ///
+    /// The answer comes from the store, because this node may lag behind the node that served the
+    /// reader.
     ///
     /// # Errors
     /// Fails if the task does not exist, or if the store cannot be read.
@@ -522,8 +523,9 @@ impl StreamService {
     /// Loads a stream and starts its actor.
     ///
     /// If this node has just created the task, the stream is known to be empty, and the store is
-    /// not read. Otherwise, a single node loads the stream and takes ownership of it in one step. A
-    /// node in a cluster only reads the stream, and the actor later finds out which node owns it.
+    /// not read. Any other stream is loaded from the store. A node that runs alone takes ownership
+    /// of the stream in the same step. In a cluster, the actor finds out later which node owns the
+    /// stream.
     async fn start(&self, task: TaskId) -> Result<Arc<StreamHandle>, Refusal> {
         let registry = &self.registry;
         let is_alone = registry.context.cluster.is_alone();

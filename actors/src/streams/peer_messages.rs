@@ -1,11 +1,13 @@
 //! Routes messages from other nodes to the actors of task streams. The messages stay in order even
 //! while a stream is being loaded or unloaded.
 //!
-//! One node owns a stream and writes it. Other nodes *follow* the owner to receive the chunks, and
-//! ask it to *release* the stream before they take over.
+//! One node owns a stream and writes it. The other nodes *follow* the owner, which means that they
+//! subscribe to its chunks. A node that wants to become the owner first asks the current owner to
+//! *release* the stream.
 //!
-//! `follow` is the number of the subscription or release request that a message belongs to.
-//! `unopened` caches the streams that this node has created and that nobody has used yet.
+//! Subscriptions and release requests are numbered. The variable `follow` holds the number of the
+//! one that a message belongs to. `unopened` caches the streams that this node has created and that
+//! nobody has used yet.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;

@@ -71,8 +71,8 @@ impl StreamService {
         job.stream_owner = owner;
     }
 
-    /// Passes a task record that this node has just committed to the task's stream. `last_seq` is
-    /// the stream's last stored seq, if it is known.
+    /// Tells a task's stream that this node has just stored a new version of the task. `last_seq`
+    /// is the seq of the stream's last stored chunk, if known.
     pub(crate) fn on_task_updated(&self, task: &Task, last_seq: Option<u64>) {
         self.registry.unopened.update(task);
         self.notify(task.id, Some(task.provider), || {
@@ -118,8 +118,8 @@ impl StreamService {
 
         let (ack, acknowledged) =
             ChunkAck::for_request(self.registry.context.environment.monotonic_ms());
-        // An empty chunk with the special claim `CATCH_UP` makes the owner append the pending
-        // server parts. It is acknowledged after those parts.
+        // Send an empty chunk with the special claim `CATCH_UP`. The owner then appends the pending
+        // server parts before it acknowledges the chunk.
         self.enqueue(
             self.open(task.id).await?,
             NOBODY,
@@ -177,10 +177,11 @@ impl StreamService {
         claim: ChunkClaim,
     ) -> Result<(), Refusal> {
         let registry = &self.registry;
-        // If the stream is not loaded on this node, another node may own it. Usually, that node has
-        // nothing to flush, and need not be contacted. There are two exceptions. If `claim.resume`
-        // is false, the owner may have to discard an earlier attempt's unfinished output. With
-        // `Acknowledge::Memory`, the owner may have acknowledged chunks that it has not stored yet.
+        // If the stream is not loaded on this node, another node may own it. That owner usually has
+        // nothing to flush, so it is contacted in only two cases. If this attempt does not resume
+        // the earlier output, the owner may have to discard what an earlier attempt left
+        // unfinished. With `Acknowledge::Memory`, the owner may have acknowledged chunks that it
+        // has not stored yet.
         let handle = match self.live_handle(task) {
             Some(handle) if handle.is_flushed() && claim.resume => return Ok(()),
             Some(handle) => handle,

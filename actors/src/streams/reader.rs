@@ -39,8 +39,8 @@ pub struct ReaderOptions {
     /// Whether the reader understands typed parts. Such a reader retains the text that survives a
     /// restart of the stream. Other readers discard everything, and are sent that text again.
     pub reads_parts: bool,
-    /// The stream's generation that the position `after` belongs to. The generation changes after a
-    /// database restore, which invalidates older positions.
+    /// The generation of the stream in which the position `after` is valid. A database restore
+    /// starts a new generation, which invalidates older positions.
     ///
     /// This is `Some(0)` if the client sent no generation. It is `None` if the server chose the
     /// position itself, so that no check is needed.
@@ -76,8 +76,8 @@ pub(super) struct DrainProgress {
     taken_bytes: u64,
 }
 
-/// A request to join the stream's topic that has no reply yet. If it is dropped, for example
-/// because the stream crashes, the client gets an error.
+/// A join request that has not been answered yet. The request may be dropped without an answer, for
+/// example when the stream crashes. The client then gets an error.
 pub(super) struct PendingStreamJoin {
     identity: ReaderIdentity,
     reads_parts: bool,

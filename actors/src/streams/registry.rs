@@ -5,9 +5,9 @@
 //! stream in the store, which increments the stream's *epoch*. The store then rejects writes from
 //! the former owner. Before it claims a stream, a node asks the other nodes to *release* it.
 //!
-//! A stream's *head* is its stored state and newest chunks. `follow` is the number of one attempt
-//! of a node to subscribe to the owner, or to become the owner. A task is *stalled* if the agent
-//! that should run it has been offline for a long time.
+//! A stream's *head* is its stored state and newest chunks. A node numbers its requests to
+//! subscribe to the owner or to become the owner, and `follow` holds such a number. A task is
+//! *stalled* if the agent that should run it has been offline for a long time.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -57,7 +57,8 @@ pub(super) struct StreamRegistry {
     /// The bytes of all chunks that this node's streams have in memory.
     pub memory_bytes: AtomicUsize,
     /// Counts how often a user has become the owner of an agent. If the count changes while a
-    /// stream is opening, the owner of the task's client is read again.
+    /// stream is opening, the agent that submitted the task may have a new owner, so its owner is
+    /// read again.
     pub agent_owner_changes: AtomicU64,
     pub members: watch::Receiver<Arc<ClusterMembers>>,
     /// Pending release requests for streams that this node is about to claim.
@@ -330,8 +331,8 @@ impl StreamRegistry {
                 return;
             };
 
-            // Erasing a conversation removes the link from its tasks, so a missing link means that
-            // this task was erased.
+            // The task may still be stored although its conversation was erased. Erasing a
+            // conversation unlinks its tasks, so a task that has lost this link counts as erased.
             let is_erased = match self.context.store.task_without_input(handle.task).await {
                 Ok(task) => {
                     had_conversation

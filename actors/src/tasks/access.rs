@@ -101,7 +101,7 @@ pub enum TaskRole {
     Client,
     Provider,
     /// The caller submitted the root (top-level ancestor) of this task. The role applies only if
-    /// one user owns both the agent that submitted the root and the agent that submitted this task.
+    /// the root's client and this task's client have the same owner.
     ///
     /// The caller may read, answer, notify and cancel this task, and change its budget. The caller
     /// may not do anything that could spend the money of this task's client.
@@ -255,7 +255,7 @@ impl TaskAccess {
     }
 
     /// Loads a task without its input. Fails with `not_found` unless the caller has a role in the
-    /// task or may replay it.
+    /// task, or `may_replay` allows the caller to read the task's recorded steps.
     pub(crate) async fn load_for_history(
         &self,
         requester: TaskRequester<'_>,
@@ -383,7 +383,8 @@ impl TaskAccess {
 
     /// Returns a task's timeline, without the details that the caller may not see. The entries'
     /// messages are shown only to the client, so that a provider cannot read what earlier workers
-    /// reported. A worker's host name is hidden from other owners.
+    /// reported. A worker's host name is shown only to the operator, the worker's owner, the worker
+    /// itself and that owner's other agents.
     pub async fn timeline_for(
         &self,
         id: TaskId,
@@ -460,9 +461,9 @@ impl TaskAccess {
         }
     }
 
-    /// Returns whether the agent may fetch the task's step records in order to replay them. The
-    /// task must be pending. Its last worker must have been this agent, or another agent of the
-    /// same owner.
+    /// Returns whether the agent may fetch the task's recorded steps in order to *replay* the task,
+    /// which means testing new code against those steps. The task must be pending. Its last worker
+    /// must have been this agent, or another agent of the same owner.
     pub async fn may_replay(&self, task: &Task, agent: AgentId) -> StoreResult<bool> {
         let last_worker_id = task
             .queue

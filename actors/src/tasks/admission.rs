@@ -181,8 +181,8 @@ impl TaskAdmission {
         uses_escrow: bool,
     ) -> Result<Payment, Refusal> {
         let payment = Payment::new(price, price_max, self.ledger.platform_fee_bps, uses_escrow)?;
-        // While some nodes are too old to count payments against budgets and usage limits, mark the
-        // payment as not counted.
+        // Some nodes may be too old to count payments against budgets and usage limits. Until those
+        // nodes are upgraded, mark the payment as not counted.
         let is_unmetered =
             payment.is_priced() && !self.context.upgrades.allows(Feature::PaidWork).await?;
         Ok(Payment {

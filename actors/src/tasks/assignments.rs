@@ -1,6 +1,10 @@
-//! Loads the data that a worker receives when it claims a task, such as the input and the step
-//! records. A worker can also read this data without a claim, to test new code against parked tasks
-//! (tasks that are waiting and occupy no worker).
+//! Loads a task's *assignment*, which is the data that a worker needs to run the task, such as the
+//! input and the step records. A worker receives the assignment when it *claims* the task, that is,
+//! takes it from the queue.
+//!
+//! A task is called *parked* while it is waiting and occupies no worker. A worker can read a parked
+//! task's assignment without claiming the task, in order to test new code against it. Such a test
+//! is called a *replay*.
 //!
 //! Terms used here:
 //!
@@ -134,9 +138,9 @@ impl Assignments {
         self.add_outcome_for_cleanup(task_with_input).await
     }
 
-    /// If `task` is a cleanup, adds the output or error of the original task to `task`. The
-    /// original task is the one that registered the cleanup. The cleanup starts after the original
-    /// task has ended.
+    /// A *cleanup* is a task that starts after another task has ended. That other task, called the
+    /// original, registered the cleanup. If `task` is a cleanup, this adds the original's output or
+    /// error to it.
     pub(crate) async fn add_outcome_for_cleanup<'a>(
         &self,
         mut task: Cow<'a, Task>,
@@ -172,9 +176,9 @@ impl Assignments {
             return Ok(None);
         };
 
-        // Withhold the result if the original task's conversation was deleted. Deleting a
-        // conversation first cancels its tasks, and then erases them. The cancellation can start a
-        // cleanup while the original task is not yet marked as erased.
+        // Withhold the result if the original task's conversation was deleted. It is not enough to
+        // check whether the task is marked as erased. Deleting a conversation cancels its tasks
+        // before it erases them, and the cancellation can start a cleanup in between.
         if let Some(conversation) = record.links.conversation
             && store.conversation(conversation).await?.is_none()
         {

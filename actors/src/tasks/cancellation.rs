@@ -26,8 +26,8 @@ const CONCURRENT_CANCELLATIONS_MAX: usize = 100;
 /// How many descendants are loaded and cancelled in one round.
 pub(crate) const DESCENDANTS_PER_ROUND: usize = 500;
 
-/// Returns whether the task is a direct child of the root task, and the root has already ended.
-/// These are the only children that an end user may cancel.
+/// Returns whether the task is a direct child of a root task that has already ended. An end user
+/// may cancel a child only in that case.
 ///
 /// Cancelling the child of a waiting parent would be unsafe. For example, an end user could cancel
 /// a child that performs a check, and the parent might treat the check as passed.

@@ -321,9 +321,8 @@ impl ChildTasks {
             Some(previous) if previous.status == TaskStatus::Completed => {
                 Ok(PreparedChild::Completed(Box::new(previous)))
             }
-            // The previous child is still open, so ask the worker to try again shortly. Either the
-            // child is about to be cancelled, or a client has retried both the child and its
-            // parent.
+            // The previous child has not ended yet. Either it is about to be cancelled, or a client
+            // has retried both the child and its parent. Ask the worker to try again shortly.
             Some(previous) if !previous.status.is_final() => Err(ErrorCode::Overloaded.into()),
             Some(previous) => {
                 let mut child = self.build_child(worker, parent, spec).await?;
@@ -344,10 +343,10 @@ impl ChildTasks {
                             return Err(cannot_resume_error(previous.id, reason));
                         }
 
-                        // The previous child may have undone some of its steps. It can therefore be
-                        // continued only if a client chooses the step to restart from (`from`).
-                        // Here, the parent is being run again automatically, so no client has made
-                        // that choice. Start the new child from the beginning.
+                        // The previous child cannot be continued automatically. Some of its steps
+                        // may have been undone, so a client would have to choose the step to
+                        // restart from (`from`). No client is involved when a parent runs again by
+                        // itself, so start the new child from the beginning.
                         child.deduct_charges_of(&previous);
                         (child.into(), 0)
                     }
@@ -379,10 +378,10 @@ impl ChildTasks {
         };
 
         let newest = self.load_child(newest).await?;
-        // A client has retried the child, and `newest` is the latest retry. Use that retry only if
-        // it belongs to the same line of work. That is the case if the retry has the same parent as
-        // the child, or if its parent is a task that `parent` is a retry of. Any other retry is
-        // part of a separate run, which a client started from a chosen step (`from`).
+        // A client has retried the child, and `newest` is the latest retry. Use `newest` only if it
+        // has the same parent as the child, or if its parent is one of `parent`'s predecessors.
+        // Otherwise, `newest` belongs to a separate run, which a client started from a chosen step
+        // (`from`).
         let is_same_lineage = newest.parent() == child.parent()
             || parent
                 .predecessors()
@@ -415,12 +414,12 @@ impl ChildTasks {
                 return Ok(Some(child));
             }
 
-            // A client retried the earlier parent from a chosen step (`from`), so the children of
-            // that step and later steps must normally start again.
+            // A client retried the earlier parent from a chosen step (`from`). The children of that
+            // step and later steps normally start from the beginning.
             //
-            // There is one exception. The earlier parent may have ended after creating a child, but
-            // before writing the child's step record. So continue the child if no step record
-            // mentions it and the new request is identical.
+            // The exception is a child that no step record mentions, because the earlier parent
+            // ended before it could write the record. Such a child is continued if the new request
+            // is identical.
             let has_same_target = match spec.request.capability.as_str() {
                 "" => spec
                     .request
@@ -463,8 +462,9 @@ impl ChildTasks {
         self.load_child(id).await.map(Some)
     }
 
-    /// Returns the child of this step if the step was withdrawn in an earlier attempt. That happens
-    /// when the handler waits for the first of several children, and another child finishes first.
+    /// Returns the child of this step if an earlier attempt withdrew the step. A step is
+    /// *withdrawn* when the handler waits for the first of several children, and another step's
+    /// child finishes first.
     async fn withdrawn_child(&self, parent: TaskId, record: u32) -> StoreResult<Option<Task>> {
         let record = self.context.store.step_record(parent, record).await?;
         if record.status != StepStatus::Withdrawn {

@@ -77,8 +77,9 @@ impl TaskCleanups {
         }
     }
 
-    /// Stores a change to the task's cleanups. The change is attached to a renewal of the worker's
-    /// claim, so it takes effect only if the worker still holds the task.
+    /// Stores a change to the task's cleanups. The change must take effect only if the worker still
+    /// holds the task. It is therefore sent as part of a *renewal*, the action with which a worker
+    /// extends its hold on a task.
     ///
     /// The limits on cleanups are checked before the transaction. Concurrent requests can therefore
     /// exceed the limits, by one cleanup each.
@@ -98,8 +99,8 @@ impl TaskCleanups {
         change.check(totals)?;
 
         let bytes = change.bytes();
-        // A `WaitRequest` wraps a worker's action together with extra data to store. The action
-        // here is only a renewal, so the task does not start to wait.
+        // Despite its name, this `WaitRequest` does not make the task wait. It only carries the
+        // change along with the renewal.
         let wait = Box::new(WaitRequest {
             cleanup: Some(Arc::new(change)),
             ..WaitRequest::new(WorkerAction::Renew(ProgressReport::default()))

@@ -49,9 +49,9 @@ impl TaskCompletion {
             .await
     }
 
-    /// Like [`Self::finish`], but with details from the worker, such as its attempt number. If the
-    /// outcome is a failure and the task has tries left, a queued task returns to its queue instead
-    /// of ending.
+    /// Like [`Self::finish`], but with details from the worker, such as its attempt number. A
+    /// queued task that has failed returns to its queue instead of ending, as long as it may still
+    /// be retried.
     ///
     /// # Errors
     /// Fails for the same reasons as [`Self::finish`], or if the worker's claim has ended.
@@ -125,9 +125,9 @@ impl TaskCompletion {
         }
     }
 
-    /// Tells the work queue that a task has ended. This is for a task that was sent directly to an
-    /// agent, which normally has no entry in the queue. But one of the agent's workers may claim
-    /// the task just as it ends. That claim creates a queue entry, which must be ended too.
+    /// Tells the work queue that a direct task has ended. A direct task normally has no entry in
+    /// the queue. However, one of its provider's workers may pick the task up from the queue just
+    /// as it ends. That creates a queue entry, which must be ended too.
     async fn sync_queue_after_stream_end(&self, task: TaskId) {
         self.queues
             .calls

@@ -1,5 +1,5 @@
-//! Prepares a new task to continue where an ended task stopped. This applies to retries and to the
-//! children of retries.
+//! Prepares a new task to continue where an ended task stopped. The new task is a retry, or a child
+//! of a retry.
 //!
 //! The new task inherits the ended task's files, its step records (the stored results of the
 //! handler's steps) and its steering messages (corrections that a user sent while the task was

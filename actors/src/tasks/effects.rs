@@ -107,7 +107,8 @@ impl EffectPublisher {
         });
     }
 
-    /// Sends an answer to the worker that asked the question, if that worker still holds its claim.
+    /// Sends an answer to the worker that asked the question, if that worker is still running the
+    /// task.
     fn notify_answered(
         &self,
         job: &Job,
@@ -158,8 +159,8 @@ impl BatchListener for EffectPublisher {
         }
 
         for conversation in changes.created.iter().chain(&changes.updated) {
-            // The two versions are equal if the latest change edited the conversation itself, for
-            // example its title.
+            // Announce an update only if the latest change edited the conversation itself, for
+            // example its title. Such an edit sets `patched_version` to the current version.
             if conversation.patched_version == conversation.version {
                 notify_changed(pubsub, conversation.id, UPDATED_EVENT);
             }
@@ -200,10 +201,9 @@ impl BatchListener for EffectPublisher {
             }
         };
 
-        // If the task is addressed to a specific agent, send that agent `task.created` again. Some
-        // of the agent's processes may only listen for this event instead of claiming tasks from
-        // the queue. Without the event, those processes would not learn that the task is available
-        // again.
+        // When a task for a specific agent becomes available again, send that agent another
+        // `task.created`. Some of the agent's processes may only listen for this event and never
+        // ask the queue for work, so they would not notice the task otherwise.
         let resend_to_provider = || {
             if policy.has_named_provider && task.status == TaskStatus::Pending {
                 self.send_to_provider(task);

@@ -170,8 +170,8 @@ impl TaskEvents {
         Box::pin(self.send(&task, event)).await
     }
 
-    /// Returns the secret of a task's callback URL to the task's worker. The secret stays the same
-    /// in every attempt, and in a retry.
+    /// Returns the secret of a task's callback URL to the task's worker. The secret does not change
+    /// between attempts, or when the task is retried.
     pub async fn callback_secret(
         &self,
         worker: AgentId,
@@ -211,8 +211,9 @@ impl TaskEvents {
             .await?;
 
         let is_worker = matches!(inspector, TaskInspector::Agent(agent) if agent == task.provider && agent != NOBODY);
-        // If an event's stored headers are corrupt, the store returns a placeholder instead. A
-        // worker cannot run the task correctly with a placeholder, so check for one.
+        // If an event's stored headers are corrupt, the store returns a placeholder instead. Do not
+        // pass a placeholder to a worker, because the worker could not run the task correctly with
+        // it.
         if is_worker
             && events
                 .iter()

@@ -150,9 +150,9 @@ impl TaskFactory {
         Ok(task)
     }
 
-    /// Completes the request with the terms of its agreement. If the request has no capability and
-    /// the provider has exactly one, also sets that capability. Returns the provider if this
-    /// function had to load it.
+    /// Copies the terms of the request's agreement into the request. If the request names no
+    /// capability and the provider has only one, the request also gets that capability. Returns the
+    /// provider if this function had to load it.
     async fn fill_in_defaults(
         &self,
         client: &Agent,

@@ -304,8 +304,9 @@ impl TaskFiles {
     ) -> Result<Option<FileReference>, Refusal> {
         let url = part.string("url").unwrap_or_default();
         if let Some(inline) = DataUrl::parse_for_storage(&url) {
-            // The file stays inline if it exceeds the size limit, which the operator may have
-            // lowered, or if older nodes that do not support stored files are still running.
+            // The file stays inline in two cases. It may exceed the size limit, which the operator
+            // can lower. Or the cluster may still have older nodes that do not support stored
+            // files.
             let fits = self.check_file_size(inline.content.len() as u64).is_ok();
             if !fits || !self.context.upgrades.allows(Feature::Files).await? {
                 return Ok(None);
@@ -406,8 +407,8 @@ impl TaskFiles {
         .await
     }
 
-    /// Loads a file that the caller may read, either directly or through its role in `task`. Fails
-    /// with `not_found` for any other file.
+    /// Loads a file that the caller may read. The caller may have direct access to the file, or
+    /// have access through a role in `task`. Fails with `not_found` for any other file.
     pub async fn load_readable(
         &self,
         requester: TaskRequester<'_>,

@@ -1,14 +1,14 @@
 //! A handoff is a `task_handoff` message that offers a task to another agent. This module prepares
 //! the task, and handles the recipient's decision to accept or decline it.
 //!
-//! Accepting a handoff also acknowledges its message, and declining it rejects the message. A
-//! decline is stored first, and the task is cancelled afterwards. If a node crashes in between, a
-//! periodic job completes the cancellation.
+//! Accepting a handoff also acknowledges its message, and declining it rejects the message. When
+//! the recipient declines, the decision is stored first, and the task is cancelled afterwards. If a
+//! node crashes in between, a periodic job completes the cancellation.
 //!
 //! Conversely, rejecting the message declines the handoff. The handoff is also declined if the
-//! message expires before the recipient has decided or started work. A silent recipient therefore
-//! cannot tie up the sender's money forever. A recipient that starts work without deciding keeps
-//! the task.
+//! message expires, so that a recipient that never responds cannot tie up the sender's money
+//! forever. However, a recipient that has already accepted the handoff or started work keeps the
+//! task.
 //!
 //! A task's *client* is the agent (account) that submitted the task, and its *provider* is the
 //! agent that runs the task.
@@ -195,7 +195,7 @@ impl Handoffs {
     }
 
     /// Announces the task that a handoff message has created. A child task is skipped, because the
-    /// queue announced it when it was stored.
+    /// queue has already announced it.
     pub(crate) fn announce_created(&self, task: &Task, handoff: &Handoff) {
         if handoff.accepted_at.is_some() {
             publish_message_status(

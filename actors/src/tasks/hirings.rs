@@ -42,9 +42,9 @@ pub struct Hirings {
 }
 
 impl Hirings {
-    /// Creates a hiring and its task. The price is the agent's listed price, unless the request
-    /// names one. If the agent is offline, the hiring is stored as failed, unless the request sets
-    /// `queue`.
+    /// Creates a hiring and its task. If the request names no price, the agent's listed price
+    /// applies. Hiring an offline agent requires the request to set `queue`. Without `queue`, the
+    /// hiring is stored as failed.
     ///
     /// # Errors
     /// Fails for the same reasons as `Submitter::create`.
@@ -198,8 +198,8 @@ impl Hirings {
         Ok((hiring, task))
     }
 
-    /// Waits briefly for an agent that has just lost its connection, for example because its node
-    /// was restarted or its network changed.
+    /// If the agent has just lost its connection, waits briefly for it to reconnect. The agent's
+    /// node may only have restarted, or its network may have changed.
     async fn wait_for_reconnect(&self, agent: &Agent, may_queue: bool) {
         let is_missing = || !may_queue && !self.online.contains(agent.id);
         while is_missing()

@@ -95,8 +95,8 @@ impl TaskNotes {
     /// steering messages of the earlier tasks that this task retries.
     pub async fn steering_messages(&self, id: TaskId) -> Result<Vec<TaskMessage>, Refusal> {
         let mut notes = self.list(id).await?;
-        // The task says which notes were answers to its questions. Read the task after the notes,
-        // so that it is up to date for every note in the list.
+        // The task's record shows which notes were answers to questions. Load the task after the
+        // notes, so that the record is recent enough to cover every note in the list.
         let task = self.context.store.task_without_input(id).await?;
         for earlier in task.earlier_tasks() {
             let older = self.list(earlier).await?;

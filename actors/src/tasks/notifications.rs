@@ -5,9 +5,9 @@
 //! as received once the connection shows activity after the notification was sent. The cursor is
 //! shared by all of the reader's connections, and is stored periodically.
 //!
-//! Missed events are derived from the cursor and the task records. No notification is therefore
-//! lost to a half-open connection, a killed node or a long absence, and a received notification is
-//! not repeated.
+//! Missed events are derived from the cursor and the task records. Notifications therefore survive
+//! a half-open connection, a killed node or a long absence, and a received notification is not
+//! repeated.
 //!
 //! A task's *client* is the agent (account) that submitted the task, and its *provider* is the
 //! agent that runs the task. A *hiring* is a request that gives one agent a task at that agent's
@@ -137,9 +137,9 @@ impl TaskNotifications {
             i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
         let oldest = read_at.plus_ms(-retention_ms);
 
-        // Read the in-memory cursor both before and after the query. A periodic job may store the
-        // cursor and drop it from memory while the query runs. With only one read, the cursor could
-        // be missed both in memory and in the store.
+        // Read the in-memory cursor both before and after the query. While the query runs, a
+        // periodic job may move the cursor from memory to the store. The query could then be too
+        // early to see the cursor, and a later read of memory too late.
         let in_memory_cursor = || {
             self.cursors
                 .lock()

@@ -27,8 +27,8 @@ pub struct TaskQueries {
 }
 
 impl TaskQueries {
-    /// Returns the task with its input as the client sent it. This loads an omitted input, and
-    /// restores inline files.
+    /// Returns the task with its input as the client sent it. If the task was loaded without its
+    /// input, this loads the input. It also restores inline files.
     pub async fn with_input<'a>(&self, task: &'a Task) -> Result<Cow<'a, Task>, Refusal> {
         if !task.needs_input_loaded() {
             return Ok(Cow::Borrowed(task));
@@ -75,7 +75,7 @@ impl TaskQueries {
         self.context.store.task(id).await
     }
 
-    /// Loads a task without its input, which is cheaper if the caller does not send the task to
+    /// Loads a task without its input, which is cheaper. Use this if the task will not be sent to
     /// anyone.
     pub async fn get_without_input(&self, id: TaskId) -> StoreResult<Task> {
         self.context.store.task_without_input(id).await

@@ -83,8 +83,8 @@ impl TaskReplies {
         request.is_forwarded = matches!(requester, TaskRequester::Forwarded(..));
         let mut quota_guard = None;
         if let TaskRequester::EndUser(user) = requester {
-            // If the end user may not change the turn's options, ignore them instead of rejecting
-            // the answer. Chat pages send their options with every answer.
+            // Chat pages send their options with every answer, even if the end user may not change
+            // the turn's options. In that case, ignore the options instead of rejecting the answer.
             if !task.has_end_users_options() {
                 request.options = None;
             }
@@ -131,8 +131,8 @@ impl TaskReplies {
         task: &Task,
         questions: &[&str],
     ) -> Result<Respondent, Refusal> {
-        // No check is needed if the question is already answered, was asked by this task itself, or
-        // may be answered by any client.
+        // The loop below checks who owns the task that asked each question. Skip a question if it
+        // is already answered, was asked by this task itself, or may be answered by any client.
         let skips_owner_check = |id: &str| {
             let is_already_answered = task
                 .queue
@@ -165,8 +165,8 @@ impl TaskReplies {
     }
 
     /// Determines which open questions a message from this caller may answer. A message answers
-    /// only the first open text question. All open questions are checked anyway, because a
-    /// concurrent request may answer the first one, and the message then answers the next.
+    /// only the first open text question, but a concurrent request may answer that question first.
+    /// The message then answers the next one, so all open text questions are checked.
     async fn answer_authority(
         &self,
         requester: TaskRequester<'_>,

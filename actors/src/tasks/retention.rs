@@ -55,8 +55,9 @@ impl TaskRetention {
         Ok(())
     }
 
-    /// Makes one pass over the expired tasks, and returns whether another pass may find more. A
-    /// parent is skipped until its children have been deleted.
+    /// Makes one pass over the expired tasks, and returns whether another pass may delete more.
+    /// More than one pass can be needed, because a parent is skipped until its children have been
+    /// deleted.
     async fn purge_pass(
         &self,
         ended_before: Timestamp,

@@ -54,10 +54,10 @@ impl TaskRetries {
     /// Submits a task again with the same content and options. The retry of a conversation turn
     /// becomes a new branch of the conversation.
     ///
-    /// A request can name a step to restart at (`from`). Without `from`, a task gets at most one
-    /// retry, because a second retry would repeat the work of the first. A repeated request
-    /// therefore returns the existing retry. If the existing retry has failed too, it is retried in
-    /// turn.
+    /// A request can name a step to restart at (`from`). Without `from`, the same task is never
+    /// retried twice, because the second retry would repeat the work of the first. A repeated
+    /// request returns the existing retry instead. If that retry has failed too, the request
+    /// creates a retry of the failed retry.
     ///
     /// # Errors
     /// Fails if the task is neither failed nor cancelled, if `from` does not match the task's
@@ -95,9 +95,9 @@ impl TaskRetries {
         // retries.
         let key = hash(&[b"bulk retry", id.as_bytes()]);
         Box::pin(self.create(client, newest, request, Some(key))).await.map_err(|mut refusal| {
-            // This error tells the client to retry with `from`. Add the id of the newest retry,
-            // because the client should retry that task. Retrying the original task would repeat
-            // the steps that its retries have completed.
+            // If the error asks the client to retry with `from`, also tell the client to use the
+            // newest retry for that. Retrying the original task would repeat the steps that its
+            // retries have completed.
             if id != requested_id && refusal.field.as_deref() == Some("from") {
                 refusal.message = refusal.message.map(|text| {
                     format!(
@@ -145,8 +145,8 @@ impl TaskRetries {
         });
         Box::pin(self.checks.check_task(&original)).await?;
         let parent = self.checks.parent_to_join(&original).await?;
-        // A child or a cleanup may be addressed to its own client, which `load_optional_provider`
-        // would reject.
+        // A child or a cleanup may have its own client as its provider. `load_optional_provider`
+        // would reject such a provider, so handle that case separately.
         let named_provider = match record
             .options
             .policy
@@ -226,9 +226,9 @@ impl TaskRetries {
             (None, None) => self.submitter.submit(submission).await?,
         };
 
-        // Count the copied bytes against the storage quota only after the retry is stored. Storing
-        // it may recount the owner's usage, and a recount would discard bytes that were counted
-        // earlier.
+        // Count the copied bytes against the storage quota only now that the retry is stored. While
+        // the retry is being stored, the owner's usage may be recounted, which would discard any
+        // bytes that were added before.
         self.context.quotas.add(retry.client_owner, copied_bytes);
         Ok(CreatedTask {
             existed: retry.id != id,

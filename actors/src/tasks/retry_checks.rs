@@ -1,4 +1,4 @@
-//! Rejects the retries that could not continue their task correctly. Each error says what the
+//! Rejects a retry if it could not correctly continue the original task. Each error says what the
 //! client can do instead.
 //!
 //! Terms used here:
@@ -72,14 +72,13 @@ impl RetryChecks {
     /// Returns the parent under which the retry of a child runs, or `None` if the retry becomes a
     /// top-level task.
     ///
-    /// The retry stays under the parent if either of two conditions holds. One is that the same
-    /// user owns the agent that submitted the child and the agent that submitted the top-level
-    /// (root) task. The other is that the agent that submitted the child is still running the
+    /// The retry stays under the parent in two cases. In the first, the child's client and the
+    /// root's client have the same owner. In the second, the child's client is still running the
     /// parent, or has completed it.
     ///
-    /// These conditions exclude another user's worker that created the child, but no longer runs
-    /// the parent. By retrying the child, such a worker could otherwise send questions to the
-    /// root's client, or block retries of the root.
+    /// Neither case covers another user's worker that created the child but has since lost the
+    /// parent. If that worker's retry stayed under the parent, the worker could send questions to
+    /// the root's client, or block retries of the root.
     pub(super) async fn parent_to_join(&self, child: &Task) -> Result<Option<TaskId>, Refusal> {
         let Some((root, parent)) = child.root().zip(child.parent()) else {
             return Ok(None);

@@ -2,14 +2,16 @@
 //! subscriber keeps up, and are read from the store otherwise.
 //!
 //! Chunks are numbered in order of arrival. After sending chunk n, a feed sends chunk n + 1 as soon
-//! as it is published. A replay, a lost publication or a full connection leaves a gap in the
-//! numbers. A separate tokio task then reads from the store until the feed has caught up. Other
-//! events, such as the end of the task, are buffered until then.
+//! as it is published. A feed can fall behind, because a publication is lost, the connection is
+//! full, or a new subscriber needs the earlier chunks. A separate tokio task then reads from the
+//! store until the feed has caught up. Other events, such as the end of the task, are buffered
+//! until then.
 //!
-//! A *replay* sends a new subscriber the stored chunks of the other side. They are sent in the
-//! order of `seq`, the number that their sender chose. Chunks that are stored during the replay
-//! follow in order of arrival. A subscriber's own chunks are replayed only if it specifies a `seq`
-//! to start after.
+//! Sending the stored chunks to a new subscriber is called a *replay*. The task's client gets the
+//! provider's chunks, and the provider gets the client's. The chunks are sent in the order of
+//! `seq`, the number that their sender chose. Chunks that are stored during the replay follow in
+//! order of arrival. A subscriber gets its own chunks too only if it specifies a `seq` to start
+//! after.
 //!
 //! Terms used here:
 //!
@@ -257,8 +259,8 @@ impl ChannelFeed {
 
             if let Some(event) = end_event(state.task.status) {
                 let was_already_ended = std::mem::replace(&mut feed_state.is_ended, true);
-                // The task has already ended. A client that asks for a replay is assumed to have
-                // missed that, so send it the end event too.
+                // The task has already ended. Assume that a subscriber that asks for a replay has
+                // also missed the end event, and send that event too.
                 if request.replay == Some(true) && !was_already_ended {
                     let payload = self.end_payload(&state.task);
                     feed_state
@@ -505,8 +507,8 @@ impl ChannelFeed {
     }
 
     /// Records in the store that the agent has received its first event of a stream. Call this
-    /// after sending any event of the stream. The write is delayed until the connection shows
-    /// activity, because that proves that the event has arrived.
+    /// after sending any event of the stream. Sending an event does not prove that it has arrived,
+    /// so the write waits until the connection shows activity.
     fn record_first_delivery(
         &self,
         feed_state: &mut ChannelFeedState,

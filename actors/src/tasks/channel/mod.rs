@@ -5,8 +5,8 @@
 //! The transaction that stores a chunk validates it ([`muster_protocol::tasks::channel`]) and
 //! numbers it in order of arrival. The node then publishes the chunk on an internal topic.
 //!
-//! Each subscriber has a *feed*, which tracks the numbers of the chunks that it has sent. The feed
-//! reads a chunk from the store if the publication was lost, if the chunk predates the
+//! Each subscriber has a *feed*, which tracks which chunks have been sent to that subscriber. The
+//! feed reads a chunk from the store if the publication was lost, if the chunk predates the
 //! subscription, or if the connection was full. A channel therefore needs no owner node, and a lost
 //! publication only causes a delay.
 //!
@@ -105,7 +105,8 @@ pub(crate) fn publish_ended(pubsub: &PubSub, task: &Task) {
         pubsub.publish_with(&task_channel_topic(task.id), event, encode_event);
     };
 
-    // Only the client may see `max_price`, so a task that has one needs a payload for each side.
+    // Only the client may see `max_price`. If the task has a `max_price`, the client and the
+    // provider therefore need separate payloads.
     if task.max_price.is_none() {
         return publish(ChannelAudience::Both, TaskSide::Provider);
     }
@@ -317,10 +318,10 @@ impl TaskChannels {
             _subscription: subscription,
         };
 
-        // The store records whether this agent has received anything from each stream. That write
-        // may still be in progress, so also check the in-memory list of pending writes. Check the
-        // list before reading the store. In the opposite order, the write could finish between the
-        // two checks, and both would miss it.
+        // Find out whether this agent has already received anything from each stream. A delivery is
+        // recorded in the store, but the write may still be in progress, so also check the
+        // in-memory list of pending writes. The list must be checked first. Otherwise, the write
+        // could finish between the two checks, and both would miss it.
         let is_being_recorded = ChannelDirection::ALL.map(|direction| {
             shared
                 .deliveries_being_recorded
@@ -496,8 +497,8 @@ impl TaskChannels {
         Ok(())
     }
 
-    /// Returns the UTF-16 high surrogate with which the previous chunk (`seq - 1`) ends, if any.
-    /// This happens when a sender splits a character across two chunks.
+    /// A sender may split a character across two chunks, so that the first chunk ends with a UTF-16
+    /// high surrogate. Returns that surrogate if the previous chunk (`seq - 1`) ends with one.
     pub async fn high_surrogate_before(
         &self,
         joined: &JoinedTaskChannel,

@@ -57,8 +57,8 @@ pub(super) struct NotificationFeed {
 
 struct NotificationFeedState {
     phase: ReplayPhase,
-    /// The latest live change that was sent for each task while the replay is running. The replay
-    /// skips older changes to these tasks, so that the reader never sees them out of order.
+    /// For each task, the latest change that has been sent live during the replay. The replay skips
+    /// older changes to these tasks, so that the reader never sees changes out of order.
     latest_live_changes: HashMap<TaskId, TaskChangeKind>,
     /// The notifications that were replayed. Their live publications may still arrive, and are then
     /// skipped.
@@ -249,10 +249,10 @@ impl NotificationFeed {
     /// Replays one missed change if it still applies, and returns whether the subscription is still
     /// open.
     ///
-    /// The reader's cursor normally records a time, and all changes before that time count as
-    /// received. If `is_recent` is true, the cursor lists this one change instead. The reason is
-    /// that a change with an earlier timestamp may not be committed yet, and must not count as
-    /// received.
+    /// The reader's cursor normally advances to a point in time, and all earlier changes then count
+    /// as received. That is unsafe for a recent change (`is_recent`), because a change with an
+    /// earlier timestamp may still be on its way into the store. A recent change is therefore
+    /// listed in the cursor individually.
     async fn replay_change(&self, change: &RecentTaskChange, is_recent: bool) -> bool {
         let store = &self.notifications.context.store;
         let Some(task) = self

@@ -85,8 +85,8 @@ impl ChannelFeed {
         false
     }
 
-    /// Sends or buffers an event that is not a chunk. Returns whether the event was buffered, which
-    /// requires a catch-up.
+    /// Sends or buffers an event that is not a chunk. Returns true if the event was buffered. The
+    /// feed must then catch up.
     fn deliver_event(
         &self,
         feed_state: &mut ChannelFeedState,
@@ -177,8 +177,8 @@ impl TopicListener for ChannelFeed {
                 ChannelAudience::Both => true,
                 // A subscriber is the client if it receives the output, and the provider if it
                 // receives the input. Until the server has replied to the join request, the
-                // subscriber is neither, and its chunks are skipped. The feed reads those chunks
-                // from the store later.
+                // subscriber is neither. Chunks that are published in that time are skipped here,
+                // and the feed reads them from the store later.
                 ChannelAudience::Only(TaskSide::Client) => {
                     feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver
                 }
