@@ -17,8 +17,8 @@ use muster_protocol::reports::backlog::{BacklogCounts, BacklogQueue, by_capabili
 use super::Admin;
 use crate::ports::store::{AdminQuery, PageRequest, StoreResult};
 
-/// The maximum number of queues that can have an alert at once, and also the maximum number of
-/// owners that can have a quota alert.
+/// At most this many queues can have an alert at once. The same limit applies to the owners that
+/// have a quota alert.
 const SUBJECTS_MAX: usize = 1_000;
 /// A backlog check reads all open tasks, so it can be expensive. The node therefore pauses after
 /// each check. The pause is the check's duration multiplied by this factor.
@@ -145,8 +145,9 @@ impl Admin {
     /// `previously_reported` lists the capabilities that were exported earlier. They are included
     /// even if they have no tasks, so that their gauges fall to zero instead of disappearing.
     ///
-    /// If there are too many capabilities, those with open tasks are kept first, then those of
-    /// active agents, and then those in `previously_reported`.
+    /// The result holds at most `limits.metric_capabilities_max` capabilities. Capabilities with
+    /// open tasks have priority, followed by the capabilities of active agents, and finally by
+    /// `previously_reported`.
     pub async fn capability_loads(
         &self,
         previously_reported: Vec<String>,

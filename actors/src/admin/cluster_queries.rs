@@ -1,8 +1,8 @@
 //! Sends an admin query to every node, and merges the replies. The result leaves out any node that
 //! does not reply in time.
 //!
-//! Requests and replies are ordinary pubsub messages. A node that runs an older release may not
-//! subscribe to the request's topic. The sender does not wait for such a node.
+//! Requests and replies are ordinary pubsub messages. A node that runs an older release might not
+//! be subscribed to the request's topic, so the sender waits only for the nodes that are.
 //!
 //! Each node replies with its *part* of the list. `LiveList::Pools` is the list of connected
 //! workers. A node is `suspect` if it has missed heartbeats.

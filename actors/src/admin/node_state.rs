@@ -133,8 +133,9 @@ impl Admin {
             .map(|listed| (*listed.id.as_bytes(), listed))
             .collect();
 
-        // Take twice as many connections as needed, because some may have closed by now. If the
-        // page came out short, the client would mistake it for the last page.
+        // Some connections may have closed by now, so take twice as many as the page needs.
+        // Otherwise the page could come out short, and the client would mistake it for the last
+        // page.
         let rows = highest_rows(keyed, below, 2 * count)
             .into_iter()
             .filter_map(|(key, listed)| {

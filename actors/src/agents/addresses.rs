@@ -1,22 +1,21 @@
-//! Caches the information about agents that is needed to accept a message, such as their status,
-//! owner, public key and blocks. Accepting a message therefore needs no database read.
-//! [`crate::agents::notifications`] invalidates entries on all nodes, and every entry expires after
-//! five seconds.
+//! Caches what a node must know about agents to accept a message: their status, owner, public key,
+//! blocks and so on. Accepting a message therefore needs no database read. An agent's cache entry
+//! is called its *address*. [`crate::agents::notifications`] invalidates entries on all nodes, and
+//! every entry expires after five seconds.
 //!
-//! This module also estimates how full each recipient's mailbox is. An exact counter in the store
-//! would cost an extra SQL statement for each message. Instead, a node adds up the messages and
-//! bytes that it accepts, in total and for each sender, and never subtracts. When an estimate
-//! reaches a limit, the node recounts the mailbox in the store. While a mailbox stays full, it is
-//! recounted at most once a second.
+//! This module also estimates how full each recipient's *mailbox* is. The mailbox is the queue of
+//! messages that the recipient has not acknowledged yet. An exact counter in the store would cost
+//! an extra SQL statement for each message. Instead, a node adds up the messages and bytes that it
+//! accepts, in total and for each sender, and never subtracts. When an estimate reaches a limit,
+//! the node recounts the mailbox in the store. While a mailbox stays full, it is recounted at most
+//! once a second.
 //!
 //! The limit for one sender is approximate. If a recount finds that a sender uses less than half of
-//! its limit, the sender's estimate restarts from zero. The sender can then send a full limit's
-//! worth again, and so reach 150% of its limit. Messages that other nodes accept in the meantime
-//! add to that.
+//! its limit, the sender's estimate restarts from zero. The messages that the sender already has in
+//! the mailbox then no longer count, so its real usage can reach 150% of the limit. Usage can be
+//! higher still if other nodes accept messages from the sender in the meantime.
 //!
-//! An agent's cache entry is called its *address*. Its *mailbox* is the queue of messages that it
-//! has not acknowledged yet. An agent can *block* another agent, which prevents any contact between
-//! the two.
+//! An agent can *block* another agent, which prevents any contact between the two.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -273,8 +272,8 @@ impl AddressCache {
         Ok(address)
     }
 
-    /// A recipient can register a handler, so that messages of one type become tasks. Returns the
-    /// lane (task queue) for those tasks, if `to` has a handler for the type `kind`. Reads only the
+    /// Returns the task queue (lane) of the handler that `to` has registered for messages of type
+    /// `kind`, if there is one. A handler turns each such message into a task. Reads only the
     /// cache, never the store.
     pub(crate) fn handler_lane(&self, to: AgentId, kind: &str) -> Option<Lane> {
         self.entries
@@ -299,10 +298,10 @@ impl AddressCache {
         let now_ms = self.context.environment.monotonic_ms();
         let estimated_result = {
             let mut mailbox = address.mailbox.lock();
-            // The estimate never decreases when messages are delivered, so the mailbox may have
-            // room even if the estimate is at the limit. Normally, the mailbox is therefore
-            // recounted at once. But if the last count found the mailbox full, the next count waits
-            // for `RECOUNT_INTERVAL_MS`.
+            // The estimate does not decrease when messages are delivered, so the mailbox may have
+            // room even though the estimate is at the limit. Only a recount can tell. The recount
+            // happens at once, unless the last count found the mailbox full. In that case,
+            // `RECOUNT_INTERVAL_MS` must pass first.
             let is_old = |at_ms| now_ms.saturating_sub(at_ms) >= RECOUNT_INTERVAL_MS;
             let may_count = !mailbox.was_full || mailbox.counted_at_ms.is_none_or(is_old);
             match mailbox

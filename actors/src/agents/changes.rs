@@ -127,9 +127,9 @@ impl AgentUpdater {
             metadata: &'a Json,
         }
 
-        // The presence service delivers the update, and hides it from watchers that may not see the
-        // agent. The service knows an agent's visibility only while the agent is online. An offline
-        // agent is therefore announced only if everybody may see it.
+        // The presence service must hide the update from watchers that may not see the agent. But
+        // the service knows who may see an agent only while the agent is online. An offline agent
+        // is therefore announced only if everybody may see it.
         let is_audience_known =
             agent.visible_to == AgentAudience::Everybody || self.notices.is_online(agent.id);
         if agent.status.is_discoverable() && is_audience_known {

@@ -142,8 +142,9 @@ impl AgentDirectory {
     /// Blocks `other` until the given time, or indefinitely.
     ///
     /// # Errors
-    /// Fails with `not_found` if `other` does not exist, or is unknown to `agent`. `other` is known
-    /// if it is visible to `agent`, shares a task with `agent`, or has sent a message to `agent`.
+    /// Fails with `not_found` if `other` does not exist, or if `agent` does not know `other`. An
+    /// agent knows the agents that it can see, that share a task with it, or that have sent it a
+    /// message.
     pub async fn block(
         &self,
         agent: &Agent,

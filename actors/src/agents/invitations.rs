@@ -1,9 +1,9 @@
 //! When an agent subscribes to its own topic, this module sends the agent its pending invitations.
 //! An invitation is a negotiation or a payment channel that waits for the agent's decision.
 //!
-//! The store does not record which invitations were delivered. Every new subscription therefore
-//! receives all pending invitations again, which this module calls a replay. An invitation stays
-//! pending until the agent responds or the invitation expires.
+//! The store does not record which invitations were delivered, so every new subscription receives
+//! all pending invitations again. This is called a *replay*. An invitation stays pending until the
+//! agent responds or the invitation expires.
 //!
 //! In a *negotiation*, two agents exchange offers to agree on a price. In a *payment channel*, two
 //! agents deposit money for many small payments.
@@ -32,9 +32,9 @@ use crate::ports::store::{StoreError, StoreResult};
 /// limit applies to each group. The agent can list the rest over REST.
 pub(crate) const INVITATIONS_MAX: usize = 100;
 
-/// Prevents one subscription from receiving an invitation twice. If an invitation is created while
-/// the agent is subscribing, it can arrive both as a live event and from the replay of stored
-/// invitations, in either order.
+/// Prevents one subscription from receiving an invitation twice. An invitation that is created
+/// while the agent is subscribing can arrive as a live event, and also in the replay of stored
+/// invitations. Either copy can arrive first.
 #[derive(Default)]
 pub(crate) struct InvitationTracker(Mutex<SentInvitations>);
 

@@ -169,8 +169,8 @@ impl AgentNotifications {
     }
 
     /// Polls the store for revoked credentials and stopped agents, and closes their connections.
-    /// This is a fallback for lost notifications. One node, which runs the cluster's singleton
-    /// jobs, polls more often than the others. That node also tells the others what it has found.
+    /// This is a fallback for lost notifications. The node that runs the cluster's singleton jobs
+    /// polls more often than the other nodes, and tells them what it has found.
     pub async fn poll_revocations(&self) -> Result<(), StoreError> {
         let now = self.context.environment.now();
         let from = now.plus_ms(-LOOK_BACK_MS);

@@ -34,8 +34,9 @@ pub trait SocketHandler: Send + Sync + 'static {
         Some(anonymous)
     }
 
-    /// Gives the handler the permit that reserves memory for the next incoming message. A handler
-    /// that defers processing the message must keep the permit until it has processed the message.
+    /// Gives the handler the permit that reserves memory for the next incoming message. If the
+    /// handler does not process that message at once, it must keep the permit until the message is
+    /// processed.
     fn set_next_permit(&self, _permit: Option<FairPermit<Tenant>>) {}
 
     /// Returns `false` while backpressure pauses reading.

@@ -49,8 +49,9 @@ impl ConnectionRegistry {
     ) -> Vec<ListedConnection> {
         let table = self.table.lock();
         let listed = table.entries.iter().filter_map(|(_, entry)| {
-            // The operator can read on behalf of an agent. Such a connection does not belong to the
-            // agent or to the agent's owner.
+            // The operator can open a connection to read on behalf of an agent. That connection is
+            // still the operator's, so it is not listed as belonging to the agent or to the agent's
+            // owner.
             let (agent, user) = if entry.credential == OPERATOR_CREDENTIAL {
                 (None, None)
             } else {

@@ -2,12 +2,12 @@
 //! sessions. The node uses the registry to close connections when a credential is revoked, an agent
 //! is stopped or the node shuts down.
 //!
-//! A connection's credential is checked only once, so it could be revoked between that check and
-//! the connection's registration. To catch this, registration looks at the revocations that have
-//! happened since the check (see `Principal::revocations_seen`).
+//! A connection's credential is checked only once, before the connection is registered. The
+//! credential could be revoked between those two steps. To catch this, registration looks at the
+//! revocations that have happened since the check (see `Principal::revocations_seen`).
 //!
-//! Each credential has a limit on sockets. A socket reserves its slot when its credential is
-//! checked, so concurrent handshakes cannot exceed that limit.
+//! Each credential may have only a limited number of sockets. A socket counts against that limit as
+//! soon as its credential is checked, so concurrent handshakes cannot exceed the limit.
 //!
 //! The sweep for idle connections visits every connection once a second. As a node approaches a
 //! million sockets, the first bottlenecks are expected to be this sweep, file descriptors and the
@@ -186,8 +186,8 @@ impl Drop for ConnectionRegistration {
     }
 }
 
-/// A slot that is reserved for a socket during its handshake. Dropping the reservation releases the
-/// slot, unless a socket has been registered with it.
+/// Counts a socket against its credential's limit while the handshake is still in progress. If the
+/// reservation is dropped before the socket is registered, the socket no longer counts.
 pub struct SocketReservation {
     connections: Arc<ConnectionRegistry>,
     credential: CredentialId,
@@ -224,8 +224,8 @@ impl ConnectionRegistry {
     }
 
     /// Returns whether the principal's credential or agent has been revoked since the principal was
-    /// authenticated. Only recent revocations are remembered. If too many have happened to be sure,
-    /// this returns `true`.
+    /// authenticated. The registry remembers only recent revocations. If it has forgotten some that
+    /// happened since the authentication, it cannot be sure, and returns `true`.
     #[must_use]
     pub fn may_be_revoked(&self, principal: &Principal) -> bool {
         self.table.lock().may_be_revoked(principal)
@@ -348,8 +348,8 @@ impl ConnectionRegistry {
         sockets
     }
 
-    /// Reserves a slot for a socket. Returns `None` if the credential already has `sockets_max`
-    /// sockets in the cluster.
+    /// Reserves room for one more socket within the credential's limit. Returns `None` if the
+    /// credential already has `sockets_max` sockets in the cluster.
     #[must_use]
     pub fn reserve_socket(
         self: &Arc<Self>,

@@ -1,16 +1,16 @@
 //! Tracks how far behind the deletion of expired data is.
 //!
-//! Each run of a retention job deletes the data that had expired when the run began. The backlog is
-//! therefore the time since the current run began. If the previous run failed or was slow, the
-//! backlog is measured from the start of that run. This is an approximation, because counting the
-//! expired rows would require reading all of them.
+//! A retention job deletes expired data. Each run of the job deletes what had expired when the run
+//! began, so the *backlog* is measured as the time since the current run began. If the previous run
+//! failed or was slow, the backlog is measured from the start of the previous run instead. This
+//! time is only an approximation, but counting the expired rows would require reading all of them.
 
 use parking_lot::Mutex;
 
 use crate::ports::environment::Environment;
 
-/// When a run of a retention job ends, the backlog is normally reset to zero. The backlog is not
-/// reset if the run took longer than this, because more data has expired in the meantime.
+/// When a run of a retention job ends, the backlog is reset to zero only if the run took at most
+/// this long. During a longer run, more data has expired, so deletion is still behind.
 const LONG_RUN_MS: u64 = 60_000;
 
 /// A kind of data that expires.

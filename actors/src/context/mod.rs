@@ -111,8 +111,8 @@ impl Context {
 
         let fits = |bytes: &EstimatedTotal| bytes.fits(added_bytes, limit.value as u64);
         // On a task's first write, no records are stored yet, so the estimate can start at zero
-        // without a store read. A first write normally has revision 1. It has revision 2 if the
-        // step ended before the worker had sent the step's first record.
+        // without a store read. A first write is recognized by its revision, which is normally 1.
+        // The revision is 2 if the step ended before the worker had sent the step's first record.
         let is_first_write = writes.records.iter().any(|record| record.revision <= 2);
         let estimate_within_limit = self
             .step_bytes

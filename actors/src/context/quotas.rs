@@ -1,11 +1,11 @@
 //! Limits the number of bytes that each owner stores. An owner is a user. All agents without a user
 //! share one quota.
 //!
-//! A counter that every write updates would be a heavily contended row. Instead, each node adds up
-//! in memory the estimated size of its writes, and flushes the sums to the store once a second.
-//! From time to time, a node counts an owner's rows, which corrects the estimate and accounts for
-//! deleted data. The rows are also counted before a request is rejected, so an owner who has just
-//! deleted data can continue at once.
+//! If every write updated a counter in the store, the counter's row would be heavily contended.
+//! Instead, each node adds up the estimated size of its writes in memory, and flushes the sums to
+//! the store once a second. From time to time, a node counts the bytes in an owner's rows. This
+//! *count* corrects the estimate and accounts for deleted data. A count also runs before a request
+//! is rejected, so an owner who has just deleted data can continue at once.
 //!
 //! A `Pacer` pauses between the transactions of background work, so that requests are not delayed.
 
@@ -28,8 +28,8 @@ use crate::runtime::failure_log::FailureLog;
 use crate::runtime::pacing::Pacer;
 
 const CACHED_OWNERS_MAX: usize = 65_536;
-/// Running tasks may store data beyond the quota, so that they can finish. The allowed excess
-/// equals the quota itself, but is at least this many bytes.
+/// Running tasks may store data beyond the quota, so that they can finish. The allowed excess is
+/// the size of the quota or this many bytes, whichever is larger.
 const EXCESS_BYTES_MIN: u64 = 8 * 1024 * 1024;
 /// How long a node caches the total that it has read from the store.
 const CACHE_TTL_MS: u64 = 1_000;
@@ -54,8 +54,8 @@ struct CachedUsage {
     /// resets the flag.
     is_counted_full: bool,
     /// The bytes that this node has added to the store's total since it last counted the owner's
-    /// rows. A write is added to the total before it commits, so some of these bytes may not be
-    /// stored yet.
+    /// rows. A write's size is added to the total before the write itself is stored, so a count may
+    /// miss some of these bytes.
     recent_bytes: u64,
     /// Held while the owner's usage is read or counted for a request.
     refreshing: Arc<tokio::sync::Mutex<()>>,
@@ -274,9 +274,9 @@ impl Quotas {
         }
 
         let mut count_result = self.count(owner, CountReason::BeforeRefusal).await;
-        // Count again if our count found free space, but the total still says that the quota is
-        // full. That happens if a periodic count finished while ours was running. The store then
-        // keeps the periodic result, which may still include deleted data.
+        // A periodic count may have finished while this count was running. The store then keeps the
+        // periodic result, which may still include deleted data. So if this count found free space
+        // but the total still says that the quota is full, count again.
         let has_capacity = self.usage.with(&owner, |usage| usage.is_counted_full) == Some(false);
         if count_result.is_ok() && has_capacity && self.limit_if_reached(owner).is_some() {
             count_result = self.count(owner, CountReason::BeforeRefusal).await;
@@ -337,9 +337,9 @@ impl Quotas {
             .unwrap_or(0);
 
         let counted_bytes = self.store.count_bytes(owner).await?;
-        // The count may have missed recent writes that are not committed yet. A periodic count
-        // therefore keeps the old estimate, but limits it to between `counted_bytes` and
-        // `counted_bytes + recent_bytes`.
+        // The count may have missed up to `recent_bytes` of writes that are not stored yet. The
+        // true total is therefore between `counted_bytes` and `counted_bytes + recent_bytes`. A
+        // periodic count clamps the old estimate to that range.
         //
         // A count that decides whether to reject a request uses only `counted_bytes`, because the
         // owner may just have deleted the recently written data.

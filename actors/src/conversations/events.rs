@@ -1,10 +1,10 @@
 //! Streams the changes of a conversation to a client, so that a user's other devices stay up to
 //! date.
 //!
-//! A follower is the server-side state of one subscribed client. Each change increments the
-//! conversation's version, and the node that made the change announces the new version to all
-//! followers. If a follower resumes or misses a version, it reads from the store the turns that
-//! have changed since its last version. No log of changes is needed.
+//! The server-side state of one subscribed client is called a *follower*. Each change increments
+//! the conversation's version, and the node that made the change announces the new version to all
+//! followers. A follower that resumes, or that misses a version, catches up from the store. It
+//! reads the turns that have changed since its last version, so no log of changes is needed.
 //!
 //! Terms used here:
 //!
@@ -38,8 +38,8 @@ use crate::tasks::turn_notifications::{TURN_EVENT, UPDATED_EVENT, conversation_t
 
 pub(super) const DELETED_EVENT: &str = "conversation.deleted";
 const RESET_EVENT: &str = "conversation.reset";
-/// How long a follower waits for an announcement before it checks the store. A node may die after
-/// it has committed a change but before it has announced the change.
+/// How long a follower waits for an announcement before it checks the store. The check is needed
+/// because a node may die between storing a change and announcing it.
 const STORE_POLL_INTERVAL: Duration = Duration::from_secs(15);
 /// The maximum number of announcements that are buffered for a follower. If more arrive, the
 /// follower reads the store instead.
@@ -66,14 +66,14 @@ impl TopicListener for AnnouncementForwarder {
     fn on_event(&self, event: &str, payload: &Json) {
         let announcement = match event {
             DELETED_EVENT => Announcement::Deleted,
-            // Keep the last free slot for a `Changed` announcement. That announcement makes the
-            // follower read the store, which covers every change that did not fit in the buffer.
+            // Keep the buffer's last free place for a `Changed` announcement. `Changed` makes the
+            // follower read the store, where it finds every change that did not fit in the buffer.
             TURN_EVENT if self.0.capacity() > 1 => Announcement::Turn(payload.clone()),
             _ => Announcement::Changed,
         };
 
-        // If the buffer is full, the follower will read the store anyway. If it is closed, the
-        // follower is gone.
+        // A failed send is harmless. Either the buffer is full, so the follower will read the store
+        // anyway, or the follower is gone.
         let _ = self.0.try_send(announcement);
     }
 }
@@ -126,9 +126,9 @@ impl Conversations {
         let next = |follower: Option<ConversationFollower>| async {
             let mut follower = follower?;
             let event = match follower.next().await {
-                // The conversation was deleted. Report version 0, so that a client that reconnects
-                // reads from the beginning. By then, a new conversation may have been created with
-                // the same name.
+                // The conversation was deleted. A new conversation with the same name may exist by
+                // the time the client reconnects. Report version 0, so that the client then reads
+                // from the beginning.
                 Err(StoreError::NotFound) => ConversationEvent {
                     name: DELETED_EVENT,
                     version: 0,
@@ -225,8 +225,9 @@ impl ConversationFollower {
         let Some(conversation) =
             found.filter(|found| self.created_at.is_none_or(|at| at == found.created_at))
         else {
-            // The conversation does not exist. That is no error if it has not been created yet. If
-            // this follower has seen the conversation before, it must have been deleted.
+            // The conversation does not exist. If this follower has seen the conversation before,
+            // it must have been deleted. Otherwise it has not been created yet, which is not an
+            // error.
             return if self.version == 0 && self.created_at.is_none() {
                 Ok(())
             } else {

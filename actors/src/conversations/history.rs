@@ -1,11 +1,11 @@
 //! Reads the turns of a conversation with their output.
 //!
-//! The output is folded, which means that its chunks are combined into complete parts. The first
-//! read after a turn has ended stores the folded output.
+//! A turn's output is written as chunks. Combining the chunks into complete parts is called
+//! *folding*. When an ended turn is read for the first time, its folded output is stored.
 //!
 //! Editing or regenerating a turn starts a new branch of the conversation, so the turns form a
-//! tree. The path to a turn is the chain of turns that leads to it. The head is the last turn of
-//! the current branch.
+//! tree. The chain of turns that leads to a turn is called its *path*. The last turn of the current
+//! branch is called the *head*.
 //!
 //! Terms used here:
 //!
@@ -217,8 +217,8 @@ impl Conversations {
     }
 
     /// Returns a task's output for a protocol endpoint. The output is built from the task's chunks,
-    /// unless they have expired. A client that connects late thus gets the same parts as a client
-    /// that was connected from the start.
+    /// so that a client that connects late gets the same parts as a client that was connected from
+    /// the start. If the chunks have expired, the stored parts are used instead.
     pub async fn output(
         &self,
         requester: TaskRequester<'_>,
@@ -343,8 +343,8 @@ impl Conversations {
             };
             let view = self.turn_view(visible_turn, is_own).await?;
 
-            // Check the page size again. Some turns had their output only as raw chunks, so the
-            // store could not include that output when it limited the page size.
+            // The store has already limited the page's size, but it did not count the output of
+            // turns that had only raw chunks. So check the size again.
             bytes += view.bytes();
             if bytes > self.context.limits.history_page_bytes_max && !page.items.is_empty() {
                 page.next = Some(*view.id.as_bytes());

@@ -14,8 +14,8 @@
 //!   conversations.
 //!
 //! A turn's output is written as small chunks. Combining the chunks into complete parts is called
-//! folding. A turn is folded at the first read after it has ended, or just before its chunks
-//! expire, so writing a chunk involves no folding.
+//! *folding*. Nothing is folded while the chunks are being written. A turn is folded at the first
+//! read after it has ended, or just before its chunks expire.
 //!
 //! Terms used here:
 //!
@@ -117,9 +117,9 @@ impl Conversations {
         Ok(patched)
     }
 
-    /// Cancels the open turns that the user can see, and returns their ids. The app's backend can
-    /// also start turns. Such a turn is hidden from the user while it waits behind another turn, so
-    /// it is not cancelled.
+    /// Cancels the open turns that the user can see, and returns their ids. A turn that the app's
+    /// backend started is hidden from the user while it waits behind another turn. Hidden turns are
+    /// not cancelled.
     pub async fn stop(&self, id: ConversationId) -> Result<Vec<TaskId>, Refusal> {
         let conversation = self.get(id).await?;
         self.cancel_all(
@@ -171,7 +171,8 @@ impl Conversations {
         tasks: Vec<TaskId>,
         cancelled_by: Option<AgentId>,
     ) -> Result<Vec<TaskId>, Refusal> {
-        // Cancel the newest turn first. Otherwise, the end of one turn would start the next turn.
+        // Cancel the newest turn first. Otherwise, cancelling an older turn would start the turn
+        // that waits behind it.
         let events = tasks
             .iter()
             .rev()
@@ -293,8 +294,8 @@ impl Conversations {
                 .conversations_to_delete(idle_since, DELETION_BATCH_SIZE)
                 .await?;
 
-            // Locked conversations are skipped, so the store may return the same ids again. Stop in
-            // that case, to avoid an endless loop.
+            // The deletion below skips locked conversations, so the store may return the same ids
+            // again. Stop in that case, to avoid an endless loop.
             if due_ids.is_empty() || due_ids == previous_ids {
                 break;
             }

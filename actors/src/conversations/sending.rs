@@ -119,8 +119,8 @@ impl Conversations {
             ) => {
                 let task = task.ok_or(ErrorCode::Internal)?;
 
-                // The store has only marked the interrupted turns as cancelled. Send each of them a
-                // tick, so that they end now.
+                // The store has marked the interrupted turns as cancelled, but has not ended them.
+                // Apply a `Tick` event to each of them, so that they end now.
                 let ticks = superseded
                     .into_iter()
                     .map(|task| (task, JobEvent::Tick))
@@ -223,9 +223,9 @@ impl Conversations {
         mut input: TurnInput,
         links: TaskLinks,
     ) -> Result<Task, Refusal> {
-        // Check the size of the message while it still contains its files, because the worker
-        // receives those files inline. The context is checked below, after its files have been
-        // moved to file storage.
+        // The worker receives the message's files inline, so check the message's size while it
+        // still contains them. The `context` field is left out here. Its size is checked below,
+        // after its files have been moved to file storage.
         let limits = &self.context.limits;
         TurnInput {
             context: None,
@@ -430,8 +430,8 @@ impl Conversations {
 
         match self.context.store.task_without_input(previous).await {
             Ok(previous) if previous.conversation_if_turn() == Some(id) => {
-                // If the backend started the previous turn, for example to post a digest, the
-                // user's reply goes to the agent that the user last talked to.
+                // The previous turn may be one that the backend started, such as a digest. The
+                // user's reply then goes to the agent that the user last talked to.
                 let last_user_turn = if previous.is_instruction() {
                     self.store().last_user_turn(previous.id).await?
                 } else {

@@ -33,8 +33,8 @@ fn state_key(agent: &Agent, task: TaskId, name: String) -> Result<TurnStateKey, 
     })
 }
 
-/// Runs CPU-heavy work on a blocking thread. Processing a large state would take too long on a
-/// thread that serves connections.
+/// Runs CPU-heavy work on a blocking thread, because processing a large state would hold up a
+/// thread that serves connections for too long.
 async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Refusal> {
@@ -99,8 +99,8 @@ impl Conversations {
             return Ok(());
         }
 
-        // Saving state requires all nodes to be upgraded. An older node would not delete the saved
-        // state when it erases the conversation.
+        // All nodes must be upgraded before state can be saved, because an older node would leave
+        // the saved state behind when it erases the conversation.
         context.upgrades.require(Feature::StepRecords).await?;
         let chain = self.store().state_chain_before(key.clone()).await?;
         let stored =

@@ -51,8 +51,9 @@ impl Conversations {
         }
 
         let previous = replaced.as_ref().map(|turn| turn.previous);
-        // Only the first turn of a conversation carries the context, such as the system prompt.
-        // `Some(None)` means that the new turn replaces the first turn.
+        // Only the first turn of a conversation carries the context, such as the system prompt. The
+        // new turn is the first if the conversation does not exist yet, or if it replaces the first
+        // turn (`previous` is then `Some(None)`).
         let context = if conversation.is_none() || previous == Some(None) {
             message.context()?
         } else {

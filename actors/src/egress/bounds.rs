@@ -19,8 +19,8 @@ pub enum WriteClass {
     /// Broadcasts, which cannot be replayed.
     Broadcast,
     /// A complete copy of some state, such as a presence list. The queue accepts one snapshot at a
-    /// time, of any size. This costs little memory, because all recipients share the snapshot's
-    /// buffer. The snapshot's bytes do not count against the queue's limit, so a client is not
+    /// time, of any size. Even a large snapshot costs little memory, because all recipients share
+    /// its buffer. The snapshot's bytes do not count against the queue's limit, so a client is not
     /// treated as too slow while it reads a large snapshot.
     Snapshot,
     /// Replies and close frames, which may exceed the normal limit by a fixed reserve.

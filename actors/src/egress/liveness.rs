@@ -17,7 +17,8 @@ type LivenessCallback = Box<dyn FnOnce() + Send>;
 /// The maximum number of pending read confirmations. Beyond this limit, the oldest are dropped and
 /// their callbacks never run.
 const PENDING_CALLBACKS_MAX: usize = 1_024;
-/// A connection is pinged after it has been silent for the idle timeout divided by this number.
+/// The idle timeout is divided by this number to get the ping interval. A connection is pinged once
+/// it has been silent for that interval.
 const PING_INTERVAL_DIVISOR: u64 = 3;
 /// The maximum number of unanswered pings. The limit exists because some clients disconnect if they
 /// receive many pings at once. At the limit, new callbacks are queued without a ping of their own.
@@ -29,13 +30,13 @@ pub struct PeerLiveness {
     last_active_at_ms: AtomicU64,
     /// When the last keepalive ping was sent.
     last_ping_at_ms: AtomicU64,
-    /// How many times a caller has asked to be told when the peer has read the output. This counter
-    /// numbers the pings. It changes only while `pending` is locked.
+    /// The number of read confirmations that callers have requested so far. Pings take their
+    /// numbers from this counter. The counter changes only while `pending` is locked.
     confirmations_requested: AtomicU64,
     /// This is `None` while no callback is waiting, which saves memory on idle connections.
     pending: Mutex<Option<Box<PendingConfirmations>>>,
-    /// Whether any callback is waiting for the peer's next message. Such callbacks are rare, so
-    /// this flag avoids taking the lock for every message.
+    /// Whether any callback is waiting for the peer's next message. Usually none is waiting, and
+    /// this flag lets a message be handled without taking the lock.
     has_message_listeners: AtomicBool,
 }
 

@@ -5,8 +5,8 @@ use std::io::IoSlice;
 
 use bytes::{Buf, Bytes};
 
-/// The initial capacity of the tail buffer. It fits the replies to a typical socket read, so
-/// appending them rarely reallocates.
+/// The initial capacity of the tail buffer. This is enough for the replies to the messages of a
+/// typical socket read, so the buffer rarely has to grow.
 const TAIL_BYTES: usize = 1_024;
 
 /// A list of shared frames, followed by a tail buffer into which small frames are encoded directly.

@@ -1,7 +1,7 @@
 //! A sink is the write side of a connection. It passes bytes to the kernel immediately, and puts
 //! any bytes that the kernel does not accept into a bounded queue.
 //!
-//! Any task may write to a sink directly, without going through an actor. Order is preserved
+//! Any tokio task may write to a sink directly, without going through an actor. Order is preserved
 //! because no write bypasses a non-empty queue. The connection's event loop drains the queue when
 //! the socket becomes writable.
 //!
@@ -184,8 +184,8 @@ impl Sink {
         self.write_locked(&mut inner, class, parts)
     }
 
-    /// Runs `change` and writes the parts it returns under one lock, so no other write comes
-    /// between them.
+    /// Runs `change`, and writes the buffers that it returns. The sink stays locked for both steps,
+    /// so no other write can come between them.
     pub fn write_with(
         &self,
         class: WriteClass,
@@ -199,10 +199,10 @@ impl Sink {
         self.write_locked(&mut inner, class, &parts)
     }
 
-    /// Queues a reply as one text frame. The connection's event loop writes the frame after other
-    /// ready tasks have run. This combines the output of many tasks into one write, such as the
-    /// acknowledgements for all streams of one producer. `encode_payload` runs under the sink's
-    /// lock.
+    /// Queues a reply as one text frame. The connection's event loop writes the frame only after
+    /// the other ready tokio tasks have run, so the output of many tasks is combined. For example,
+    /// the acknowledgements for all streams of one producer go out in one write. `encode_payload`
+    /// runs under the sink's lock.
     pub fn write_soon(&self, encode_payload: impl FnOnce(&mut Vec<u8>)) -> WriteOutcome {
         let mut inner = self.inner.lock();
         if inner.state != SinkState::Open {
@@ -288,10 +288,10 @@ impl Sink {
     fn admit(&self, inner: &mut SinkInner, class: WriteClass) -> Result<(), WriteOutcome> {
         let (queued_bytes, queue_max) = match class {
             WriteClass::Stream => (inner.queued_bytes(), self.limits.stream_max),
-            // A snapshot is a large write, such as a presence list. Reject a snapshot if an earlier
-            // one is still queued and the queue is too full (`has_capacity`). The rejected writer
-            // can wait with `when_drained`, which also uses `has_capacity`, so the writer's retry
-            // will be accepted.
+            // A snapshot is a large write, such as a presence list. Reject it if an earlier
+            // snapshot is still queued and the queue is too full. "Too full" is decided by
+            // `has_capacity`, just as in `when_drained`. A rejected writer can therefore wait with
+            // `when_drained`, and its retry will be accepted.
             WriteClass::Snapshot
                 if inner.backlog() < inner.queued_bytes() && !self.has_capacity(inner) =>
             {
@@ -455,8 +455,8 @@ impl Sink {
     pub async fn drained(&self) {
         let (sender, drained) = oneshot::channel();
         self.when_drained(Box::new(move || sender.send(()).unwrap_or_default()));
-        // If the connection dies, the sender is dropped and this returns an error. The wait is over
-        // in either case.
+        // An error means that the connection has died and the sender was dropped. That also ends
+        // the wait, so the result is ignored.
         let _ = drained.await;
     }
 

@@ -67,8 +67,8 @@ pub struct SubscriberHandle {
 #[derive(Default)]
 struct EarlyFrames {
     frames: Vec<Bytes>,
-    /// If the client joins the same topic again, the newer join waits until this join's reply has
-    /// been sent. This channel ends that wait.
+    /// If the client joins the same topic again, the newer join must wait until this join's reply
+    /// has been sent. This sender wakes the newer join at that point.
     reply_notifier: Option<oneshot::Sender<()>>,
     /// The `join_ref` of the older join that this join replaces. The older join's `phx_close` is
     /// sent after this join's reply.
@@ -251,8 +251,9 @@ impl SubscriberHandle {
         let Some(mut early_frames) = early_frames else {
             return parts;
         };
-        // The old join's `phx_close` is sent only on version 2 of the protocol. Version 1 messages
-        // have no `join_ref`, so the client would think that the new join was closed.
+        // Send the old join's `phx_close` only on version 2 of the protocol. A version 1 message
+        // has no `join_ref` to say which join is meant, so the client would think that the new join
+        // was closed.
         if let (SerializerVersion::V2, Some(replaced)) = (self.version, &early_frames.replaces) {
             parts.push(end_frame(
                 self.version,

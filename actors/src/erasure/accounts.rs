@@ -84,9 +84,9 @@ impl Erasure {
             self.delete_apps(*user).await?;
         }
 
-        // Find the classes of hosted agents that the account owns. When a user is erased, the
-        // user's agents need no separate query, because their classes have already been transferred
-        // to the user.
+        // Find the classes of hosted agents that the account owns. For a user, this one query also
+        // covers the classes of the user's agents, because those classes have already been
+        // transferred to the user.
         let classes = store.classes_of(subject.account()).await?;
         let deletions = classes
             .into_iter()
@@ -133,9 +133,9 @@ impl Erasure {
         }
     }
 
-    /// Ends an erased account's involvement in an open task. Normally, the task is cancelled. But
-    /// if the account was only running the task for someone else, and other agents may run it too,
-    /// the task returns to its queue.
+    /// Ends an erased account's involvement in an open task. Normally, the task is cancelled. The
+    /// exception is a queued task that the account was running for someone else. If other agents
+    /// may run that task, it returns to its queue.
     async fn end_open_task(&self, task: &Task, accounts: &[AccountId]) -> Result<(), Refusal> {
         if accounts.contains(task.client.as_bytes()) {
             return self.cancel(task.id, "its client was deleted").await;
@@ -162,8 +162,9 @@ impl Erasure {
 
         if let Err(refusal) = released {
             // The account was disabled at the start of the erasure, so the queue may already have
-            // taken the task away from the account's worker. Releasing the task then fails, which
-            // is harmless. Report the error only if the task has not changed.
+            // taken the task away from the account's worker. The release then fails, which is
+            // harmless. In that case the task has changed since it was read, so report the error
+            // only if the task is unchanged.
             let current = self.core.store.task_without_input(task.id).await?;
             if current.updated_at == task.updated_at {
                 return Err(refusal);

@@ -4,10 +4,10 @@
 //! credentials of the affected accounts. Every later step can safely be repeated, so any node can
 //! finish an interrupted erasure.
 //!
-//! Erased chunks may still be in a journal, a temporary row that holds the newest chunks of many
-//! streams. After an erasure, the SQLite store therefore compacts its journal and empties its
-//! write-ahead log. The PostgreSQL store instead overwrites a stream's journal entries when it
-//! deletes the stream.
+//! A *journal* is a temporary row that holds the newest chunks of many streams, so it may still
+//! contain erased chunks. To remove them, the SQLite store compacts its journal and empties its
+//! write-ahead log after an erasure. The PostgreSQL store instead overwrites a stream's journal
+//! entries when it deletes the stream.
 //!
 //! An *end user* is a person who uses an app that is built on this server, and has no account of
 //! their own.
@@ -172,8 +172,8 @@ impl Erasure {
     async fn run(&self, subject: &ErasureSubject) -> Result<ErasedCounts, Refusal> {
         let _permit = self.permits.acquire().await;
         // The server stores its responses to idempotent requests, and these responses may contain
-        // the data to erase. The erasure finds them through an index. Older releases did not fill
-        // that index, so add the missing responses first.
+        // the data to erase. The erasure finds them through an index. Older releases stored
+        // responses without indexing them, so index those responses first.
         self.core.store.index_responses().await?;
         let mut erased = ErasureProgress::default();
         let mut schedules = 0;

@@ -77,8 +77,8 @@ impl Erasure {
         }
 
         // The server stores its responses to idempotent requests, and these responses may contain
-        // the task. The erasure finds them through an index. Older releases did not fill that
-        // index, so add the missing responses first.
+        // the task. The erasure finds them through an index. Older releases stored responses
+        // without indexing them, so index those responses first.
         self.core.store.index_responses().await?;
         self.erase_tasks(TaskSelection::One(task.id), &mut ErasureProgress::default())
             .await?;

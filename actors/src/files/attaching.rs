@@ -1,5 +1,6 @@
-//! Attaches files to tasks. A file is attached to every task that refers to it in its input, in its
-//! output or in a `file` part of its stream. An attached file is retained as long as its task.
+//! Attaches files to tasks. A task can refer to a file in its input, in its output or in a `file`
+//! part of its stream. The file is attached to every task that does so, and is retained as long as
+//! the task is.
 //!
 //! A *part* is a typed item of a task's output. A task's *provider* is the agent that runs it.
 //! `external_client` is the name of the end user on whose behalf a task was submitted.
@@ -109,7 +110,7 @@ pub async fn attach_output(
         .await
     };
 
-    // Every chunk write awaits this function, but few chunks refer to files. Boxing this large
-    // future means that only those few writes allocate memory for it.
+    // Every chunk write awaits this function, but few chunks refer to files. Box this large future,
+    // so that only the writes with files allocate memory for it.
     Box::pin(attaching).await
 }

@@ -38,8 +38,8 @@ impl Files {
         self.delete_released(clients).await.map(|()| count)
     }
 
-    /// Deletes the files of these agents that are no longer attached to any task. Call this after
-    /// deleting tasks, before reporting the deletion as complete.
+    /// Deletes these agents' files if no task has them attached any more. Call this after deleting
+    /// tasks, and before reporting the deletion as complete.
     pub(crate) async fn delete_released(&self, clients: Vec<AgentId>) -> StoreResult<()> {
         loop {
             let now = self.context.environment.now();

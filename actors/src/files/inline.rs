@@ -22,8 +22,8 @@ impl Files {
     /// happens only if the client originally sent the file as a `data:` URL, and if the file fits
     /// into `remaining_bytes`.
     ///
-    /// If the file is deleted or damaged, the part keeps its reference. The client gets the error
-    /// when it tries to download the file.
+    /// If the file is deleted or damaged, the part keeps its reference. The client then gets an
+    /// error only when it tries to download the file.
     pub async fn inline_part(
         &self,
         part: &mut StreamPart,

@@ -1,9 +1,9 @@
 //! Stores the contents of files, either in the store or in an object storage bucket. A file is
 //! split into pieces of a fixed size. `tasks::files` decides who may upload and read files.
 //!
-//! A file is retained while it is attached to a task, but it has no reference count. Instead, any
-//! change that may have removed its last attachment marks the file as due for review. A periodic
-//! job then deletes the file if no attachment is left.
+//! A file is retained while it is attached to a task. Files have no reference count. Instead, a
+//! file is marked for review whenever a change may have removed its last attachment. A periodic job
+//! checks the marked files, and deletes those that have no attachment left.
 //!
 //! # Layout
 //! * `upload` writes a file.

@@ -193,21 +193,22 @@ impl FileUpload<'_> {
             .map_err(upload_error)
     }
 
-    /// Deletes what has been written. If that fails too, a periodic job deletes the upload later.
+    /// Deletes what has been written. If the deletion fails, a periodic job deletes the upload
+    /// later.
     pub async fn abandon(self) -> StoreResult<()> {
         let store = &self.files.context.store;
         store
             .discard_files(FileSelection::Unfinished(self.file.id))
             .await?;
 
-        // `finish` may have committed even though it reported an error, for example if the
-        // database's reply was lost. The file is then complete, so keep it.
+        // If the database's reply was lost, for example, `finish` may have stored the file even
+        // though it reported an error. The file is then complete, so keep it.
         if store.file(self.file.id, None).await?.is_some() {
             return Ok(());
         }
 
-        // Delete the content using our own copy of the record. An erasure may have deleted the
-        // stored record while this upload was still writing to the bucket.
+        // An erasure may have deleted the stored record while this upload was still writing to the
+        // bucket. So use this upload's own copy of the record to delete the content.
         self.files.delete(std::slice::from_ref(&self.file)).await
     }
 }

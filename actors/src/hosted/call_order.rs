@@ -1,6 +1,6 @@
 //! Ensures that a hosted agent's calls to other agents are sent in the order in which they were
-//! made. Each call runs in its own task, so it takes a ticket and waits until the previous call has
-//! dropped its ticket.
+//! made. Each call runs in its own tokio task, so calls could overtake each other. To prevent that,
+//! each call takes a *ticket*, and waits until the previous call has dropped its own.
 
 use tokio::sync::oneshot;
 

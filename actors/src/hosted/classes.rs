@@ -28,14 +28,14 @@ use crate::runtime;
 use crate::runtime::cache::Cache;
 
 const CACHE_TTL_MS: u64 = 1_000;
-/// The maximum number of cached classes. The node detects a change to a class by comparing the
-/// stored class with the cached one, so it would miss a change to an evicted class. To avoid
-/// evictions, this limit is far above the number of classes that a node serves at once.
+/// The maximum number of cached classes. The node notices that a class has changed by comparing the
+/// stored class with the cached copy. If the copy had been evicted, the node would miss the change.
+/// This limit is therefore far above the number of classes that a node serves at once.
 const CACHED_CLASSES_MAX: usize = 1 << 20;
 /// The owner of a class while the class is being transferred or deleted.
 const NOBODY: ClassOwner = [0; 16];
-/// How long to wait until every node has noticed a change. A node first refreshes its cache of
-/// classes, and then checks its hosts.
+/// How long to wait until every node has noticed a change to a class. The delay must cover two
+/// steps on each node: refreshing the cache of classes, and then checking the hosts.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(3);
 const ROWS_PER_TRANSACTION: usize = 1_000;
 
