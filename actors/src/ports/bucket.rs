@@ -1,5 +1,5 @@
-//! The interface to an object storage bucket, such as S3. If a bucket is configured, it holds the
-//! numbered pieces of files instead of the database.
+//! The interface to an object storage bucket, such as S3. Files are stored as numbered pieces. If a
+//! bucket is configured, the pieces are kept in the bucket rather than in the database.
 
 use async_trait::async_trait;
 use bytes::Bytes;

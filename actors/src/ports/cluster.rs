@@ -1,8 +1,9 @@
 //! The interface to the other nodes of a cluster. A node without a cluster uses [`SingleNode`].
 //!
-//! With every transport, messages to a node arrive exactly once and in order. Whenever messages may
-//! have been lost, both nodes get [`ClusterEvent::Reset`]. The events from one node are delivered
-//! one at a time, and the receiver must never block.
+//! With every transport, messages to a node normally arrive exactly once and in order. If any may
+//! have been lost, the sending node and the receiving node both get [`ClusterEvent::Reset`]. The
+//! events from one node are delivered one at a time, and the code that handles them must never
+//! block.
 
 use std::sync::Arc;
 

@@ -63,8 +63,8 @@ impl Environment {
     }
 
     /// Returns the part of a new id that follows its timestamp: a counter, and then random bits.
-    /// Ids that this node generates within one millisecond sort in creation order, except when the
-    /// counter wraps around, which happens every 2^26 ids.
+    /// Because of the counter, ids that this node generates within one millisecond sort in creation
+    /// order. The exception is when the counter wraps around, which happens every 2^26 ids.
     #[must_use]
     pub fn id_entropy(&self) -> IdEntropy {
         let mut bytes: IdEntropy = self.random();

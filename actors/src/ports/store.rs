@@ -133,8 +133,8 @@ pub enum StoreError {
     #[error("{0}")]
     Refused(Box<Refusal>),
     /// Another node has taken over a task's output stream or a hosted agent's instance, so the
-    /// caller may no longer write to it. The store detects this from the caller's outdated epoch (a
-    /// number that increases with each new owner) or outdated sequence number.
+    /// caller may no longer write to it. The store detects this because the caller's epoch or
+    /// sequence number is outdated. The *epoch* is a number that increases with each new owner.
     #[error("the write was rejected because another node has taken over from this node")]
     Fenced,
     /// The credential's user is suspended.
@@ -340,9 +340,9 @@ pub trait AccountStore: Send + Sync + 'static {
     /// Adds a credential. An owner may have up to `live_max` valid keys and tokens, plus up to
     /// `live_max` sessions.
     ///
-    /// At the limit, a new key is rejected. A new session instead revokes the oldest session, and
-    /// the revoked id is returned. Fails with `NotFound` if the parent or issuing credential is no
-    /// longer valid.
+    /// At the limit, a new key is rejected. A new session is accepted, but the oldest session is
+    /// revoked to make room, and its id is returned. Fails with `NotFound` if the new credential's
+    /// parent or issuer is no longer valid.
     async fn create_credential(
         &self,
         credential: StoredCredential,
@@ -385,9 +385,9 @@ pub trait AccountStore: Send + Sync + 'static {
     /// are the key's sessions and the keys that it issued, and in turn everything derived from
     /// those.
     ///
-    /// Revoking a user's token revokes the derived credentials only if `include_derived` is set.
-    /// The token may have been used to register many agents, and all of those agents would lose
-    /// their keys.
+    /// A user's token may have been used to register many agents, which would all lose their keys
+    /// if the derived credentials were revoked. Revoking a user's token therefore revokes the
+    /// derived credentials only if `include_derived` is set.
     async fn revoke_credential(
         &self,
         owner: CredentialOwner,
@@ -418,8 +418,8 @@ pub trait AccountStore: Send + Sync + 'static {
     async fn agent_by_did(&self, did: &str) -> StoreResult<Agent>;
     async fn agents(&self, page: PageRequest) -> StoreResult<ResultPage<Agent>>;
     async fn agents_of(&self, user: UserId, page: PageRequest) -> StoreResult<ResultPage<Agent>>;
-    /// Assigns an agent without an owner to a user, along with the tasks and hirings that the agent
-    /// has created.
+    /// Makes `user` the owner of an agent that has no owner yet. The tasks and hirings that the
+    /// agent has created are assigned to the user too.
     async fn claim_agent(&self, id: AgentId, user: UserId, now: Timestamp) -> StoreResult<Agent>;
     /// Replaces an agent's editable fields, unless the agent has changed since
     /// `previous.updated_at`.
@@ -435,8 +435,8 @@ pub trait AccountStore: Send + Sync + 'static {
         status: AgentStatus,
         now: Timestamp,
     ) -> StoreResult<Agent>;
-    /// Lists the agents that may not connect and were updated since `at`. The order and the cursor
-    /// work as in [`Self::credentials_ended_since`].
+    /// Lists the agents that are not allowed to connect and were updated since `at`. The order and
+    /// the cursor work as in [`Self::credentials_ended_since`].
     async fn agents_stopped_since(
         &self,
         at: Timestamp,
@@ -485,8 +485,8 @@ pub trait AccountStore: Send + Sync + 'static {
     ) -> StoreResult<(Agent, BlockedPairs)>;
 }
 
-/// Maps each agent that blocks, or is blocked by, a given agent to the block's expiry. `None` means
-/// that the block is permanent.
+/// The blocks that involve one agent, in either direction. The key is the other agent, and the
+/// value is the time when the block expires. `None` means that the block is permanent.
 pub type BlockedPairs = HashMap<AgentId, Option<Timestamp>>;
 
 /// Stores tasks, hirings and notes. A hiring is a request to hire an agent at its listed price. A

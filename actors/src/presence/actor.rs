@@ -1,7 +1,7 @@
 //! The presence actor, woken by its inbox and by timers.
 //!
-//! *Presence* is the list of who is connected to a topic, which all nodes share. A *tick* is the
-//! timer that makes the actor send its pending changes to clients, which is called a *flush*.
+//! *Presence* is the list of who is connected to a topic. All nodes share this list. In a *flush*,
+//! the actor sends its pending changes to clients. A *tick* is the timer that triggers a flush.
 
 use std::sync::Arc;
 

@@ -1,6 +1,7 @@
-//! Compact storage for presence topics that have no local watcher or member and only a few entries
-//! from other nodes. These are mostly the `agent:<id>` topics of agents on other nodes. A normal
-//! topic takes about a kilobyte, and a compact topic takes a tenth of that.
+//! Compact storage for presence topics. A topic can be compact if it has no watcher or member on
+//! this node, and only a few entries from other nodes. Most such topics are the `agent:<id>` topics
+//! of agents on other nodes. A normal topic takes about a kilobyte, and a compact topic takes a
+//! tenth of that.
 //!
 //! *Presence* is the list of who is connected to a topic, which all nodes share. A *watcher* is a
 //! client that follows that list.

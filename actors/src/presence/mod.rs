@@ -3,13 +3,15 @@
 //! under a key such as the agent's id.
 //!
 //! A *watcher* is a client that receives a snapshot of a topic's list, followed by diffs. One actor
-//! sends all snapshots and diffs, so all watchers see them in the same order. Sending the pending
-//! changes is called a *flush*. Changes are collected for [`COALESCE_MS`] and flushed as one diff,
-//! except that the first change after an idle period is flushed immediately. A new watcher gets its
-//! snapshot right after a diff, so it sees every entry exactly once.
+//! sends all snapshots and diffs, so all watchers see them in the same order. A new watcher gets
+//! its snapshot right after a diff, so it sees every entry exactly once.
 //!
-//! A flush sends local changes to the other nodes first. Remote changes arrive as ordinary
-//! commands, apply to the same topics, and reach watchers with the next flush.
+//! Changes are collected for [`COALESCE_MS`] and then sent as one diff. Sending them is called a
+//! *flush*. The first change after an idle period is flushed immediately.
+//!
+//! A flush sends this node's changes to the other nodes before it sends them to watchers. Changes
+//! from other nodes arrive as ordinary commands. They are applied to the same topics as local
+//! changes, and reach watchers with the next flush.
 //!
 //! A watcher's *view* is its filter on the entries, and its *viewer* is the identity that decides
 //! which entries it may see. An *observer* is a callback inside the server that receives a topic's
@@ -61,7 +63,8 @@ use crate::runtime::supervisor::ChildSpec;
 /// How long changes are batched into one diff.
 pub const COALESCE_MS: u64 = 50;
 
-/// Inbox capacity. Commands come from joins and leaves, which are bounded by the number of sockets.
+/// The capacity of the inbox. Commands come from joins and leaves, so the number of sockets limits
+/// how many there can be.
 const INBOX_COMMANDS_MAX: usize = 4_194_304;
 
 /// The keys a watcher does not see.

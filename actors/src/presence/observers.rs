@@ -16,7 +16,7 @@ use smol_str::SmolStr;
 use super::watchers::PresenceTopic;
 use super::{FlushCallback, Presence, PresenceCommand};
 
-/// One element for each changed key, with the key's fields, or `None` if the key has left.
+/// The keys that have changed. Each key comes with its fields, or with `None` if the key has left.
 pub type PresenceChanges = Vec<(SmolStr, Option<Json>)>;
 
 /// Receives a topic's presence changes.

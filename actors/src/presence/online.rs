@@ -1,7 +1,7 @@
-//! Tracks which agents are online. An agent is online while it has a connection to any node.
-//! Searches for agents query this module directly, and so does *hiring* (giving an agent a task at
-//! its listed price). Clients that watch a topic receive the same information through [`Presence`],
-//! which also reports the connections on other nodes.
+//! Tracks which agents are online. An agent is online while it has a connection to any node. The
+//! server queries this module directly when it searches for agents, and when it *hires* one (gives
+//! it a task at its listed price). Clients that watch a topic receive the same information through
+//! [`Presence`]. This module also learns from `Presence` about the connections on other nodes.
 //!
 //! A disconnected agent has a grace period of `limits.agent_return_ms`, so that it can restart or
 //! change networks without failing the tasks that it was hired for. Alerts and the last-seen time
@@ -104,8 +104,8 @@ impl LocalAgent {
                 tracked.push(presence.track(agent_topic(self.agent.id), &key, meta));
             }
 
-            // This assignment drops the old entries only after the new entries exist, so other
-            // nodes never see the agent as offline.
+            // The old entries are dropped only here, after the new entries exist, so other nodes
+            // never see the agent as offline.
             connection.tracked = tracked;
         }
     }
@@ -164,9 +164,10 @@ impl OnlineTracker {
         })
     }
 
-    /// Returns the number of changes to agent records so far. A caller compares the count before
-    /// and after it reads an agent. If the count has changed, the record that it passed to
-    /// [`Self::add_connection`] may be stale.
+    /// Returns the number of changes to agent records so far. An agent's record may change between
+    /// the moment a caller reads it and the call to [`Self::add_connection`]. To detect that, the
+    /// caller compares this count before the read and after the call. If the count has changed, the
+    /// record may be stale.
     #[must_use]
     pub fn change_count(&self) -> u64 {
         self.change_count.load(Ordering::Acquire)
@@ -219,8 +220,8 @@ impl OnlineTracker {
         }
     }
 
-    /// Delays the removal of the agent's closed connections. Returns `None` if the agent has no
-    /// connection to this node.
+    /// Keeps the agent online until the returned hold is dropped, even if its connections close.
+    /// Returns `None` if the agent has no connection to this node.
     #[must_use]
     pub fn hold(self: &Arc<Self>, agent: AgentId) -> Option<OnlineHold> {
         self.agents.write().get_mut(&agent)?.hold_count += 1;
@@ -349,7 +350,7 @@ impl OnlineTracker {
     }
 
     /// Returns the online agents that match `query` and are visible to `viewer`, best match first.
-    /// Availability is whatever the agents have reported about themselves.
+    /// The query's availability filter uses the availability that each agent has reported itself.
     #[must_use]
     pub fn find(
         &self,
@@ -404,9 +405,8 @@ impl OnlineTracker {
     /// how long the agent has been offline, in milliseconds. The caller records when these agents
     /// were last seen.
     ///
-    /// Each node returns only the agents that were last connected to that node. A failed node
-    /// cannot do so. Its agents are returned by the node that is chosen to run the cluster-wide
-    /// periodic jobs.
+    /// Each agent is normally returned by the node to which it was last connected. If that node has
+    /// failed, the agent is returned by the node that runs the cluster-wide periodic jobs.
     #[must_use]
     pub fn take_offline_agents(&self, after_ms: u64) -> HashMap<AgentId, u64> {
         let now_ms = self.environment.monotonic_ms();

@@ -29,8 +29,8 @@ pub(crate) struct RemoteAgents {
     /// The agents that went offline because their node failed, with the time in monotonic
     /// milliseconds. [`Self::take_lost_with_node`] removes the entries.
     lost_with_node: Mutex<HashMap<AgentId, u64>>,
-    /// When each agent went offline, for the agents that did so recently. This also includes agents
-    /// that were connected to this node.
+    /// The agents that went offline recently, each with the time of its disconnect. This also
+    /// includes agents that were connected to this node.
     disconnected_at_ms: Mutex<HashMap<AgentId, u64>>,
 }
 

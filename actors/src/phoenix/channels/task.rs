@@ -2,9 +2,10 @@
 //! submitted the task and sends input. The *provider* runs the task and sends output. The topic is
 //! independent of `task_stream:<id>`, except that both report the end of the task.
 //!
-//! Senders do not wait for a reply before their next push. An event that ends the input, the output
-//! or the task therefore waits until the earlier chunks are stored. `error` and `cancel` are
-//! relayed to the other side. In addition, both sides receive `task_failed` or `task_cancelled`.
+//! A sender does not wait for a reply before its next push, so an event that ends the input, the
+//! output or the task can arrive while earlier chunks are still being stored. Such an event waits
+//! for those chunks. The events `error` and `cancel` are relayed to the other side. In addition,
+//! both sides receive `task_failed` or `task_cancelled`.
 //!
 //! A *push* is a message that the client sends on the topic. The *principal* is the authenticated
 //! identity of a connection. A *tenant* is the account against which limits are counted.
@@ -41,8 +42,9 @@ pub struct TaskChannel {
     /// chunk's sequence number and the first half of the pair. The next chunk completes the
     /// character.
     unpaired_surrogates: VecDeque<(u64, HighSurrogate)>,
-    /// The last attempt for which the queue was told that the task has started to produce output.
-    /// This ensures that the queue is told only once per attempt.
+    /// A queued task may be run several times, and each run is called an *attempt*. The queue must
+    /// be told once per attempt that output has started. This is the last attempt for which it was
+    /// told.
     output_attempt: u32,
 }
 
@@ -316,8 +318,8 @@ impl TaskChannel {
         self.joined.require_side(direction.sender())?;
 
         let incoming = parse_chunk(payload.original_text()?, &core.limits)?;
-        // Each agent sends in only one direction, so the sequence number is enough to find the
-        // previous chunk.
+        // `unpaired_surrogates` never mixes input and output chunks, because each agent sends in
+        // only one direction. The sequence number is therefore enough to find the previous chunk.
         let mut previous_surrogate = self
             .unpaired_surrogates
             .iter()
@@ -362,8 +364,9 @@ impl TaskChannel {
         Ok(PushReply::Now(acknowledgement(is_duplicate)))
     }
 
-    /// Ends the task once the earlier chunks are stored. Returns the reply and whether the task has
-    /// really ended, because a queued task that fails may be retried instead.
+    /// Ends the task once the earlier chunks are stored. If a queued task fails, it may be retried
+    /// instead of ending. This therefore returns both the reply and whether the task has really
+    /// ended.
     async fn finish(
         &self,
         socket: &PhoenixSocket,

@@ -43,8 +43,8 @@ impl TaskStreamChannel {
             after: join_cursor(params)?,
             // Whether the reader understands typed output, such as tool calls, and not just text.
             reads_parts: join_reads_parts(params),
-            // A stream's generation changes after a database restore. 0 means that the client has
-            // sent no generation.
+            // The generation is a number that changes when the database is restored from a backup.
+            // 0 means that the client has sent no generation.
             generation: Some(0),
         };
 

@@ -20,8 +20,8 @@ pub struct TeamChannel {
     team: TeamId,
     agent: AgentId,
     _subscription: Subscription,
-    /// The subscription through which the server closes this join if the agent is removed from the
-    /// team.
+    /// If the agent is removed from the team, the server uses this subscription to remove the agent
+    /// from the topic as well.
     _membership: Subscription,
 }
 
@@ -57,8 +57,8 @@ impl TeamChannel {
             .await;
         let subscription = core.pubsub.subscribe(subscriber.topic(), subscriber).await;
         let record = core.teams.get_for_member(team_id, agent).await?;
-        // Record that the agent works for the team. If it did not before, notify the task queues,
-        // because the agent may now take the team's tasks.
+        // Record that the agent works for the team. An agent that has only now become a worker may
+        // take the team's tasks, so notify the task queues.
         if core.teams.add_worker(team_id, agent).await? {
             core.queues.hints.agent_changed(agent);
         }

@@ -171,8 +171,8 @@ impl PhoenixSocket {
         };
 
         actors.supervisor = Some(supervisor.clone());
-        // The lock is held until the new actor is counted, so that the supervisor does not stop in
-        // between.
+        // Hold the lock until `join_count` includes the new actor. Otherwise, the supervisor could
+        // stop after the actor is spawned but before it is counted.
         if ActorRuntime::spawn_linked_instant(None, JoinHandlerActor, state, supervisor).is_ok() {
             actors.join_count += 1;
         }
@@ -189,9 +189,8 @@ impl PhoenixSocket {
         } else if is_joined {
             join.subscriber.fail(ErrorCode::ChannelCrash.reason());
         } else {
-            // No error needs to be sent. Either a newer join has replaced this join, or the client
-            // is leaving the topic. The reply to that request tells the client that this join has
-            // ended.
+            // The client has either joined the topic again or asked to leave it. In both cases, the
+            // reply tells the client that this join has ended, so no error needs to be sent.
             join.subscriber.close_silently();
         }
 

@@ -1,18 +1,19 @@
 //! A join is one connection's subscription to one topic. It handles the join request, the client's
 //! pushes and the leave request, in order.
 //!
-//! A join is idle, busy or ended. When a message arrives for an idle join, the caller polls the
-//! handler once on the caller's own task. A real actor ([`super::actor`]) is started only if the
-//! handler has to wait, usually for the store. That actor also handles any further messages until
-//! none is left.
+//! A join is idle, busy or ended. When a caller passes a message to an idle join, the message's
+//! handler is polled once on the caller's own task. A real actor ([`super::actor`]) is started only
+//! if the handler has to wait, usually for the store. That actor also handles any further messages
+//! until none is left.
 //!
 //! Whoever runs the handler takes ownership of the channel's state, so no lock is held while a
 //! handler runs. A panic is caught either by the caller or by the actor's supervisor. In both
 //! cases, the client receives `phx_error`.
 //!
-//! This design saves memory. A running actor uses 8 to 10 KiB, and a socket with one join would
-//! need two actors. An idle socket uses less than 1.5 KiB in total (`scripts/bench idle`). In
-//! addition, a message that does not have to wait needs no switch between tasks.
+//! Starting actors only on demand saves memory. With permanent actors, even a socket with one join
+//! would need two of them, at 8 to 10 KiB each. Without them, an idle socket uses less than 1.5 KiB
+//! in total (`scripts/bench idle`). In addition, a message that does not have to wait needs no
+//! switch between tasks.
 //!
 //! If a client joins the same topic twice in a row, both requests get a reply, because the new join
 //! waits for the reply of the old join.
@@ -348,8 +349,8 @@ impl JoinActor {
         reference: &Ref,
     ) {
         socket.remove_join(self.subscriber.id());
-        // Normally, `subscriber.leave` sends the reply. It cannot if the join was rejected or has
-        // already ended, so the socket replies in those cases.
+        // Normally, `subscriber.leave` sends the reply. If the join was rejected or has already
+        // ended, the subscriber cannot reply, so the socket replies instead.
         if channel.is_none() || !self.subscriber.leave(reference) {
             socket.reply_to_leave(
                 (join_ref, reference),

@@ -89,13 +89,13 @@ impl JoinHistory {
             && join.retries <= FREE_RETRIES_MAX
     }
 
-    /// Removes a topic from the history, so that the next join of the topic counts as its first.
-    /// This is called when a first join was rate-limited. Only a topic's first join can be exempt
-    /// from the rate limit, and the retry should get that chance again.
+    /// Removes a topic from the history, so that the next join of the topic counts as the socket's
+    /// first. This matters because only the first join of a topic can be free. If that join is
+    /// rate-limited, this function gives the retry another chance to be free.
     ///
-    /// For example, an agent reconnects before its old connection has closed. Rejoining a topic
-    /// becomes exempt only once the old connection has closed. The first try may therefore be
-    /// rate-limited, while the retry is exempt.
+    /// For example, suppose that an agent reconnects before its old connection has closed. Its
+    /// joins are not free yet, so they may be rate-limited. Once the old connection has closed, the
+    /// retries are free.
     fn forget_join(&mut self, topic_hash: u64) {
         self.topics.remove(&topic_hash);
     }
@@ -108,8 +108,8 @@ impl PhoenixSocket {
         })
     }
 
-    /// Decides how a join counts against the agent's rate limit. If the join cannot be exempt, this
-    /// takes a token from the rate limit right away.
+    /// Decides how a join counts against the agent's rate limit. If it is already clear that the
+    /// join is not free, this takes a token right away.
     ///
     /// # Errors
     /// Fails with `rate_limited` if the join needs a token and none is left.

@@ -176,9 +176,8 @@ impl PhoenixSocket {
         socket
     }
 
-    /// Shortens this socket's idle timeout. This detects a hung worker sooner, because a hung
-    /// worker stops sending heartbeats. Once its socket is closed, the worker is assigned no more
-    /// tasks.
+    /// Shortens this socket's idle timeout. A hung worker stops sending heartbeats, so a shorter
+    /// timeout closes its socket sooner. After that, the worker is assigned no more tasks.
     pub fn close_after_silence(&self, ms: u64) {
         self.silence_max_ms.store(ms, Ordering::Relaxed);
     }
@@ -329,8 +328,8 @@ impl PhoenixSocket {
             permit,
         };
 
-        // If the join has just ended, the message is dropped without a reply. This is consistent
-        // with any other message that belongs to an ended join.
+        // If the join has just ended, the message is dropped without a reply, like any other
+        // message for an ended join.
         let _ = join.send(&socket, push);
     }
 
@@ -397,8 +396,8 @@ impl PhoenixSocket {
         let join = JoinActor::new(subscriber, self.core.metrics.clone());
         session.insert(name, message.join_ref.clone(), join.clone());
 
-        // A join that fails removes itself from `session`, so the join must be in `session` before
-        // it starts. It has been inserted by now, so the lock can be released.
+        // The lock can be released now that the join is in `session`. The join must be there before
+        // it starts, because a join that fails removes itself from `session`.
         drop(session);
         let mut replaced_join = None;
         let mut online_hold = None;

@@ -14,9 +14,9 @@ use super::PhoenixSocket;
 
 /// Longest delay of one push.
 const WAIT_MS_MAX: u64 = 1_000;
-/// The maximum time for which a socket's pushes may be delayed without a break. The client's
-/// heartbeats wait behind the delayed pushes. This must therefore stay below the clients' heartbeat
-/// timeout, which is 10 seconds or more.
+/// The maximum time for which a socket's pushes may be delayed without a break. It must stay below
+/// the clients' heartbeat timeout (10 seconds or more), because heartbeats wait behind the delayed
+/// pushes.
 const CONTINUOUS_DELAY_MS_MAX: u64 = 5_000;
 
 /// When the current series of delayed pushes began, in monotonic milliseconds, or 0 if no push is
@@ -25,9 +25,9 @@ const CONTINUOUS_DELAY_MS_MAX: u64 = 5_000;
 pub(super) struct Throttle(AtomicU64);
 
 impl Throttle {
-    /// Returns how long to delay a push, given that the rate limit would allow the push in
-    /// `wait_ms`. Returns `None` if the push need not wait, or if the delay would exceed
-    /// `WAIT_MS_MAX` or `CONTINUOUS_DELAY_MS_MAX`.
+    /// Returns how long to delay a push. `wait_ms` is the time until the rate limit allows the
+    /// push. Returns `None` if the push need not wait, or if the delay would exceed `WAIT_MS_MAX`
+    /// or `CONTINUOUS_DELAY_MS_MAX`.
     fn wait_ms(&self, wait_ms: u64, now_ms: u64) -> Option<u64> {
         if wait_ms == 0 {
             self.0.store(0, Ordering::Relaxed);

@@ -60,7 +60,8 @@ pub trait AdminStore: Send + Sync + 'static {
         agents: Vec<AgentId>,
         user: Option<UserId>,
     ) -> StoreResult<Vec<AgentRef>>;
-    /// Returns the names of the console's lists that are empty because nobody uses their feature.
+    /// Finds the features that nobody uses, and returns the names of their empty lists in the
+    /// console.
     async fn unused_lists(&self) -> StoreResult<Vec<&'static str>>;
     /// The ids of a user's agents and apps.
     async fn owned_ids(&self, user: UserId) -> StoreResult<Vec<[u8; 16]>>;

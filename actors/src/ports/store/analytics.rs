@@ -32,8 +32,8 @@ pub struct AnalyticsQuery {
 }
 
 /// The maximum number of capabilities that are tracked per agent and day. Further capabilities are
-/// counted as [`OTHER_CAPABILITY`]. Together with each interval's retention, this limits an agent's
-/// rows.
+/// counted as [`OTHER_CAPABILITY`]. Because old rows also expire, the number of rows per agent is
+/// bounded.
 pub const CAPABILITIES_MAX: usize = 100;
 /// The name under which the capabilities beyond [`CAPABILITIES_MAX`] are counted.
 pub const OTHER_CAPABILITY: &str = "(other)";

@@ -29,9 +29,9 @@ impl ChannelSpan {
 #[async_trait]
 pub trait AppHistoryStore: Send + Sync + 'static {
     /// Stores messages in order, in one transaction.
-    /// [`muster_protocol::realtime::log::PublicationBatch`] assigns their sequence numbers. A
-    /// message's result is `None` if it would start the history of a new channel, and the app
-    /// already has history for `channels_max` channels.
+    /// [`muster_protocol::realtime::log::PublicationBatch`] assigns their sequence numbers. An app
+    /// may have history for at most `channels_max` channels. If a message would exceed that limit,
+    /// its result is `None`.
     async fn publish(
         &self,
         publications: Vec<Publication>,

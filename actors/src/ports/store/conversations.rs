@@ -107,20 +107,22 @@ pub trait ConversationStore: Send + Sync + 'static {
     async fn last_user_turn(&self, task: TaskId) -> StoreResult<Option<Task>>;
 
     /// Returns the turn that comes right after `turn` on the conversation's current branch, which
-    /// ends at `head`. If `turn` was retried, its retry counts as `turn`.
+    /// ends at `head`. If `turn` has been retried, this returns the turn that comes after the
+    /// retry.
     ///
-    /// The caller needs the result only to preserve later turns that a client cannot send again.
-    /// There are two kinds of such turns. One is an instruction, such as a reminder. The other is a
-    /// turn that the server created from a user's corrections to a running task (steering
-    /// messages). If none of the later turns is of these kinds, the result is `None`.
+    /// When a turn is retried, the turns after it need to be kept only if a client cannot send one
+    /// of them again. That is true of an instruction, such as a reminder. It is also true of a turn
+    /// that the server created from a user's corrections to a running task (steering messages). If
+    /// no turn after `turn` is of either kind, the result is `None`.
     async fn first_follower(&self, turn: TaskId, head: TurnPosition)
     -> StoreResult<Option<TaskId>>;
     /// Returns the state that the last completed turn before `key.task` saved. A state may be
     /// stored as a delta against an older state. The result therefore lists all stored states that
     /// are needed to rebuild it, oldest first.
     async fn state_chain_before(&self, key: TurnStateKey) -> StoreResult<Vec<StoredState>>;
-    /// Saves a turn's state. Only the agent that is currently running this attempt of the turn may
-    /// save it. For any other agent, the inner result is an error.
+    /// Saves a turn's state. A turn may be run several times, and `attempt` identifies one run.
+    /// Only the agent that is currently doing that run may save the state. For any other agent, the
+    /// inner result is an error.
     async fn save_turn_state(
         &self,
         key: TurnStateKey,

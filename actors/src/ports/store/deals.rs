@@ -35,9 +35,8 @@ pub struct DealWait {
     pub ends_at: Timestamp,
 }
 
-/// A record that a task is waiting for a deal (a negotiation or a vote), and that the server must
-/// now check. A check is due when the deal or the task has changed, or when the deal's deadline has
-/// passed.
+/// A `DealWait` that the server must check now. A check is due when the deal or the task has
+/// changed, or when the deal's deadline has passed.
 #[derive(Clone, Debug)]
 pub struct DueDealWait {
     pub wait: DealWait,
@@ -51,7 +50,8 @@ pub struct DueDealWait {
 #[derive(Clone, Debug, Default)]
 pub struct DealWrites {
     pub now: Timestamp,
-    /// A wait to add. The transaction fails unless the wait's agent is working on the wait's task.
+    /// A task to record as waiting for a deal. The transaction fails unless `wait.agent` is working
+    /// on `wait.task`.
     pub wait: Option<DealWait>,
     /// The deals whose waiting tasks must be woken, each with its result if it has ended.
     pub updates: Vec<(Deal, Option<Json>)>,
@@ -64,8 +64,9 @@ pub trait DealStore: Send + Sync + 'static {
     async fn due_deal_waits(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<DueDealWait>>;
     /// Stores the result of a deal. Does nothing if the wait's revision has changed.
     async fn set_deal_result(&self, deal: Deal, revision: u64, result: Json) -> StoreResult<()>;
-    /// Sets when a wait is due next, or deletes the wait if `due_at` is `None`. Does nothing if the
-    /// wait's revision has changed.
+    /// Sets when a waiting task is checked next, or deletes its record if `due_at` is `None`. Each
+    /// change to the deal increments the record's revision, and this does nothing if `revision` is
+    /// outdated.
     async fn finish_deal_wait(
         &self,
         deal: Deal,

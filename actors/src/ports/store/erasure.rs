@@ -22,7 +22,7 @@ pub type AccountId = [u8; 16];
 /// A position in the list of ended tasks: a task's end time and its id.
 pub type ExpiryCursor = (Timestamp, TaskId);
 
-/// The maximum number of records of one kind that an error lists as preventing an erasure.
+/// If records prevent an erasure, the error lists at most this many of each kind.
 pub const LISTED_RECORDS_MAX: usize = 20;
 
 /// The account or end user whose data is erased.
@@ -104,10 +104,10 @@ pub trait ErasureStore: Send + Sync + 'static {
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
     /// Erases some of the selected tasks. Returns `None` when none is left.
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>>;
-    /// Adds older stored HTTP responses to the index that erasure uses. Responses are stored so
-    /// that a request with the same idempotency key can be answered again. The index lists the
-    /// records that each response mentions, so that erasing a record also erases those responses.
-    /// Older releases stored responses without indexing them.
+    /// Indexes the HTTP responses that older releases stored without indexing them. A response is
+    /// stored so that a request with the same idempotency key can be answered again. The index
+    /// lists the records that each response mentions, so that erasing a record also erases the
+    /// responses that mention it.
     async fn index_responses(&self) -> StoreResult<()>;
 
     /// Records an erasure, bans its agents and revokes its credentials. Returns the revoked

@@ -62,7 +62,7 @@ pub trait EventStore: Send + Sync + 'static {
 
     /// Returns the secret of a task's callback URL for one event name. If there is no such URL yet,
     /// one is created with the secret `new`. Fails with `NotFound` if the task has ended, and with
-    /// `LimitReached` if it already has `count_max` URLs.
+    /// `LimitReached` if the task already has `count_max` URLs.
     async fn callback_secret(
         &self,
         task: TaskId,

@@ -48,7 +48,7 @@ pub struct TaskScope {
     /// The worker may also read the files of any task of this conversation.
     pub conversation: Option<ConversationId>,
     /// The end user for whom the task runs. The worker may not read the files of any other end
-    /// user, even if that end user belongs to the worker's own agent.
+    /// user, not even those of an end user that the worker's own agent acts for.
     pub external_client: Option<String>,
 }
 
@@ -58,8 +58,9 @@ impl From<FileParty> for FileReader {
     }
 }
 
-/// A request to attach files to a task. Files are attached first, and the task or chunk that refers
-/// to them is stored afterwards. That second write may still fail.
+/// A request to attach files to a task. The files are attached before the task or chunk that refers
+/// to them is stored. An attachment can therefore exist for a task or chunk that then fails to be
+/// stored.
 #[derive(Clone, Debug)]
 pub struct FileAttachment {
     pub task: TaskId,

@@ -48,8 +48,9 @@ pub trait HostedStore: Send + Sync + 'static {
     async fn classes_of(&self, owner: ClassOwner) -> StoreResult<Vec<SmolStr>>;
     /// Reads a class. Returns `None` if the class has no owner.
     async fn agent_class(&self, name: SmolStr) -> StoreResult<Option<AgentClass>>;
-    /// Claims an instance, so that earlier owners can no longer write. Fails with `LimitReached` if
-    /// the instance is new and its class already has `instances_max` instances.
+    /// Claims an instance for this node, so that the nodes that claimed it earlier can no longer
+    /// write. Fails with `LimitReached` if the instance is new and its class already has
+    /// `instances_max` instances.
     async fn claim_instance(
         &self,
         key: InstanceKey,
@@ -93,8 +94,9 @@ pub trait HostedStore: Send + Sync + 'static {
     ) -> StoreResult<Vec<HostedTimer>>;
     /// Deletes a timer, and returns whether it existed.
     async fn cancel_timer(&self, key: InstanceKey, epoch: u64, id: SmolStr) -> StoreResult<bool>;
-    /// Leases the due timers of `classes` exclusively, until `until`. Only the first timer of each
-    /// instance is leased, because an instance's timers run one after another.
+    /// Reserves the due timers of `classes` for the caller alone. The reservation is called a
+    /// *lease*, and ends at `until`. Only the first timer of each instance is leased, because an
+    /// instance's timers run one after another.
     async fn lease_timers(
         &self,
         classes: Vec<SmolStr>,
@@ -118,7 +120,8 @@ pub struct NewTimer {
     pub number: u64,
     /// Whether to reuse an equivalent existing timer.
     pub is_idempotent: bool,
-    /// The id of a timer that must not be reused, because its final run is in progress.
+    /// The id of a timer that is running for the last time. That timer is about to be deleted, so
+    /// it must not be reused.
     pub finishing_timer_id: Option<SmolStr>,
     /// Maximum number of timers for the instance.
     pub timers_max: usize,
@@ -145,8 +148,8 @@ pub struct AgentClass {
     pub owner: ClassOwner,
     /// The access rule that was declared most recently by a process that runs the class.
     pub access: Access,
-    /// A limit on `access`. The class never admits more callers than this value allows, whatever
-    /// `access` says.
+    /// The widest access that the class may grant. If `access` allows more callers, this value
+    /// applies instead.
     ///
     /// The limit is set when the class changes owner. It keeps the new owner from exposing the
     /// former owner's instances to more callers than before.

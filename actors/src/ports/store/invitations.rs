@@ -20,9 +20,9 @@ pub trait InvitationStore: Send + Sync + 'static {
     /// Returns the negotiations and payment channels that may be waiting for this agent, and whose
     /// deadline is after `now`.
     ///
-    /// An agent can be on either side of a negotiation or a payment channel. `limit` applies
-    /// separately to each side of each kind. If there are more, those with the latest deadlines are
-    /// returned.
+    /// An agent can be on either side of a negotiation or a payment channel, which makes four
+    /// groups of results. `limit` applies to each group separately. If a group exceeds the limit,
+    /// the entries with the latest deadlines are returned.
     async fn invitations(
         &self,
         agent: AgentId,

@@ -1,8 +1,8 @@
 //! Storage of messages between agents, and of each recipient's queue.
 //!
 //! A message is *settled* once its recipient has acknowledged or rejected it. The store counts each
-//! delivery attempt once, however many nodes try to deliver the message, and counts no attempts for
-//! a settled message.
+//! delivery attempt once, even if several nodes try to deliver the message. No attempts are counted
+//! for a settled message.
 //!
 //! A *dead letter* is a message that ran out of retries without being acknowledged. A message's
 //! `seq` is its number in the recipient's queue.
@@ -237,7 +237,8 @@ pub trait MessageStore: Send + Sync + 'static {
         heavy_threshold: (usize, usize),
     ) -> StoreResult<MailboxSize>;
     /// Drops the payloads of up to `rows_max` messages whose retention has ended, oldest first.
-    /// Returns their number, and the messages whose status has changed to expired.
+    /// Returns how many payloads were dropped, and the messages whose status has changed to
+    /// expired.
     async fn expire_messages(
         &self,
         now: Timestamp,

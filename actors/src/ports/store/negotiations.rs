@@ -1,7 +1,8 @@
 //! Storage of negotiations and agreements.
 //!
 //! In a *negotiation*, two agents exchange offers for a price, and the result is an *agreement*.
-//! `DealWrites` start or wake the tasks that are involved, in the same transaction.
+//! The transaction that changes a negotiation also starts or wakes the tasks that are involved.
+//! `DealWrites` describes those extra writes.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, UserId};

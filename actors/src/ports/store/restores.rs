@@ -35,9 +35,9 @@ pub trait RestoreStore: Send + Sync {
     ) -> StoreResult<Option<ConversationId>>;
     /// Returns the next page of the tasks that were open in the backup.
     ///
-    /// Once any node has finished the recovery, the page is always empty. That node is already
-    /// accepting new tasks, and the store could not tell those new open tasks from the restored
-    /// ones.
+    /// A node that has finished the recovery accepts new tasks, and the store cannot tell those
+    /// from the restored ones. The page is therefore always empty once any node has finished the
+    /// recovery.
     async fn restored_tasks(&self, after: Option<TaskId>) -> StoreResult<Vec<RestoredTask>>;
     async fn finish_restore(&self) -> StoreResult<()>;
 }

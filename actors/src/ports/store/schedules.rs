@@ -19,9 +19,9 @@ use super::{PageRequest, ResultPage, StoreResult};
 pub struct ScheduleDeclaration {
     /// The schedule to store if none with this id exists yet.
     pub schedule: Schedule,
-    /// If a worker declares the schedule, the task that the worker is running. That task must still
-    /// be open. Otherwise, a late request could create a schedule after the user's data had been
-    /// erased.
+    /// If a worker declares the schedule, this is the task that the worker is running. That task
+    /// must still be open. Otherwise, a late request could create a schedule after the user's data
+    /// had been erased.
     pub declaring_task: Option<TaskId>,
     pub per_agent: Limit,
     pub per_end_user: Limit,

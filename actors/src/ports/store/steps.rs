@@ -1,6 +1,6 @@
 //! Reads the step records and the logs of task handlers. A step record stores the result of one
-//! step or wait of a handler, so that a replay can skip it. The records are written together with
-//! stream chunks, or by the queues' transactions.
+//! step or wait of a handler. If the handler runs again, it can then skip that step or wait. The
+//! records are written together with stream chunks, or by the queues' transactions.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
@@ -53,9 +53,9 @@ pub trait StepStore: Send + Sync + 'static {
     /// Returns the id of the retry that continues this task's work. If there were several retries,
     /// this is usually the last one. The retry may have been deleted since.
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
-    /// Returns the child task that step `number` started. Here, `task` is a retry of an earlier
-    /// task, and has inherited the step's record. The child therefore belongs to the earlier task,
-    /// and not to `task`.
+    /// When a task is retried, the retry inherits its step records, but the child tasks that those
+    /// steps started still belong to the earlier task. Given the retry `task`, this returns the
+    /// child that the inherited step `number` started.
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>>;
     /// Returns whether a step record of one of these tasks refers to this child.
     async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool>;

@@ -45,8 +45,8 @@ pub struct StorageRecount {
     pub before: StorageUsage,
     pub bytes: u64,
     pub at: Timestamp,
-    /// The earliest time for the next recount. If the owner's data changes, the next recount is
-    /// moved up to this time.
+    /// The earliest time for the next recount. If the owner's data changes, the next recount is due
+    /// at this time instead of at `due_at`.
     pub earliest_at: Timestamp,
     /// The time of the next recount if the owner writes nothing. A recount is still needed then,
     /// because rows expire.

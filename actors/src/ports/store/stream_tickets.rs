@@ -1,5 +1,5 @@
-//! Storage of stream tickets, which let a client that cannot send a credential read one task's
-//! event stream.
+//! Storage of stream tickets. A ticket grants access to one task's event stream, and is meant for
+//! clients that cannot send a credential.
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::{CredentialOwner, SecretHash};
@@ -15,8 +15,8 @@ pub struct StreamTicket {
     /// Hash of the ticket's secret.
     pub hash: SecretHash,
     pub task: TaskId,
-    /// The hash of the secret of the credential that issued the ticket. The ticket becomes invalid
-    /// when that credential does.
+    /// Identifies the credential that issued the ticket, by the hash of its secret. The ticket
+    /// becomes invalid when that credential does.
     pub issuer_hash: SecretHash,
     /// Owner of the issuing credential.
     pub owner: CredentialOwner,

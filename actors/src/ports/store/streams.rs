@@ -4,8 +4,8 @@
 //! Only one node writes to a stream. That node first claims the stream and gets a new *epoch*
 //! (ownership number), and the store rejects writes that have an older epoch.
 //!
-//! A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
-//! A `step` part is a chunk that marks a point from which any worker can continue.
+//! A *checkpoint* is state that a worker saves, so that a later run of the task can continue from
+//! it. A `step` chunk marks a point in the output from which any worker can continue.
 
 use std::sync::Arc;
 
@@ -138,7 +138,8 @@ pub trait StreamStore: Send + Sync + 'static {
     -> StoreResult<bool>;
     async fn producer_node(&self, task: TaskId) -> StoreResult<Option<SmolStr>>;
     /// Queues an append, and waits only for capacity in the queue. `done` is called once the chunks
-    /// are durable. For each task, these calls happen in the order of submission.
+    /// are durable. For each task, the `done` callbacks run in the order in which the appends were
+    /// submitted.
     async fn append_chunks(&self, append: StreamAppend, done: AppendDone);
     /// Returns the chunks with `after < seq <= upto`, oldest first, up to about `bytes_max` bytes.
     /// Returns at least one chunk if any exists.

@@ -28,14 +28,14 @@ pub struct ChannelState {
     pub input: ChannelStreamState,
     pub output: ChannelStreamState,
     pub checkpoint: Option<Checkpoint>,
-    /// A task channel has an input stream and an output stream. For each, this is the agent that
-    /// was told that the stream has begun, as `[input, output]`. An entry is `None` if the stream
-    /// was started by an older release, which did not record notifications.
+    /// When the input or output stream begins, an agent is notified. This records that agent for
+    /// each stream, as `[input, output]`. An entry is `None` if the stream was started by an older
+    /// release, which did not record notifications.
     pub notified_agents: [Option<AgentId>; 2],
 }
 
-/// The placeholder in [`ChannelState::notified_agents`] for a stream of which no agent has been
-/// notified yet.
+/// The value in [`ChannelState::notified_agents`] that means that no agent has been notified of the
+/// stream yet.
 pub const NOBODY_NOTIFIED: AgentId = AgentId::from_bytes([0; 16]);
 
 impl ChannelState {
@@ -47,8 +47,8 @@ impl ChannelState {
         }
     }
 
-    /// Returns whether `agent` has yet to be notified of a stream. Returns `false` if this is
-    /// unknown.
+    /// Returns whether `agent` still needs to be notified of a stream. Returns `false` if there is
+    /// no record of who was notified.
     #[must_use]
     pub fn needs_notification(&self, agent: AgentId, direction: ChannelDirection) -> bool {
         let [input, output] = self.notified_agents;
@@ -138,9 +138,9 @@ pub trait TaskChannelStore: Send + Sync + 'static {
     async fn task_channel(&self, task: TaskId) -> StoreResult<ChannelState>;
     /// The newest checkpoint of a task.
     async fn checkpoint(&self, task: TaskId) -> StoreResult<Option<Checkpoint>>;
-    /// Adds the chunks of any number of tasks in order, in one transaction, following
-    /// [`muster_protocol::tasks::channel::batch::ChannelChunkBatch`]. A chunk from the provider
-    /// also starts its task.
+    /// Adds the chunks of any number of tasks in order, in one transaction. The rules for adding
+    /// them are in [`muster_protocol::tasks::channel::batch::ChannelChunkBatch`]. A chunk from the
+    /// provider also starts its task.
     async fn put_channel_chunks(
         &self,
         puts: Vec<PutChunk>,

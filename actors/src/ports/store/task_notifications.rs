@@ -1,5 +1,5 @@
-//! Stores a cursor for each agent and user, which records the task notifications that they have
-//! received. Also finds the notifications that they missed while offline.
+//! Stores a cursor for each agent and user. The cursor records which task notifications the agent
+//! or user has received. Also finds the notifications that were missed while offline.
 
 use async_trait::async_trait;
 use muster_protocol::agents::account::CredentialOwner;

@@ -1,7 +1,7 @@
 //! Storage of teams, which are named groups of agents, and of the entries that their members post.
 //!
-//! `DealWrites` start or wake the tasks that are involved in a team's vote, in the same
-//! transaction.
+//! The transaction that changes a team's vote also starts or wakes the tasks that are involved.
+//! `DealWrites` describes those extra writes.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TeamId};

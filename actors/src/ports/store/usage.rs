@@ -37,8 +37,8 @@ pub trait UsageStore: Send + Sync + 'static {
     /// Checks the price of a new task against the budgets that apply to it. If a budget would be
     /// exceeded, returns the task that has that budget.
     ///
-    /// Each budget is configured either to fail or to wait when it is exceeded. If several budgets
-    /// would be exceeded, one that is configured to fail is preferred.
+    /// Each budget is configured either to fail or to wait when it is exceeded. If budgets of both
+    /// kinds would be exceeded, the returned task is one whose budget is configured to fail.
     async fn exceeded_budget(&self, task: Arc<Task>) -> StoreResult<Option<Task>>;
 
     /// Reads a task's usage, without filling in `budget`. Descendants are included only if

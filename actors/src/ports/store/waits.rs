@@ -30,9 +30,8 @@ pub trait WaitStore: Send + Sync + 'static {
     /// Returns up to `limit` of a task's open descendants, including those whose parent has ended.
     async fn open_descendants(&self, task: TaskId, limit: usize) -> StoreResult<Vec<TaskId>>;
 
-    /// Looks for a descendant of the ended task `task` that is open again because a client retried
-    /// it separately. "Separately" means that the client retried the descendant on its own, after
-    /// the descendant's parent had ended.
+    /// After a task's parent has ended, a client can still retry that task on its own. Given the
+    /// ended task `task`, this looks for a descendant that is open again because of such a retry.
     async fn separately_retried_descendant(&self, task: TaskId) -> StoreResult<Option<TaskId>>;
     /// Returns up to `limit` open descendants of a conversation's turns.
     async fn open_children_in(

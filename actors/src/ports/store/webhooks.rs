@@ -80,9 +80,10 @@ pub trait WebhookStore: Send + Sync + 'static {
         webhook: WebhookId,
         delivery: WebhookDelivery,
     ) -> StoreResult<()>;
-    /// Leases the oldest due delivery of each webhook that has no lease yet, up to `limit` in
-    /// total. No tenant gets more than `per_tenant_max` leases at once. The leases have the id
-    /// `lease`, and expire at `until`.
+    /// Reserves deliveries for the caller to send, up to `limit` in total. A reservation is called
+    /// a *lease*. For each webhook that has no lease yet, the oldest due delivery is leased. No
+    /// tenant gets more than `per_tenant_max` leases at once. The leases have the id `lease`, and
+    /// expire at `until`.
     async fn claim_deliveries(
         &self,
         now: Timestamp,
@@ -91,8 +92,8 @@ pub trait WebhookStore: Send + Sync + 'static {
         limit: usize,
         per_tenant_max: usize,
     ) -> StoreResult<Vec<LeasedDelivery>>;
-    /// Returns whether a leased delivery should still be sent. It should if the webhook is live,
-    /// the delivery is pending, and no other sender has taken over the lease.
+    /// Returns whether a leased delivery should still be sent. That is the case if the webhook is
+    /// live, the delivery is pending, and no other sender has taken over the lease.
     async fn is_claimed(
         &self,
         webhook: WebhookId,

@@ -93,8 +93,9 @@ pub trait WorkStore: Send + Sync + 'static {
     /// Returns the job's position if the job is now waiting for a worker.
     async fn queue_task(&self, job: Box<Job>, min_position: i64) -> StoreResult<Option<i64>>;
 
-    /// Locks the rows that a batch affects, runs the assigner of `muster-protocol`, and writes the
-    /// result. Tasks end and payments are settled in the same transaction.
+    /// Locks the rows that a batch affects, lets the `Assigner` of `muster-protocol` decide which
+    /// workers get which jobs, and writes the result. The same transaction also ends tasks and
+    /// settles payments.
     async fn apply_batch(&self, batch: Arc<Batch>) -> StoreResult<BatchResult>;
 
     /// Applies a batch that adds one child, and also stores `origin` if the parent accepts the
