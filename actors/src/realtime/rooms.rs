@@ -35,9 +35,9 @@ const NAME_BYTES_MAX: usize = 128;
 /// while. These constants limit how many channels are observed in this way, and for how long.
 const RECENTLY_LISTED_MAX: usize = 1_000;
 const RECENTLY_LISTED_TTL: Duration = Duration::from_secs(30);
-/// To list a channel's peers, this node may have to wait for presence entries from other nodes.
-/// This is the maximum number of round trips for that. If a node still has not replied, its peers
-/// are left out of the list.
+/// To list a channel's peers, this node may have to wait for presence entries from other nodes. It
+/// waits for at most this many round trips. The peers of a node that has not replied by then are
+/// left out of the list.
 const LIST_WAITS_MAX: usize = 3;
 
 pub(super) fn channel_topic(app: AppId, channel: &str) -> SmolStr {
@@ -117,8 +117,8 @@ impl ChannelRooms {
     ) -> BTreeMap<SmolStr, Json> {
         let topic = channel_topic(app, channel);
         if !self.context.cluster.is_alone() {
-            // Reverse the entries, so that each peer's oldest entry is the one that stays in the
-            // map. A later entry overwrites an earlier one.
+            // When entries are collected into a map, the last entry of each peer wins. Reverse them
+            // so that the oldest one wins.
             return self
                 .entries_of_all_nodes(topic, barrier)
                 .await
@@ -142,7 +142,8 @@ impl ChannelRooms {
     }
 
     /// Returns a channel's presence entries from the whole cluster. Other nodes send their entries
-    /// only while this node observes the topic, so this may have to wait for them.
+    /// only while this node observes the topic. If this node has just begun to observe it, the call
+    /// waits for the entries to arrive.
     async fn entries_of_all_nodes(
         self: &Arc<Self>,
         topic: SmolStr,

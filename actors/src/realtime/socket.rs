@@ -27,8 +27,8 @@ use crate::egress::{Sink, WriteClass, WriteOutcome};
 
 /// How long to wait for a client to confirm that it has read its frames.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
-/// How many bytes of direct messages may be held back during a pause. If more arrive, the messages
-/// are written despite the pause.
+/// How many bytes of direct messages `pause_direct_messages` may hold back. If more arrive, the
+/// messages are written despite the pause.
 const DEFERRED_BYTES_MAX: usize = 256 * 1024;
 
 /// A realtime connection, as seen by the code that delivers messages to it.
@@ -38,8 +38,8 @@ pub(super) trait PeerHandle: Send + Sync {
     /// Returns the agent whose credential opened the connection, if any.
     fn agent(&self) -> Option<AgentId>;
 
-    /// Returns `None` unless the connection receives the channel through a pattern subscription.
-    /// Otherwise, returns whether the messages should include their sender's metadata.
+    /// If the connection receives the channel through a pattern subscription, returns whether the
+    /// messages should include their sender's metadata. Otherwise, returns `None`.
     fn match_patterns(&self, channel: &str) -> Option<bool>;
 }
 
@@ -207,9 +207,9 @@ impl PeerSocket {
         self.write_direct(frame);
     }
 
-    /// Holds back direct messages until the returned guard is dropped. This lets the welcome frame
-    /// or a member list go out first. The member list matters because clients drop messages from
-    /// peers that they do not know.
+    /// Holds back direct messages until the returned guard is dropped, so that the welcome frame or
+    /// a member list can go out first. A member list has to arrive first because clients drop
+    /// messages from peers that they do not know.
     pub fn pause_direct_messages(&self) -> DirectMessagePause<'_> {
         self.deferred.lock().get_or_insert_default().pauses += 1;
         DirectMessagePause(self)

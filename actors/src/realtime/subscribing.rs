@@ -5,10 +5,11 @@
 //! its presence updates and makes one round trip to the other nodes. Concurrent subscriptions share
 //! the round trip.
 //!
-//! A client loses the member list if it receives the list together with the confirmation. The list
-//! is therefore sent only after a pong has shown that the confirmation was read. Channel messages
-//! and direct messages are buffered until then. An unresponsive node extends the wait by up to two
-//! seconds. If more than 1 MiB arrives during the wait, the connection is closed as too slow.
+//! If the confirmation and the channel's member list reach a client together, the client loses the
+//! list. The node therefore sends the list only after a pong has shown that the client has read the
+//! confirmation. Channel messages and direct messages are buffered until then. If another node is
+//! unresponsive, the wait is up to two seconds longer. If more than 1 MiB arrives during the wait,
+//! the connection is closed as too slow.
 //!
 //! Terms used here:
 //! * A *peer* is a client of the realtime (publish/subscribe) channels.
@@ -187,8 +188,8 @@ impl ChannelSubscriber<'_> {
         }
 
         // A topic on `Mount::Main` is the list of online agents, and can be joined immediately. Any
-        // other topic is a task's stream, which is joined later, after its saved position has been
-        // read from the store.
+        // other topic is a task's stream. A stream is joined later, because its saved position must
+        // first be read from the store.
         let stream_topic = match topic {
             Some(topic) if topic.mount == Mount::Main => {
                 grant.check_action(AppPermission::Presence)?;
@@ -324,9 +325,9 @@ impl ChannelSubscriber<'_> {
         self.services.barrier.wait().await;
         socket.acknowledge_at(request_id, position);
         if !has_joined {
-            // The client has cancelled or replaced this request, and a newer subscription may be
-            // using the same member id. Calling `send_backlog` now could send that subscription an
-            // incomplete member list.
+            // The client has cancelled or replaced this request. Skip `send_backlog`, because a
+            // newer subscription may be using the same member id and could be sent an incomplete
+            // member list.
             return;
         }
 
@@ -447,8 +448,8 @@ impl ChannelSubscriber<'_> {
             },
         };
 
-        // The original subscription may still be in progress, so wait until the other members know
-        // of this member.
+        // The client's first request for this channel may still be in progress, so the other
+        // members may not know of this member yet. Wait until they do.
         self.services.barrier.wait().await;
         socket.acknowledge_at(request_id, position);
         socket.wait_until_read().await;

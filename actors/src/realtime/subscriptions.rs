@@ -155,9 +155,8 @@ impl SubscriptionTable {
             .collect()
     }
 
-    /// Counts an acknowledgement of a message that was not delivered on this connection. Returns
-    /// whether the acknowledgement is exempt from the rate limit, which only the first
-    /// `LATE_ACKS_MAX` are.
+    /// Counts an acknowledgement of a message that was not delivered on this connection. The first
+    /// `LATE_ACKS_MAX` of these are exempt from the rate limit. Returns whether this one is exempt.
     pub fn count_late_ack(&mut self) -> bool {
         self.late_acks = self.late_acks.saturating_add(1);
         self.late_acks <= LATE_ACKS_MAX
@@ -177,8 +176,9 @@ impl SubscriptionTable {
         self.entries.iter_mut().find(|entry| entry.name == name)
     }
 
-    /// Records a subscription request. If the request replaces a membership, for example to change
-    /// the group, that membership is returned so that the caller can drop it outside the lock.
+    /// Records a subscription request. A request can replace an existing membership, for example
+    /// when it names a different group. The old membership is then returned, so that the caller can
+    /// drop it outside the lock.
     pub fn begin(
         &mut self,
         name: &SmolStr,

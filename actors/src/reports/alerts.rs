@@ -58,7 +58,7 @@ struct AlertState {
     dropped: u64,
     /// The number of store failures at the last check.
     store_failures: u64,
-    /// A store failure keeps its alert active for a while. This is when that period ends.
+    /// The time until which the alert about the latest store failure stays active.
     failing_until_ms: u64,
     without_host: SustainedConditions<AlertSubject>,
     /// Each agent's disputed payment channels at the last check, in the order of their ids.
@@ -180,8 +180,8 @@ impl Alerts {
         let now_ms = self.context.environment.monotonic_ms();
         let dropped = self.analytics.dropped();
         let store_failures = metrics.store_failures.get();
-        // These instances of hosted agents (long-lived objects such as chat rooms) are waiting for
-        // a host, which is a process that runs their code.
+        // The metric counts the instances of hosted agents (long-lived objects such as chat rooms)
+        // that are waiting for a host. A host is a process that runs their code.
         let waiting = if metrics.instances_waiting.get() > 0 {
             vec![AlertSubject::Node]
         } else {
@@ -394,10 +394,10 @@ impl Alerts {
         let minutes = i64::try_from(self.settings.stalled_minutes).unwrap_or(WINDOW_MINUTES);
         let since = AnalyticsInterval::Minute.floor(now.plus_ms(-minutes * MINUTE_MS));
 
-        // Both queries return a page of agents in id order, with the same cursor and page size.
-        // Every agent with per-minute counters also has per-day counters, but not the other way
-        // round. This page therefore reaches at least as far as `days`, and has the recent counters
-        // of every agent in `days`.
+        // `recent` must cover every agent in `days`, although each query returns only one page. It
+        // does, because both queries list agents in id order, with the same cursor and page size.
+        // Only some of the agents with per-day counters also have per-minute counters, so the
+        // per-minute page reaches at least as far as the per-day page.
         let recent = analytics_store
             .analytics_by_agent(AnalyticsInterval::Minute, since, after, AGENTS_MAX)
             .await?;
@@ -434,9 +434,9 @@ impl Alerts {
                 .await;
         }
 
-        // If some agents of this page were not checked, `cursor` makes the next round continue with
-        // them. Otherwise, the next round starts after `page_end`. After the last page, both are
-        // `None`, and the scan starts over.
+        // Save where the next round starts. If this round left some agents of the page unchecked,
+        // that is `cursor`. Otherwise it is `page_end`. After the last page both are `None`, so the
+        // scan starts over.
         self.state.lock().open_tasks_cursor = cursor.or(page_end);
         Ok(())
     }

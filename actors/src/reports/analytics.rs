@@ -38,9 +38,9 @@ pub enum CounterScope {
 }
 
 type CounterKey = (AgentId, SmolStr, Timestamp);
-/// The counters that are not stored yet. Every chunk is counted here, so the map uses a fast hash
-/// function. Clients cannot provoke hash collisions, because each key begins with an id that the
-/// server chose.
+/// The counters that are not stored yet. The map is updated for every streamed chunk, so it uses a
+/// fast hash function. That is safe because each key begins with an id that the server chose, so
+/// clients cannot provoke hash collisions.
 type PendingCounters = HashMap<CounterKey, Figures, foldhash::fast::RandomState>;
 
 pub struct Analytics {
@@ -186,7 +186,8 @@ impl Analytics {
         }
     }
 
-    /// Reads counters, which are current for this node and about a second behind for other nodes.
+    /// Reads counters. This node's counts are up to date, but those of other nodes are about a
+    /// second behind.
     async fn rows(
         &self,
         scope: CounterScope,

@@ -1,4 +1,4 @@
-//! Marks work as background work, which no client is waiting for. The store runs background calls
+//! Marks the work that no client is waiting for as background work. The store runs background calls
 //! one at a time, so that an idle node needs few database connections.
 
 tokio::task_local! {

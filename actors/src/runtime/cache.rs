@@ -7,8 +7,8 @@ use std::hash::{Hash, RandomState};
 use hashlink::LruCache;
 use parking_lot::Mutex;
 
-/// Closures that are passed to the methods run under the cache's lock, so they must not use the
-/// same cache.
+/// Some methods take a closure and run it while the cache is locked. Such a closure must not use
+/// the same cache.
 pub struct Cache<K, V>(Mutex<LruCache<K, V, RandomState>>);
 
 impl<K: Eq + Hash, V> Cache<K, V> {

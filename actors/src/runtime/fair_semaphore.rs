@@ -1,12 +1,12 @@
 //! A semaphore that divides its capacity fairly among holders, such as users, so that no single
 //! holder can use all of it.
 //!
-//! A holder may use only as much as is still free. For example, a single busy holder gets about 50
-//! of 100 permits. Some capacity therefore always remains for the next holder.
+//! A holder can get more permits only while it has fewer than are still free. For example, if there
+//! are 100 permits, a single busy holder stops at about 50. Some capacity therefore always remains
+//! for the next holder.
 //!
-//! Identities without a user are easy to create in bulk, so they have lower limits. All agents
-//! without an owner can together use half of the capacity. All anonymous clients can together use a
-//! quarter.
+//! Identities that belong to no user are easy to create in bulk, so they have lower limits. Agents
+//! without an owner can use half of the capacity between them, and anonymous clients a quarter.
 //!
 //! Holders can form groups. For example, the end users of an app are *members* of the group of the
 //! app's owner. A member's usage counts against the group's quota, and each member may use only a
@@ -26,8 +26,8 @@ use tokio::sync::Notify;
 
 /// The key by which a semaphore tracks usage, such as a user, an agent or an IP address.
 pub trait PermitHolder: Copy + Eq + Hash + Send + Sync + 'static {
-    /// Returns the holder's trust level, where 0 is the most trusted. All holders of rank `n`
-    /// together may use `capacity / 2^n`.
+    /// Returns how much the holder is trusted, where rank 0 is the most trusted. All holders of
+    /// rank `n` together may use `capacity / 2^n`.
     fn rank(&self) -> usize {
         0
     }

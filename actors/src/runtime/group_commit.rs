@@ -20,13 +20,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::metric_definitions::Metrics;
 use crate::ports::store::CommitUrgency;
 
-/// If no caller is waiting for a write, the write may be delayed for this long, so that later
-/// writes can share its commit.
+/// How long a write may be delayed if no caller is waiting for its result. The delay lets later
+/// writes join the same transaction.
 pub const LINGER: Duration = Duration::from_millis(5);
 
-/// The pause between two batches of [`CommitUrgency::Paced`] writes, which lets more writes join
-/// the second batch. An urgent write ends the pause early. The real pause is about half a
-/// millisecond longer, because timers are imprecise.
+/// The pause after a batch of [`CommitUrgency::Paced`] writes, which lets more such writes join the
+/// next batch. An urgent write ends the pause early. The real pause is about half a millisecond
+/// longer, because timers are imprecise.
 const PACE: Duration = Duration::from_millis(3);
 
 /// The size and priority of one write, which decide when and in which batch the write is stored.
@@ -287,9 +287,8 @@ impl<T> BatchReceiver<T> {
         }
     }
 
-    /// Returns the highest urgency among the pending writes. The result is also urgent if there are
-    /// no writes, or if they already fill a batch. In both cases, there is no reason to wait for
-    /// more writes.
+    /// Returns the highest urgency among the pending writes. If there are no writes, or if they
+    /// already fill a batch, there is no reason to wait for more. The result is then `Urgent`.
     fn urgency(&self) -> CommitUrgency {
         let mut rows = 0;
         let mut highest = CommitUrgency::Unawaited;

@@ -120,8 +120,8 @@ impl<K: Eq + Hash> RateLimitBuckets<K> {
     }
 
     /// Returns how many tokens each key has used since the last report to the other nodes, and
-    /// resets those counts. At most `keys_max` keys are returned. Keys with little usage are left
-    /// out, using a threshold that depends on `node_count`.
+    /// resets those counts. At most `keys_max` keys are returned. A key is left out if its usage is
+    /// below a threshold, which depends on `node_count`.
     #[must_use]
     pub fn take_unreported_usage(&self, node_count: usize, keys_max: usize) -> Vec<(K, u32)>
     where

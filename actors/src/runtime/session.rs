@@ -1,5 +1,5 @@
-//! Actors for records that several agents change, namely negotiations, payment channels and teams.
-//! Each record that is in use on this node has one actor, called a session.
+//! Actors for negotiations, payment channels and teams. Each of these is a record that several
+//! agents can change. While a record is in use on this node, it has one actor, called a session.
 //!
 //! The actor passes commands one at a time to a pure function ([`SessionRules::decide`]), and
 //! commits the result before notifying anyone. Several nodes may run an actor for the same record,
@@ -282,8 +282,8 @@ impl<R: SessionRules> SessionRouter<R> {
     }
 }
 
-/// Removes an actor's registry entry and fails its pending commands when dropped, which happens
-/// when the actor stops or crashes.
+/// A guard that is dropped when its actor stops or crashes. It then removes the actor from the
+/// registry and fails the actor's pending commands.
 struct SessionRegistration<R: SessionRules> {
     registry: Arc<SessionRegistry<R>>,
     id: R::Id,

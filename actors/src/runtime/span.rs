@@ -3,7 +3,7 @@
 //!
 //! A span contains only the id, and the log writer reads the id when it writes a line. The spans of
 //! the `tracing` crate are not used, because they are registered and formatted even if nothing is
-//! logged. That adds about 10% to the CPU cost of a chunk or a heartbeat.
+//! logged. They would add about 10% to the CPU cost of handling a chunk or a heartbeat.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::trace_parent::TraceParent;

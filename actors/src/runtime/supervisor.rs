@@ -135,8 +135,8 @@ struct DynamicSupervisorState {
 }
 
 impl DynamicSupervisor {
-    /// Creates the handle. The actor itself is started from [`Self::child`]. `kind` labels the
-    /// children in logs and metrics.
+    /// Creates the supervisor without starting its actor, which is started from [`Self::child`].
+    /// `kind` labels the supervised actors in logs and metrics.
     #[must_use]
     pub fn new(name: &'static str, kind: &'static str, metrics: Arc<Metrics>) -> Self {
         Self(Arc::new(DynamicSupervisorState {

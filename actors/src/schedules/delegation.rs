@@ -74,10 +74,10 @@ impl Delegation {
 }
 
 impl Schedules {
-    /// Returns the post chain for a turn that this task posts, or `None` if no budget applies.
+    /// A posted turn can itself post a turn, and so on. Such a series is called a post chain. Its
+    /// turns share the budget of the task that posted the first one.
     ///
-    /// A posted turn can itself post a turn, and so on. A post chain links these turns, so that
-    /// they share the budget of the task that posted the first one.
+    /// Returns the chain for a turn that the task `task_id` posts, or `None` if no budget applies.
     pub async fn post_chain(&self, task_id: TaskId) -> Result<Option<PostChain>, Refusal> {
         let store = &self.context.store;
         let task = store.task_without_input(task_id).await?;

@@ -33,8 +33,8 @@ use crate::runtime::pacing::Pacer;
 /// The maximum number of schedules in one transaction. It is small, because all other writes to
 /// SQLite wait for that transaction.
 const SCHEDULES_PER_TRANSACTION: usize = 16;
-/// The maximum duration of a sweep. The same periodic job handles other deadlines, which have to
-/// wait for the sweep.
+/// The maximum duration of a sweep, which is one scan for due schedules. The periodic job that runs
+/// the sweep also handles other deadlines, and those have to wait until the sweep ends.
 const SWEEP_MS_MAX: u64 = 1_000;
 /// The maximum number of attempts to start a manual run. An attempt fails if another request
 /// changes the schedule at the same time.
@@ -99,12 +99,11 @@ impl Schedules {
         Ok(())
     }
 
-    /// Starts the pending run of a debounced schedule if the run has reached its latest allowed
-    /// time. A schedule is debounced if each update (declaration) postpones its run. Call this
-    /// before applying such an update.
+    /// Each update of a debounced schedule postpones its run, up to a latest time. This method
+    /// starts the run if that time has been reached. Call it before applying an update.
     ///
-    /// The periodic sweep normally starts due runs, but it fails if the schedule is updated at the
-    /// same time. With frequent updates, the sweep might never succeed.
+    /// Normally the periodic sweep starts due runs. But the sweep cannot fire a schedule that is
+    /// being updated at the same time, so frequent updates could hold the run back forever.
     pub(super) async fn fire_overdue(&self, id: ScheduleId) -> Result<(), Refusal> {
         for _ in 0..OVERDUE_RUN_TRIES {
             let Some(stored) = if_found(self.store().schedule(id).await)? else {

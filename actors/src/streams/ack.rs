@@ -39,8 +39,9 @@ pub(super) struct StreamPeer {
     pub cluster: Arc<dyn Cluster>,
     pub node: NodeKey,
     pub task: TaskId,
-    /// Identifies one subscription of a following node to the stream's owner node. Each new
-    /// subscription gets a new number, and messages with an older number are ignored.
+    /// A node that does not own the stream subscribes to it at the node that does. This number
+    /// identifies that subscription. Each new subscription gets a new number, and messages with an
+    /// older number are ignored.
     pub follow: u64,
 }
 
@@ -109,8 +110,8 @@ impl ChunkAck {
         matches!(self.reply.requester(), Some(AckRecipient::Peer { .. }))
     }
 
-    /// Rejects the chunk because this node no longer owns the stream. A node that forwarded the
-    /// chunk gets no reply, because it resends the chunk to the new owner by itself.
+    /// Rejects the chunk because this node no longer owns the stream. If another node forwarded the
+    /// chunk, no reply is sent, because that node resends the chunk to the new owner by itself.
     pub(super) fn reject_as_former_owner(self, refusal: &Refusal) {
         if self.is_for_peer() {
             return self.reply.cancel();

@@ -10,10 +10,11 @@
 //! The roles can change without disconnecting readers. Once the task has ended, the stream needs no
 //! owner, and any node serves it from the store.
 //!
-//! In a cluster, readers receive a chunk only after it is committed. The reason is that a paused or
-//! partitioned owner may have been replaced without knowing it. If it delivered uncommitted chunks,
-//! the new owner could give the same seqs to different chunks. Readers resume after the last seq
-//! that they received, so they would never notice the mismatch.
+//! In a cluster, readers receive a chunk only after it is committed to the store. The reason is
+//! that an owner may have been replaced without knowing it, while it was paused or cut off from the
+//! network. If the old owner delivered uncommitted chunks, the new owner could give the same seqs
+//! to different chunks. Readers would never notice the mismatch, because they resume after the last
+//! seq that they received.
 //!
 //! Terms used here:
 //!
@@ -137,8 +138,8 @@ pub(super) struct Arguments {
     pub is_owner: bool,
 }
 
-/// Merges a command into the previous one, if possible. Chunks that arrive from the owner in
-/// several messages then reach each local reader in one write.
+/// Merges a command into the previous one, if possible. This lets chunks that the owner sent in
+/// several messages reach each local reader in one write.
 fn merges(command: &mut StreamCommand, previous: &mut StreamCommand) -> bool {
     match (previous, command) {
         (
@@ -268,8 +269,8 @@ impl State {
     /// the store as one append.
     async fn run(&mut self, myself: &ActorRef<Wake>, mut commands: Vec<StreamCommand>) {
         if !self.registry.context.cluster.is_alone() {
-            // Count which node the chunks come from, and convert the chunks that other nodes have
-            // forwarded to local `Emit` commands.
+            // Keep track of which node the chunks come from. Then convert the chunks that other
+            // nodes have forwarded into local `Emit` commands.
             commands
                 .iter()
                 .for_each(|command| self.producer.count(command, self.epoch));
@@ -301,9 +302,9 @@ impl State {
                 continue;
             };
 
-            // Before the command runs, append any pending entries that the server itself writes to
-            // the stream, such as the task's questions. Also load the totals over older chunks, if
-            // the command needs them.
+            // The server writes some entries to the stream itself, such as the task's questions.
+            // Append any pending ones before the command runs. Also load the summary of the older
+            // chunks, if the command needs it.
             if self.must_prepare(&command) {
                 Box::pin(self.prepare()).await;
             }
@@ -531,7 +532,7 @@ impl State {
                 0
             }
             // Unload sooner if the node has many streams. Otherwise one user could fill the node by
-            // opening many streams once.
+            // opening many streams and leaving them idle.
             _ if self.registry.live.lock().len()
                 > self.registry.context.limits.streams_live_max / 2 =>
             {
@@ -579,8 +580,9 @@ impl State {
 
 impl Drop for State {
     fn drop(&mut self) {
-        // Unregister the stream before its readers are dropped. Dropping a reader reports a crash
-        // to its client, whose next request must reopen the stream.
+        // When a reader is dropped, its client is told that the stream has crashed. The client's
+        // next request must reopen the stream, so unregister the stream before the readers are
+        // dropped.
         self.registry.forget(&self.handle);
         self.registry.context.metrics.streams.dec();
         self.registry.count_bytes(self.bytes_counted, 0);

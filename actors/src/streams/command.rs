@@ -2,8 +2,8 @@
 //! cluster, one node *owns* the stream and writes it, and the `epoch` increases whenever the owner
 //! changes.
 //!
-//! A task's *provider* is the agent that runs it. `follow` is the number of one attempt of a node
-//! to subscribe to the owner, or to become the owner.
+//! A task's *provider* is the agent that runs it. Each time a node tries to subscribe to the owner
+//! or to become the owner, it uses a new `follow` number.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
@@ -45,8 +45,8 @@ pub(super) enum StreamCommand {
         bytes_max: usize,
         reply: oneshot::Sender<Result<StreamReadResult, Refusal>>,
     },
-    /// The result of storing the chunks up to the seq `upto`. `epoch` is the ownership number with
-    /// which they were written.
+    /// The result of storing the chunks up to the seq `upto`. `epoch` is the stream's epoch at the
+    /// time of the write.
     Stored {
         upto: u64,
         epoch: u64,

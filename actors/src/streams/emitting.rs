@@ -173,12 +173,13 @@ impl StreamService {
                 let parties = *handle.parties.read();
                 (Some(handle), Some(parties))
             }
-            // Rarely used futures are boxed in this function, so that its own future stays small
-            // for ordinary chunks.
+            // This function boxes the futures that it rarely needs. That keeps the function's own
+            // future small for ordinary chunks.
             None => (None, Box::pin(self.parties(task)).await?),
         };
-        // A task from a queue accepts chunks only from the worker that has claimed it. `resume`
-        // means that this attempt continues the output of the earlier attempt.
+        // A task from a queue accepts chunks only from the worker that has claimed it (taken it
+        // from the queue). `resume` means that this attempt continues the output of the earlier
+        // attempt.
         let chunk = if parties.is_some_and(|parties| parties.is_queued) {
             let attempt =
                 Box::pin(self.renew_worker_claim(principal, worker, task, chunk.attempt)).await?;

@@ -56,8 +56,8 @@ impl Room {
 
     /// Adds a subscriber, and returns the position to report in the subscription's reply.
     ///
-    /// `member` is `None` if the client has unsubscribed in the meantime. `stored_range` is `None`
-    /// if the channel has no history.
+    /// `member` is `None` if the client unsubscribed while its request was in progress.
+    /// `stored_range` is `None` if the channel has no history.
     pub fn enter(
         &self,
         member: Option<RoomMember>,
@@ -152,9 +152,9 @@ impl Room {
 
             for (seq, message) in page {
                 deliverable.extend(order.skip_to(seq - 1, now_ms));
-                // Pass 0 as the message's timestamp. If a message has a new timestamp but an old
-                // sequence number, the reorder buffer concludes that the channel's numbering has
-                // restarted. A timestamp of 0 keeps a stored message from triggering that check.
+                // When a message has a new timestamp but an old sequence number, the reorder buffer
+                // concludes that the channel's numbering has restarted. A stored message must not
+                // cause that, so pass 0 as its timestamp.
                 deliverable.extend(order.receive(seq, 0, message, now_ms));
             }
             self.deliver(members, &deliverable);
@@ -251,8 +251,9 @@ impl Room {
         });
     }
 
-    /// Writes replayed frames and advances the subscriber's position under one lock. If the
-    /// subscriber leaves at any moment, its saved position therefore matches what it was sent.
+    /// Sends stored messages to a subscriber, and records `last_seq` as the last seq that it was
+    /// sent. Both steps happen under one lock, so the record is accurate whenever the subscriber
+    /// leaves.
     fn write_replayed(&self, member_id: u64, frames: &Bytes, last_seq: u64) -> WriteOutcome {
         let mut state = self.state.lock();
         let Some(member) = state.members.get_mut(member_id) else {

@@ -82,9 +82,9 @@ impl<R: SessionRules> SessionActorState<R> {
         let rules = &registry.rules;
 
         // The cached record may be stale, because another node may have changed it. If the command
-        // changes the record, the store detects this and rejects the write. If the command changes
-        // nothing, there is no write that could fail. In that case, the record is read from the
-        // store, and the command is evaluated again.
+        // leads to a write, the store notices the stale record and rejects the write. A command
+        // that changes nothing gets no such check, so it is evaluated again on a record that is
+        // fresh from the store.
         let mut is_fresh = false;
         for _ in 0..ATTEMPTS_MAX {
             let record = match self.record.take() {

@@ -29,9 +29,9 @@ use crate::streams::command::StreamCommand;
 
 /// The placeholder seq for an idempotency key whose lookup in the store failed.
 const LOOKUP_FAILED: u64 = u64::MAX;
-/// If chunks arrive at least this far apart, the worker is assumed to be limited by the speed of
-/// its model. A faster acknowledgement would not speed such a worker up, so its chunks are
-/// committed with less urgency.
+/// If a worker's chunks arrive at least this far apart, the worker is assumed to be waiting for its
+/// model. Faster acknowledgements would not speed it up, so its chunks are committed with less
+/// urgency.
 const PACED_GAP_MS: u64 = 8;
 
 impl State {
@@ -84,15 +84,15 @@ impl State {
         ack: ChunkAck,
         stored_seqs: &HashMap<SmolStr, u64>,
     ) {
-        // Some data must be loaded from the store before this chunk can be appended. If the data is
-        // still missing here, that read has failed, so reject the chunk.
+        // Some chunks need data from the store, which the actor loads before it calls this method.
+        // If the data is still missing, the read has failed, so reject the chunk.
         if self.needs_preparation_for(&chunk) {
             return ack.refuse(&ErrorCode::StoreUnavailable.into());
         }
 
-        // A chunk of a queued task carries its worker's claim. `is_last` marks a request to flush
-        // the stream, which has no content. `resume` means that this attempt continues the earlier
-        // attempt's output instead of discarding it.
+        // If the task comes from a queue, `claim` says which attempt (run of the task) sent the
+        // chunk. A chunk with `is_last` has no content, and only asks to flush the stream. `resume`
+        // means that this attempt continues the earlier attempt's output instead of discarding it.
         if let Some(claim) = &mut chunk.claim {
             if claim.is_last {
                 return self.flush(by, *claim, ack);
@@ -181,8 +181,9 @@ impl State {
         };
 
         let saved = self.saved.get_or_insert_default();
-        // If the collected writes come from several attempts of the task, keep the earliest attempt
-        // number. The store then rejects the writes if any of them is outdated.
+        // The writes in `saved` may come from several attempts of the task. Keep the earliest
+        // attempt number, so that the store rejects the writes if any of those attempts is
+        // outdated.
         saved.attempt = saved.attempt.or(chunk.claim.map(|claim| claim.attempt));
         saved.checkpoint = part.checkpoint.take().or(saved.checkpoint.take());
         let task = self.task.id;

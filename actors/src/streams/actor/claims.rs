@@ -1,5 +1,5 @@
-//! Keeps a stream consistent with its task if the task comes from a queue. A worker *claims* such a
-//! task, and each claim starts a new numbered attempt.
+//! Keeps the stream of a queued task consistent with the task. When a worker takes a task from a
+//! queue, it is said to *claim* the task. Each claim starts a new numbered attempt to run it.
 //!
 //! The queue changes claims and ends tasks in its own transactions, without going through the
 //! stream's actor. That saves one transaction for each task. The queue flushes the stream before
@@ -90,7 +90,8 @@ impl State {
             let may_resume = self.resuming >= self.log.attempt() || self.appended_at_ms.is_none();
             let has_written_nothing = claim.attempt > self.log.attempt();
             // Any chunks after `keep_seq` are unfinished output of an earlier attempt. To discard
-            // them, append an empty `Step` part from the new attempt, which restarts the stream.
+            // them, append an empty `Step` chunk on behalf of the new attempt. That chunk restarts
+            // the stream.
             if !claim.resume
                 && !may_resume
                 && has_written_nothing
@@ -201,9 +202,9 @@ impl State {
                 .stream_head(task.id, chunks_max, bytes_max)
                 .await?;
 
-            // Drop the chunks whose commit has not been confirmed. No data is lost. A chunk that
-            // was stored before the task ended is included in `head`, and the store has rejected
-            // any later chunk.
+            // Drop the chunks whose commit has not been confirmed. This loses no data, because
+            // `head` includes the ones that were stored before the task ended, and the store has
+            // rejected the rest.
             self.log.truncate(self.log.durable_seq());
             let task_ended_error =
                 Refusal::wrong_status(ErrorCode::TaskNotActive, task.status.as_str());

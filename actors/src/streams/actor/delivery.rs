@@ -35,8 +35,9 @@ impl State {
     /// Returns whether chunks must be committed to the store before readers may see them.
     ///
     /// This is required in a cluster, because another node can take over the stream at any time.
-    /// The old node could otherwise deliver a chunk that is never stored. The new node would give
-    /// the same sequence number to a different chunk, and the reader would skip that chunk.
+    /// Otherwise, the old node could deliver a chunk that is never stored. The new node would give
+    /// the same sequence number to a different chunk, which the reader would skip as already
+    /// received.
     pub(super) fn delivers_only_committed(&self) -> bool {
         // A queued task also delivers only committed chunks, even on a single node. The queue may
         // end such a task before its chunks are committed.
@@ -86,8 +87,8 @@ impl State {
 
         let bytes: usize = new_chunks.iter().map(Chunk::memory_bytes).sum();
         // Usually all readers can share one encoding of the events. There are two exceptions. The
-        // event for a restart depends on the reader's options, and a lost chunk must not be sent at
-        // all.
+        // event for a restart depends on the reader's options. And the placeholder for a chunk that
+        // the store has lost must not be sent as a chunk.
         let can_share_encoding = bytes <= self.registry.context.limits.stream_read_bytes_max
             && new_chunks.iter().all(|chunk| {
                 ChunkHeader::parse(&chunk.body).restart.is_none() && !Chunk::is_lost(&chunk.body)
@@ -141,10 +142,10 @@ impl State {
     }
 
     pub(super) fn attach(&mut self, pending_join: PendingStreamJoin, after: Option<u64>) {
-        // A database restore invalidates the stream positions that readers have saved. A socket's
-        // join request does not say whether its position is from before or after the restore. To be
-        // safe, if this task has been through a restore, a reader that resumes always starts from
-        // the beginning.
+        // A database restore invalidates the stream positions that readers have saved. When a
+        // reader resumes over a socket, its join request does not say whether it saved its position
+        // before or after the restore. So if this task has been through a restore, every resuming
+        // reader starts from the beginning.
         let starts_over = must_start_over(after, 0, self.task.stream_generation());
         let (cursor, truncated) = self.initial_cursor(if starts_over { Some(0) } else { after });
         #[derive(Serialize)]
@@ -197,9 +198,9 @@ impl State {
                 (cursor, cursor > 0)
             }
             // Accept the reader's position even if it is ahead of this node's log. In a cluster,
-            // this means that this node is lagging. On a single node, it means that the reader has
-            // seen chunks that were never acknowledged. The producer will resend those chunks with
-            // the same seqs.
+            // that happens when this node is lagging. On a single node, it happens when the reader
+            // has seen chunks that were never acknowledged, and the producer will resend those
+            // chunks with the same seqs.
             Some(after) => (after.max(oldest), after < oldest),
         }
     }
@@ -246,9 +247,9 @@ impl State {
             let is_partial_restart =
                 |chunk: &&Chunk| ChunkHeader::parse(&chunk.body).keep_seq().is_some();
             let read = match self.log.read(reader.cursor, self.shown_seq, bytes_max) {
-                // These chunks contain a restart, in which a new attempt discards part of the
-                // earlier output. This reader can only discard all of its text, so the kept part
-                // must be sent again. That text may no longer be in memory, so read from the store.
+                // In these chunks, a new attempt restarts the stream but keeps some of the earlier
+                // text. This reader discards all of its text at a restart, so it must be sent the
+                // kept text again. That text may no longer be in memory, so read from the store.
                 LogRead::Chunks(chunks)
                     if !reader.reads_parts && chunks.iter().any(is_partial_restart) =>
                 {

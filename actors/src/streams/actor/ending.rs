@@ -66,8 +66,8 @@ impl State {
         self.forward_reassign(provider, by, reply);
     }
 
-    /// Ends the task. `is_retry` marks a request that another node has resent. Such a request also
-    /// succeeds if the first one has already ended the task.
+    /// Ends the task. `is_retry` means that another node has resent its request. If the original
+    /// request has already ended the task, the retry succeeds too.
     pub(super) async fn finish(
         &mut self,
         myself: &ActorRef<Wake>,
@@ -116,8 +116,8 @@ impl State {
         Ok(self.task.clone())
     }
 
-    /// Changes the task's provider. `is_retry` marks a request that another node has resent. Such a
-    /// request also succeeds if the first one has already made the change.
+    /// Changes the task's provider. `is_retry` means that another node has resent its request. If
+    /// the original request has already made the change, the retry succeeds too.
     pub(super) async fn reassign(
         &mut self,
         myself: &ActorRef<Wake>,
@@ -174,8 +174,9 @@ impl State {
         });
     }
 
-    /// Converts a failed task update to an API error. If the store rejected this node's ownership
-    /// or its view of the task's status, another node has taken over the stream.
+    /// Converts a failed task update to an API error. The errors `Fenced` and `WrongStatus` show
+    /// that this node's view of the stream is outdated, and are taken to mean that another node has
+    /// taken over.
     fn on_task_update_failed(&mut self, myself: &ActorRef<Wake>, error: StoreError) -> Refusal {
         if matches!(error, StoreError::Fenced | StoreError::WrongStatus(_)) {
             self.fenced(myself, &error);

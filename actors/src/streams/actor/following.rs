@@ -5,9 +5,9 @@
 //! If the owner stops responding, this node may *claim* the stream, which means taking ownership in
 //! the store. It does not claim the stream in these cases:
 //!
-//! * One of its own claims is still in flight. If the earlier claim committed last, the node would
-//!   invalidate its own ownership.
-//! * Nobody on this node uses the stream. The owner may only be partitioned from this node, and may
+//! * An earlier claim by this node is still in flight. That claim could commit after the new one,
+//!   and would then invalidate the node's own ownership.
+//! * Nobody on this node uses the stream. The owner may be unreachable only from this node, and may
 //!   still be serving its clients.
 //! * This node cannot reach any other node (`ClusterMembers::isolated`). It keeps the streams that
 //!   it already owns until the store rejects its writes.
@@ -152,9 +152,9 @@ impl State {
             return;
         };
         if following.phase == Phase::Claiming {
-            // This node is already trying to take ownership in the store, so do not start a second
-            // attempt. The two writes could commit in the wrong order. The older attempt would then
-            // invalidate the newer one, and the store would reject this node's chunks.
+            // This node is already claiming the stream, so do not start a second claim. If the
+            // older claim committed last, it would invalidate the newer one, and the store would
+            // reject this node's chunks.
             return;
         }
 
@@ -273,8 +273,8 @@ impl State {
     /// Handles a node's failure, or possible loss of messages to or from it.
     pub(super) fn gone(&mut self, myself: &ActorRef<Wake>, node: &NodeKey) {
         if self.ending.is_some() {
-            // Messages from that node may have been lost, including one that says that the task was
-            // erased. Check the store for an erasure.
+            // Messages from `node` may have been lost. One of them may have said that the task was
+            // erased, so check the store for an erasure.
             let has_conversation = self
                 .task
                 .queue
@@ -471,9 +471,9 @@ impl State {
                 updated_at,
             } => {
                 if epoch < self.epoch && epoch != 0 {
-                    // The sender's epoch is outdated, so the sender is no longer the owner. The
-                    // sender will notice that when it sees the newer epoch in this node's follow
-                    // request. Keep looking for the real owner.
+                    // The sender has an outdated epoch, so it is no longer the owner. It will find
+                    // that out from the newer epoch in this node's follow request. Keep looking for
+                    // the real owner.
                     self.look_again(myself, now_ms);
                     return;
                 }

@@ -1,6 +1,7 @@
-//! Batches chunks for a stream with many readers. Sending a chunk to all readers (a *fan-out*)
-//! costs one write for each reader. If the producer sends several chunks without waiting for
-//! acknowledgements, the stream waits briefly ("lingers") so that they share one fan-out.
+//! Batches chunks for a stream with many readers. Sending a chunk to all readers is called a
+//! *fan-out*, and costs one write for each reader. If the producer sends several chunks without
+//! waiting for acknowledgements, the stream waits briefly ("lingers") so that those chunks share
+//! one fan-out.
 //!
 //! The stream estimates how many chunks the producer keeps in flight, using the size of the largest
 //! recent batch. Once that many chunks are queued, the stream stops waiting, because no more are
@@ -15,8 +16,8 @@ const READERS_MIN: usize = 64;
 const WAIT_DIVISOR: u64 = 2;
 /// The maximum time for which a stream lingers.
 const WAIT_US_MAX: u64 = 5_000;
-/// After this many smaller batches in a row, the producer is assumed to keep fewer chunks in
-/// flight.
+/// The stream estimates how many chunks the producer keeps in flight. It lowers the estimate once
+/// this many batches in a row have been smaller than that.
 const WINDOW_SHRINK_BATCHES: u8 = 8;
 
 /// Tracks how many chunks the producer keeps in flight.

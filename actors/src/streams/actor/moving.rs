@@ -3,7 +3,8 @@
 //!
 //! At first, a stream is owned by the node that stored its task, or else by the node to which the
 //! task's id hashes. Only the owner decides on a move, and it stores that decision before it gives
-//! up the stream. A node that missed the notification reads the decision from the store.
+//! up the stream. A node that does not hear of the move can therefore read the decision from the
+//! store.
 //!
 //! The stream's *epoch* increases with each change of owner, and starts at `CREATED_EPOCH`.
 //! `favoured` is a node that has announced a takeover, and is briefly treated as the owner.
@@ -22,9 +23,9 @@ use crate::runtime::inbox::Wake;
 use crate::runtime::span;
 use crate::streams::command::StreamCommand;
 
-/// A stream is first moved to another node once that node has forwarded this many chunks in a row.
-/// A move costs several commits. The threshold avoids that cost for a response of a single chunk,
-/// and for chunks that a load balancer spreads over several nodes.
+/// How many chunks in a row another node must forward before the stream makes its first move to
+/// that node. A move costs several commits. That is not worthwhile for a response of a single
+/// chunk, or for chunks that a load balancer spreads over several nodes.
 const FIRST_MOVE_AFTER: u64 = 3;
 const MOVE_AGAIN_AFTER: u64 = 64;
 const READ_EVERY_MS: u64 = 500;
@@ -88,9 +89,9 @@ impl Producer {
 impl State {
     /// Starts to hand the stream over to `node`.
     ///
-    /// The stream accepts no chunks while this function waits for the store. The next owner
-    /// therefore does not have to recover any chunks from this node's journal (the temporary
-    /// storage for new chunks).
+    /// The store records the move after this node's pending appends, and the stream accepts no new
+    /// chunks while this function waits for that. The next owner therefore does not have to recover
+    /// any chunks from this node's journal (the temporary storage for new chunks).
     pub(super) async fn move_to(&mut self, node: NodeKey) {
         let name = node.to_smolstr();
         let may_move = self.registry.settings.owner == StreamOwner::Producer

@@ -174,7 +174,7 @@ impl State {
     }
 
     /// Accepts a new follower by sending it the stream's current state. If `chunks` is set, also
-    /// sends the chunks after the seq `after` that are still in memory.
+    /// sends the chunks that follow the seq `after`, as far as they are still in memory.
     fn show_where_it_stands(&self, node: NodeKey, follow: u64, after: u64, chunks: bool) {
         let peer = self.peer(node, follow);
         let last_seq = self.shown_seq;

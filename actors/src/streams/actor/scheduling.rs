@@ -157,8 +157,8 @@ pub(in crate::streams) struct StreamGuard {
 }
 
 impl StreamGuard {
-    /// Takes the stream's state out of its handle. If a caller has left a pass over the commands
-    /// unfinished, this finishes that pass first. Blocks while another thread is running a pass.
+    /// Takes the stream's state out of its handle. If an inline pass was left unfinished, finishes
+    /// it first. Blocks while another thread is running a pass.
     async fn take(&self) -> Option<Box<RunnableStream>> {
         let parked = std::mem::take(&mut *self.handle.parked.lock());
         match parked {
@@ -254,8 +254,8 @@ impl Actor for StreamActor {
         Ok(())
     }
 
-    /// Finishes any command processing that another thread began and left for this actor. That
-    /// processing may itself have stopped the actor, and still have work left to do.
+    /// Finishes any inline pass that was left for this actor to complete. This matters because a
+    /// pass can stop the actor and still have work to do afterwards.
     async fn post_stop(&self, _myself: ActorRef<Wake>, guard: &mut StreamGuard) -> ActorResult {
         drop(guard.take().await);
         Ok(())

@@ -1,10 +1,10 @@
 //! Appends the parts that the server itself writes to a stream, such as a task's questions and
 //! their answers. This runs on the node that owns the stream.
 //!
-//! The transaction that changes the task stores these *server parts* in a separate table, and
-//! counts them in the task's record. The owner appends the parts as soon as it sees the new count.
-//! The parts therefore come before the chunks of any later attempt, and no reader sees the changed
-//! task without its parts.
+//! A change to a task can produce such *server parts*. The transaction that makes the change stores
+//! them in a separate table, and counts them in the task's record. The stream's owner appends the
+//! parts as soon as it sees the new count. The parts therefore come before the chunks of any later
+//! attempt, and no reader sees the changed task without its parts.
 //!
 //! Terms used here:
 //!
@@ -67,9 +67,9 @@ impl State {
         }
     }
 
-    /// Loads what must be known before the next chunk is appended. This completes the totals over
-    /// all of the stream's chunks, and appends any missing server parts. If that fails, a retry is
-    /// scheduled.
+    /// Prepares the stream for the next chunk. If the summary is incomplete, this reads the older
+    /// chunks from the store to complete it. It then appends any missing server parts. If either
+    /// step fails, a retry is scheduled.
     pub(super) async fn prepare(&mut self) {
         if let Err(error) = self.try_prepare().await {
             tracing::warn!(%error, "cannot read the parts of a stream");

@@ -35,18 +35,18 @@ impl State {
                 result: result.clone(),
             };
 
-            // The order matters here. `awaits_store` tells this callback to wake the actor, and the
-            // actor may set that flag just after the callback has read it. Queue the commit's
-            // result before reading the flag. The actor then finds the result in its inbox, and
-            // does not wait forever.
+            // This callback wakes the actor if the `awaits_store` flag is set. But the actor may
+            // set the flag just after the callback has read it, and would then wait forever. So
+            // queue the commit's result before reading the flag. An actor that sets the flag too
+            // late then finds the result in its inbox.
             let queued = if has_failed {
                 handle.inbox.push_always(stored)
             } else {
                 handle.inbox.push_quietly(stored)
             };
 
-            // Acknowledge only after queueing the result, so that a later read always finds an
-            // acknowledged chunk.
+            // Acknowledge the chunks only after queueing the result, so that any read that follows
+            // an acknowledgement finds the chunk.
             let now_ms = registry.context.environment.monotonic_ms();
             let mut batch = AckBatch::default();
             for (seq, ack) in acks {
@@ -78,9 +78,10 @@ impl State {
         })
     }
 
-    /// Sets the flag that says whether the next commit must wake the actor. This runs after each
-    /// batch of commands. The flag is set if a reader, an acknowledgement or a change of owner is
-    /// waiting for the commit. It is also set if the chunks in memory exceed their limit.
+    /// Decides whether the next commit must wake the actor, and records that in `awaits_store`. The
+    /// actor must be woken if a reader, an acknowledgement or a change of owner is waiting for the
+    /// commit, or if the chunks in memory exceed their limit. This runs after each batch of
+    /// commands.
     pub(super) fn update_awaits_store(&self, myself: &ActorRef<Wake>) {
         let awaits_commit = !self.acks.is_empty()
             || self.appends_pending > 0

@@ -29,8 +29,8 @@ impl State {
         let Role::Follower(following) = &mut self.role else {
             return;
         };
-        // `follow` numbers this node's attempts to find or become the owner. Ignore the result of
-        // an earlier attempt.
+        // Each time this node tries to find or become the owner, it uses a new `follow` number.
+        // Ignore a result that carries an older number.
         if following.follow != follow {
             return;
         }
