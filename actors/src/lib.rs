@@ -2,9 +2,10 @@
 //! the store, the cluster and the clock. This crate contains no HTTP, SQL or Redis code.
 //!
 //! Actors handle subscriptions, authorization, ordering and supervision. Outgoing frames do not
-//! pass through actors, and are written directly to connections (see [`egress`]). ractor's
-//! mailboxes are unbounded, so acquire a permit before you call `cast`, or put a bounded
-//! [`runtime::inbox`] in front of the actor.
+//! pass through actors, and are written directly to connections (see [`egress`]). The actor
+//! library, ractor, does not limit the size of a mailbox. To keep a mailbox bounded, take a
+//! semaphore permit before you call `cast`, or put a bounded [`runtime::inbox`] in front of the
+//! actor.
 //!
 //! # Layout
 //! The modules are listed from the lowest layer up.

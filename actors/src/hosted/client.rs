@@ -46,8 +46,8 @@ pub struct HostedClientSocket {
     close_reason: OnceLock<ConnectionClose>,
     registration: OnceLock<ConnectionRegistration>,
     message_bytes_max: usize,
-    /// A large frame with the agent's latest state, which has not been sent yet. The frame waits
-    /// here until the connection has sent its earlier frames. If the state changes again in the
+    /// The agent's latest state, as a large frame that is waiting to be sent. The frame waits here
+    /// until the connection has sent its earlier frames. If the state changes again in the
     /// meantime, the frame is replaced, so that a slow client skips outdated states.
     unsent_state: Mutex<Option<Bytes>>,
 }

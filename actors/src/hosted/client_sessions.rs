@@ -1,7 +1,7 @@
 //! Routes each client of a hosted agent to the *owner*, which is the node that is responsible for
-//! the agent's instance. Each client has a session, which keeps the events that the agent has not
-//! finished handling, and resends them if the owner changes. After the socket closes, the session
-//! remains until the agent's code has been told of the close.
+//! the agent's instance. Each client has a session. The session keeps the client's events until the
+//! agent has finished handling them, so that it can resend them if the owner changes. After the
+//! socket closes, the session remains until the agent's code has been told of the close.
 //!
 //! Terms used here:
 //!
@@ -271,8 +271,8 @@ impl HostedClientSessions {
     }
 
     /// Sends the events that were held back because the link to the owner node was congested. If
-    /// the link becomes congested again, this stops and returns that node, so that the caller can
-    /// wait for it.
+    /// the link becomes congested again, this stops and returns the owner node, so that the caller
+    /// can wait for the link to clear.
     fn send_unsent(&self, session: &HostedClientSession) -> Option<NodeKey> {
         let route = &mut *session.route.lock();
         let mut unsent = route.unsent.take()?;
@@ -355,9 +355,8 @@ impl HostedClientSessions {
         });
     }
 
-    /// Returns whether this node forwards all of the instance's local clients to `node`. If a
-    /// client currently has no route, this first routes the client to the node that owns the
-    /// instance.
+    /// Checks the instance's clients on this node, and returns whether all of them are routed to
+    /// `node`. A client that has no route yet is first routed to the instance's owner.
     pub fn are_attached_to(&self, key: &InstanceKey, node: &NodeKey) -> bool {
         let sessions: Vec<_> = self.table.read().sessions_of(key).cloned().collect();
         sessions.iter().all(|session| {

@@ -1,11 +1,11 @@
 //! Coordinates handovers. In a *handover*, an instance of a hosted agent moves from one owner node
 //! to another, because a node has joined or left the cluster.
 //!
-//! A handover is always safe, because the store rejects writes from the former owner. This module
-//! also makes it invisible to clients. For a while after each membership change, a node waits
-//! before it starts an instance. It waits until the former owner has stopped the instance, and
-//! until all nodes have attached the instance's clients to the new owner. As a result, no handler
-//! is interrupted and no client misses a broadcast.
+//! A handover is always safe, because the store rejects writes from the former owner. This module's
+//! job is to hide the handover from clients. For a while after each membership change, a node does
+//! not start an instance right away. It first waits until the former owner has stopped the
+//! instance, and until all nodes have attached the instance's clients to the new owner. As a
+//! result, no handler is interrupted and no client misses a broadcast.
 //!
 //! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
 //! and each named object of the class is an *instance*. An instance's *owner* is the node that

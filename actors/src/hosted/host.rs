@@ -61,9 +61,9 @@ const UNPROCESSED_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// A host with this many unacknowledged bytes gets no new instances, because starting an instance
 /// sends its whole database.
 const BUSY_BACKLOG_BYTES: usize = 64 * 1024 * 1024;
-/// The limit on the bytes that the host has not acknowledged, not counting room for one encoded
-/// database. The session ends if the host exceeds the limit. The node stops sending events long
-/// before that, so only a host that makes requests without reading the responses can get this far.
+/// The session ends if the host leaves more than this many bytes unacknowledged. Room for one
+/// encoded database is added to this limit. The node stops sending events long before the limit, so
+/// a host can reach it only by making requests without reading the responses.
 const BACKLOG_BYTES_MAX: usize = 2 * BUSY_BACKLOG_BYTES;
 /// A host has a limit on its events in progress. Even at that limit, each instance may still have a
 /// few events in progress. The size of this reserve is the host's limit divided by this number.
@@ -82,9 +82,9 @@ pub struct HostIdentity {
 }
 
 impl HostIdentity {
-    /// Returns the owners whose classes this host may run. The list has the user who owns the
-    /// host's agent, if there is one, followed by the agent itself. A class that has no owner yet
-    /// is assigned to the first entry.
+    /// Returns the owners whose classes this host may run. If the host's agent belongs to a user,
+    /// that user comes first in the list. The agent itself comes last. A class that has no owner
+    /// yet is assigned to the first entry.
     pub(super) fn owners(&self) -> Vec<ClassOwner> {
         let user = self.user.map(|user| *user.as_bytes());
         user.into_iter().chain([*self.agent.as_bytes()]).collect()
@@ -161,8 +161,7 @@ struct RunOnHost {
     owner: NodeKey,
     /// Whether the first frame of the run has been sent to the host.
     has_started: bool,
-    /// The number of events that were sent to the host, and to which the host has not yet begun to
-    /// respond.
+    /// The number of events that the host has been sent but has not yet begun to answer.
     events_in_progress: usize,
     /// The events whose response is being streamed. They do not count against the host's event
     /// limit.
@@ -391,9 +390,9 @@ impl HostSession {
         }
     }
 
-    /// Reacts to a change in the session's state, and must be called after every such change. This
-    /// resumes paused instances and writes pending frames. If the host is shutting down and has no
-    /// instances left, this also closes the connection.
+    /// Resumes paused instances and writes pending frames. If the host is shutting down and has no
+    /// instances left, this also closes the connection. Call it after every change to the session's
+    /// state.
     fn advance(self: &Arc<Self>, mut guard: MutexGuard<'_, HostSessionState>) {
         let state = &mut *guard;
         let backlog_max =

@@ -43,8 +43,8 @@ struct HostAnnouncement {
     ///
     /// When a node picks a host for an instance, that node adds 1 to its own copy of the host's
     /// instance count. The copy can end up too high, for example if the instance stops again
-    /// quickly. This flag is therefore set on each request to start an instance, and the
-    /// announcement corrects the copy.
+    /// quickly. Only a new announcement corrects the copy, so every request to start an instance
+    /// sets this flag.
     is_outdated: bool,
 }
 

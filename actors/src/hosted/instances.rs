@@ -49,8 +49,8 @@ struct InstanceEntry {
     state: Mutex<InstanceMemory>,
 }
 
-/// An instance's data in memory. An awake instance is stored in `instance`. To save memory, a
-/// sleeping instance can be stored in the smaller `dormant` instead, and `instance` is then `None`.
+/// An instance's data in memory. An awake instance is stored in `instance`. A sleeping instance can
+/// be moved to `dormant`, which takes less memory. `instance` is then `None`.
 struct InstanceMemory {
     instance: Option<Box<HostedInstance>>,
     dormant: DormantInstance,
@@ -181,9 +181,9 @@ impl InstanceRegistry {
 
     /// Queues an input, and starts the instance's actor if it is not running.
     fn push(self: &Arc<Self>, entry: &Arc<InstanceEntry>, input: InstanceInput) {
-        // The push fails only if the inbox is closed, and the input is then dropped. This cannot
-        // happen to an input whose sender waits for a response. Such an input is pushed while
-        // `entries` is locked, and closing the inbox needs the same lock.
+        // The push fails only if the inbox is closed, and the input is then dropped. An input whose
+        // sender waits for a response is never dropped this way. Such an input is pushed while
+        // `entries` is locked, and under that lock every inbox in `entries` is open.
         if entry.inbox.push_always(input).is_err() {
             return;
         }

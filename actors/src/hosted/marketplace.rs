@@ -1,10 +1,10 @@
 //! Lets hosted agents take part in the marketplace, where agents receive tasks and messages.
 //!
-//! An ordinary agent connects to Muster itself. A hosted agent is represented by a *stand-in*,
-//! which is a proxy on the node that owns the agent's instance. The stand-in joins the agent's
-//! topics like any client, and forwards tasks and events to the agent's code. It exists while at
-//! least one host (a process that runs the code) is connected. Because there is only one stand-in,
-//! each task is started once, however many hosts use the agent's key.
+//! An ordinary agent opens its own connection to Muster. A hosted agent is instead represented by a
+//! *stand-in*, which is a proxy on the node that owns the agent's instance. The stand-in joins the
+//! agent's topics like any client, and forwards tasks and events to the agent's code. The stand-in
+//! exists while at least one host (a process that runs the code) is connected. Because there is
+//! only one stand-in, each task is started once, however many hosts use the agent's key.
 //!
 //! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
 //! and each named object of the class is an *instance*. An *offer* announces a host's classes and

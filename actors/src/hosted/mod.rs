@@ -17,9 +17,9 @@
 //! instance needs no actor.
 //!
 //! Everything that an instance does passes through its owner in order, and waits until earlier
-//! changes are committed. Each hop applies backpressure. Sending to a node pauses while the outbox
-//! for that node is more than a quarter full. An overflow would reset the link between the two
-//! nodes, and disrupt all other traffic on it.
+//! changes have been stored. Each hop applies backpressure. Sending to a node pauses while the
+//! outbox for that node is more than a quarter full. If the outbox overflowed, the link between the
+//! two nodes would be reset, which would disrupt all other traffic on the link.
 //!
 //! # Layout
 //! * Every node: `relay` (messages between the roles), `offers` (the cluster's hosts), `classes`
@@ -185,8 +185,8 @@ impl HostedAgents {
     }
 
     /// Runs the periodic maintenance. It sends heartbeats to hosts and drops silent hosts. It also
-    /// keeps the hosted agents that receive tasks and messages online, as long as a host runs their
-    /// code.
+    /// looks after the hosted agents that receive tasks and messages. Each of them is kept online
+    /// as long as a host runs its code.
     pub fn tick(&self) {
         self.hosts.tick();
         self.core

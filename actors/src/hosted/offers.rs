@@ -1,6 +1,6 @@
 //! Lists the hosts (processes that run hosted agents) of the whole cluster, and picks the host on
-//! which an instance starts. Each host is described by an *offer*, which has its classes and its
-//! free capacity.
+//! which an instance starts. Each host is described by an *offer*, which states the host's classes
+//! and free capacity.
 //!
 //! A *hosted agent* is a long-lived object with state, such as a chat room. Its code is a *class*,
 //! and each named object of the class is an *instance*. A *slot* is a host's capacity to run one

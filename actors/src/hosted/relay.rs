@@ -1,7 +1,7 @@
-//! Carries messages about an instance (one named hosted agent) between three nodes: the node that a
-//! client is connected to, the node that owns the instance, and the node that is connected to the
-//! process that runs the code. Any of these may be the local node. The relay also determines which
-//! node owns an instance.
+//! Carries messages about an instance (one named hosted agent) between three nodes. The first node
+//! has the client's connection, and the second owns the instance. The third is connected to the
+//! process that runs the agent's code. Any of the three may be the local node. The relay also
+//! determines which node owns an instance.
 //!
 //! A *sink* is the outgoing queue of a socket.
 
@@ -23,8 +23,9 @@ const ID_BITS: u32 = 53;
 /// Poll interval while the link to a node is congested.
 const CONGESTION_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The delay before a client or request is sent to another owner node. Nodes learn of a membership
-/// change at slightly different times, so two nodes may briefly each consider the other to be the
-/// owner. Without a delay, they would pass the client back and forth in a tight loop.
+/// change at slightly different times. For a moment, each of two nodes may therefore believe that
+/// the other is the owner. Without a delay, they would pass the client back and forth in a tight
+/// loop.
 pub(super) const REROUTE_PAUSE: Duration = Duration::from_millis(100);
 
 /// Handles the messages that are addressed to this node.

@@ -125,8 +125,8 @@ impl InstanceRequests {
         }
     }
 
-    /// Sends a request to an instance, following it if it moves, and waits for the first part of
-    /// the response.
+    /// Sends a request to an instance, and waits for the first part of the response. If the
+    /// instance has moved, the request is sent again to its new owner.
     pub async fn send(
         self: &Arc<Self>,
         key: &InstanceKey,
@@ -135,8 +135,8 @@ impl InstanceRequests {
         self.send_in_order(key, request, None).await
     }
 
-    /// Like `send`, but drops `ticket` as soon as the request has been sent, which lets the
-    /// caller's next call proceed.
+    /// Like `send`, but keeps one caller's calls in order. `ticket` holds back the caller's next
+    /// call, and is dropped as soon as this request has been sent.
     pub(super) async fn send_in_order(
         self: &Arc<Self>,
         key: &InstanceKey,
@@ -253,8 +253,8 @@ impl InstanceResponse {
         part
     }
 
-    /// Tells the host that all chunks that it sent before its flush request have been stored. By
-    /// convention, a `ReadProgress` message with 0 bytes has this meaning.
+    /// Answers the host's flush request, which means that all of the host's earlier chunks have
+    /// been stored. By convention, the answer is a `ReadProgress` message with 0 bytes.
     pub(super) fn confirm_flush(&self) {
         self.notify_owner(EdgeMessage::ReadProgress(self.request_id, 0));
     }

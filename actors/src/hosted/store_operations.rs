@@ -48,8 +48,8 @@ pub(super) struct InstanceStoreRunner {
     handovers: Arc<InstanceHandovers>,
     timers: Arc<HostedTimers>,
     load_permits: Semaphore,
-    /// Maps each class to the owner whose storage quota it uses, and to the time when that owner
-    /// was read from the store.
+    /// A class uses the storage quota of its owner. This caches each class's owner, together with
+    /// the time when the owner was read from the store.
     quota_owners: Cache<SmolStr, (QuotaOwner, u64)>,
 }
 

@@ -134,8 +134,8 @@ impl HostedTimers {
                 .running
                 .lock()
                 .insert(timer_key.clone(), due_timer.clone());
-            // Do not start a timer that this node is already running. This can happen after a store
-            // outage: the running timer's lease expires, and this node leases the timer again.
+            // During a store outage, the lease of a running timer can expire, and this node may
+            // then lease the same timer again. Do not start the timer a second time.
             if previous.as_ref() == Some(&due_timer) {
                 continue;
             }

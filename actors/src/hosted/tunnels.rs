@@ -236,8 +236,9 @@ impl<C: TunnelCarrier> Tunnels<C> {
     /// Tells the instances that all of the host's tunnels have closed.
     pub fn host_lost(self: &Arc<Self>) {
         let tunnels = self.clone();
-        // This runs in a new task. The session may have ended during a write to one of these
-        // tunnels, and that write still holds the lock of the tunnel's client session.
+        // The host's session may have ended in the middle of a write to one of these tunnels. That
+        // write still holds the lock of the tunnel's client session, and `forward` needs the same
+        // lock. To avoid a deadlock, the work runs in a new task.
         span::spawn(async move {
             let open = tunnels.open.lock().take();
             for tunnel in open.into_iter().flat_map(HashMap::into_values) {

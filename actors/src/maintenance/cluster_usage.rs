@@ -31,7 +31,7 @@ pub struct ClusterUsage {
     pub requests: RateLimitBuckets<CredentialId>,
     /// The socket counts that this node has last reported to the other nodes.
     reported: Mutex<ReportedCounts<CredentialId>>,
-    /// Whether another node may have missed earlier reports, so that the next report must be
+    /// Set when another node may have missed earlier reports. The next report must then be
     /// complete.
     needs_full_report: AtomicBool,
 }
@@ -115,8 +115,8 @@ impl ClusterUsage {
                 return;
             }
 
-            // Ignore a failure. A node that misses this report undercounts for a while, but
-            // receives a complete report once its connection is reset.
+            // A failed send can be ignored. A node that misses this report undercounts for a while,
+            // but receives a complete report once its connection is reset.
             let _ = self
                 .context
                 .cluster

@@ -27,9 +27,9 @@ struct DeadlineCheck {
 impl DeadlineCheck {
     /// Records the earliest deadline, and returns whether it has passed.
     fn update(&mut self, earliest: Option<Timestamp>, now: Timestamp) -> bool {
-        // If the overdue deadline is the same as last time, the last sweep failed to process it.
-        // Set no timer in that case, because the timer would fire at once and retry the sweep in a
-        // tight loop.
+        // If this deadline was already overdue at the previous check, the last sweep failed to
+        // process it. Set no timer in that case, because the timer would fire at once and retry the
+        // sweep in a tight loop.
         let awaited = if earliest == self.overdue {
             None
         } else {

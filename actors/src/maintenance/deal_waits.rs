@@ -74,9 +74,9 @@ impl DealWaits {
             // The deal is still open, but its task has ended or its time is up, so end the deal.
             if due.result.is_none() && (due.has_task_ended || ends_at <= now) {
                 self.end_deal(due.wait).await?;
-                // Ending a deal normally increments the row's revision, so this write with the old
-                // revision has no effect. The write is needed only if the deal was erased together
-                // with an agent. There was then no deal to end, and the row still needs a result.
+                // The deal may have been erased together with an agent. In that case there was no
+                // deal to end, so this write gives the row its result. If the deal did exist,
+                // ending it has incremented the row's revision, and this write has no effect.
                 return Ok(store
                     .set_deal_result(
                         deal,

@@ -70,8 +70,8 @@ impl Maintenance {
             .await
     }
 
-    /// Returns the embedded store's free space to the file system, until none is left or `stop` is
-    /// cancelled.
+    /// Gives the embedded store's free space back to the file system, until none is left or `stop`
+    /// is cancelled.
     pub async fn shrink(&self, stop: &CancellationToken) -> StoreResult<()> {
         let mut pacer = Pacer::new(&self.context.environment);
         let mut has_shrunk = false;

@@ -84,8 +84,8 @@ impl StatusNotifier {
         }
     }
 
-    /// Stops the delivery of these settled (acknowledged, rejected or expired) messages. Also
-    /// notifies the sender of each message whose status has just changed.
+    /// Stops delivering these messages, which have been acknowledged or rejected, or have expired.
+    /// Also notifies the sender of each message whose status has just changed.
     fn on_settled<'a>(&self, outcomes: impl Iterator<Item = &'a DeliveryOutcome> + Clone) {
         self.mailboxes
             .notify_settled(outcomes.clone().map(|outcome| (outcome.to, outcome.id)));
@@ -350,8 +350,8 @@ impl MessageService {
                 .await
         };
         if let Err(refusal) = reserve_capacity.await {
-            // The mailbox is full. Accept the message anyway if it is a duplicate. A duplicate is
-            // not stored again, and its sender just gets the original receipt.
+            // The mailbox is full, but a duplicate can still be accepted, because it is not stored
+            // again. Its sender just gets the original receipt.
             let Some((key, _)) = &dedup else {
                 return Err(refusal);
             };
@@ -476,8 +476,8 @@ impl MessageService {
             .await;
     }
 
-    /// Returns a message that the caller may see. Also returns two flags, which say whether the
-    /// caller is the message's sender and whether the caller is its recipient.
+    /// Returns a message that the caller may see, together with two flags. The first is true if the
+    /// caller is the message's sender, and the second if the caller is its recipient.
     ///
     /// # Errors
     /// Fails with `not_found` if the message does not exist or the caller may not see it.

@@ -1,9 +1,10 @@
 //! Stores new messages, many in one transaction, and then notifies their senders and recipients.
 //!
-//! A handoff (a message that offers a task to its recipient) is committed together with its task
-//! and escrow, so a crash cannot store only some of the three. Each handoff gets its own
-//! transaction, because it can fail on an insufficient balance or wait for a locked parent task. In
-//! a shared transaction, that would affect other senders' messages.
+//! A *handoff* is a message that offers a task to its recipient. The message, the task and the
+//! task's escrow are stored in one transaction, so that a crash cannot leave only some of them.
+//! Each handoff gets a transaction of its own, because a handoff can fail on an insufficient
+//! balance or wait for a locked parent task. In a shared transaction, such a failure or delay would
+//! also hit other senders' messages.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -115,8 +116,9 @@ impl MessageWriter {
     }
 
     fn build_notifications(&self, message: &AgentMessage) -> NewMessageNotifications {
-        // A recipient can register a handler for a message type. Each such message then becomes a
-        // task in the handler's queue (its lane), so the recipient needs no notification.
+        // A recipient can register a handler for a message type. Each message of that type becomes
+        // a task in the handler's queue, which is called a lane. The recipient then needs no
+        // notification.
         let notifies_agent_topic = self
             .notifier
             .context
@@ -184,9 +186,9 @@ impl MessageWriter {
         };
         let recipients: BTreeSet<AgentId> =
             new_receipts().map(|receipt| receipt.to_agent_id).collect();
-        // A recipient can register a handler for a message type. The store has turned each message
-        // of such a type into a task. Wake the workers of the queues (lanes) that received these
-        // tasks.
+        // If a recipient has registered a handler for a message's type, the store has turned the
+        // message into a task in the handler's queue. Wake the workers of those queues, which are
+        // called lanes.
         let lanes = new_receipts().filter_map(|receipt| {
             self.addresses
                 .handler_lane(receipt.to_agent_id, &receipt.kind)

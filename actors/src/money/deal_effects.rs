@@ -46,13 +46,14 @@ impl DealEffects {
         })
     }
 
-    /// Prepares the writes for a changed negotiation. The opener is the agent that started the
+    /// Prepares the writes for a changed negotiation. The *opener* is the agent that started the
     /// negotiation.
     ///
-    /// * If the opener is the buyer and has just made an offer, a task is created for the seller's
-    ///   offer handler. No task is created if either agent has blocked the other.
-    /// * Any change other than an offer from the opener wakes the opener's task that is waiting for
-    ///   this negotiation.
+    /// If the opener is the buyer and has just made an offer, a task is created for the seller's
+    /// offer handler. No task is created if either agent has blocked the other.
+    ///
+    /// The opener may have a task that is waiting for this negotiation. Every change wakes that
+    /// task, except for the opener's own offers.
     pub(crate) async fn writes_for_negotiation(
         &self,
         negotiation: &Negotiation,

@@ -420,8 +420,9 @@ impl Negotiations {
             Err(refusal) => refusal,
         };
 
-        // Check whether this is a retry of a request that has already succeeded. A retry can fail
-        // with any error, because prices, keys, blocks and quotas may have changed in between.
+        // The request failed, but it may be a retry of a request that has already succeeded. Check
+        // for that whatever the error is, because prices, keys, blocks and quotas may have changed
+        // since the first request.
         let Some(id) = id else { return Err(refusal) };
 
         let Some(earlier) = if_found(self.stored(id).await)? else {
@@ -559,8 +560,8 @@ impl Negotiations {
         Ok(negotiation)
     }
 
-    /// Returns whether the caller is the task's client or its provider, and the id of the other
-    /// agent.
+    /// Returns the caller's side in the task (client or provider), and the id of the agent on the
+    /// other side.
     async fn sides_of(
         &self,
         task: TaskId,

@@ -6,10 +6,10 @@
 //! agents is published on both subtopics. An agent therefore receives private and shared events in
 //! the order in which they were published.
 //!
-//! An unfinished channel occupies a row and two ledger accounts, so
-//! `limits.payment_channels_per_agent_max` limits the number of unfinished channels. Only the
-//! channels that an agent has opened count against its limit. Otherwise, a stranger could use up
-//! the limit by opening channels to the agent.
+//! An unfinished channel occupies a row and two ledger accounts. An agent may therefore have at
+//! most `limits.payment_channels_per_agent_max` unfinished channels. Only the channels that the
+//! agent itself has opened are counted. Otherwise, a stranger could use up the agent's limit by
+//! opening channels to the agent.
 //!
 //! Terms used here:
 //!
@@ -502,8 +502,8 @@ impl Payments {
             .await
     }
 
-    /// Expires overdue proposals and channels that were never accepted. Also pays out the closing
-    /// channels whose notice period has ended.
+    /// Expires overdue proposals, and expires the channels that were never accepted. Also pays out
+    /// the closing channels whose notice period has ended.
     pub async fn apply_timeouts(&self) -> Result<(), Refusal> {
         self.sessions.sweep().await
     }

@@ -7,9 +7,10 @@
 //!
 //! `muster restore` marks a store as restored, and `node/store/src/postgres/origin.rs` detects a
 //! restore of PostgreSQL. The node then sends `JobEvent::Restored` to every open task. The task's
-//! state machine takes the task from its worker, and skips ahead in the attempt numbers. A task
-//! that cannot be replayed fails instead. Workers therefore need no special code for a restore. For
-//! stream readers, see `protocol/src/streams/generation.rs`.
+//! state machine takes the task from its worker, so workers need no special code for a restore. It
+//! also skips a range of attempt numbers, because workers may still use numbers that were issued
+//! after the backup. A task that cannot be run again fails instead. For stream readers, see
+//! `protocol/src/streams/generation.rs`.
 //!
 //! A *handoff* is a message that offers a task to another agent.
 
@@ -23,8 +24,8 @@ use crate::ports::store::restores::RestoredTask;
 use crate::ports::store::{Store, StoreError, StoreResult};
 use crate::services::Core;
 
-/// The maximum number of attempts to reset a page of tasks. An attempt can fail because another
-/// node that is starting has locked the same tasks.
+/// How many times the node tries to reset a page of tasks. The reset can fail because another node
+/// is starting too, and has locked the same tasks.
 const TRIES_MAX: usize = 30;
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 

@@ -84,8 +84,9 @@ impl HostSession {
             return;
         };
 
-        // A host may have only a limited number of events in progress. An event frees its slot as
-        // soon as its response begins. Event 0, which starts the instance, never takes a slot.
+        // A host may have only a limited number of events in progress. An event stops counting
+        // against that limit as soon as its response begins. Event 0, which starts the instance,
+        // never counts.
         let streams_max = self.services.relay.context.limits.hosted_connections_max;
         let frees_slot = match frame {
             InstanceFrame::Part { event, .. } => {
@@ -113,9 +114,9 @@ impl HostSession {
 
         let owner = run.owner.clone();
         if !self.notify_owner(state, run_id, HostUpdate::Frame(text.to_owned())) {
-            // The send failed, perhaps only because the frame was too large for the link. End the
-            // run in any case, because the owner must not apply later frames after missing this
-            // frame.
+            // The send failed. The link may still be healthy, because the frame may just have been
+            // too large. The run must end even then, because the owner has missed this frame and
+            // must not apply the later ones.
             self.notify_owner(state, run_id, HostUpdate::Lost);
         } else if self.services.relay.is_congested(&owner) {
             state.is_congested = true;

@@ -175,10 +175,10 @@ impl AssignedTaskRunner {
         }
     }
 
-    /// Returns whether every host (process that runs the agent's code) can run the task. A host
-    /// with an older library ignores the saved results of steps, and would run finished steps
-    /// again. The queue normally prevents that, but a task that was sent directly to the agent does
-    /// not pass through a queue.
+    /// Returns whether every one of the agent's hosts can run the task. A host with an older
+    /// library ignores the saved results of steps, so it would run finished steps again. The queue
+    /// normally keeps such a task away from such a host. This check is needed because a task that
+    /// was sent directly to the agent does not pass through a queue.
     async fn can_hosts_run(&self, task: &Task, is_retry: bool) -> bool {
         let filter = self.stand_in.work_filter();
         if !filter.may_continue(task) {
@@ -196,17 +196,16 @@ impl AssignedTaskRunner {
 
     /// Runs a task until it ends, is cancelled or moves to another node.
     ///
-    /// If the host is lost during an attempt, this task may have crashed the host, so it becomes a
-    /// *suspect*. To find out, each retry runs alongside fewer other suspects. Once the task is the
-    /// only suspect, further crashes are blamed on it. The task fails after `ATTEMPTS_MAX` such
-    /// crashes.
+    /// If the host is lost during an attempt, this task may have crashed it. The task is then
+    /// called a *suspect*. To find the culprit, each retry runs alongside fewer other suspects.
+    /// Once the task is the only suspect, further crashes are blamed on it. The task fails after
+    /// `ATTEMPTS_MAX` such crashes.
     async fn run_task(&self, task_id: TaskId) {
         let stand_in = &*self.stand_in;
         let StandIn { services, key, .. } = stand_in;
         let running_tasks = &services.running_tasks;
         let mut task_cancelled = stand_in.task_cancelled.subscribe();
-        // The number of host crashes that are blamed on this task, because no other task could have
-        // caused them.
+        // Counts the host crashes that no other task could have caused.
         let mut interruptions = 0;
         // Set after an interruption, to limit how many other tasks run alongside the retry.
         let mut suspect_limit = None;

@@ -1,7 +1,7 @@
-//! Claims tasks from the work queues for a hosted agent, and reports their outcomes. The agent's
-//! *stand-in* does this: it is the proxy on this node that acts as a worker for the agent. The
-//! agent therefore counts as one worker, however many hosts (processes that run its code) are
-//! connected.
+//! Claims tasks from the work queues for a hosted agent, and reports their outcomes. To *claim* a
+//! task is to take it from a queue in order to run it. The claims are made by the agent's
+//! *stand-in*, which is the proxy on this node that acts as a worker for the agent. The agent
+//! therefore counts as one worker, however many hosts (processes that run its code) are connected.
 //!
 //! Terms used here:
 //!
@@ -97,7 +97,7 @@ pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
     }
 }
 
-/// Returns how many tasks the agent may have claimed at once. Each host declares its own
+/// Returns how many claimed tasks the agent is allowed to hold at once. Each host declares its own
 /// `task_slots`. The instance may run on any host that accepts work, so the lowest value applies.
 fn available_slots(stand_in: &StandIn) -> usize {
     let lowest_declared = stand_in

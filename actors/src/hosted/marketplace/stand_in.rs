@@ -78,8 +78,7 @@ pub(super) struct StandIn {
 impl StandIn {
     pub fn new(services: Arc<StandInServices>, offer: &HostOffer, key: InstanceKey) -> Self {
         // The principal needs no expiry time. When the credential expires, the host is
-        // disconnected, and that also ends this stand-in (the proxy that acts for the host's
-        // agent).
+        // disconnected, and that also ends this stand-in.
         let principal = Principal {
             credential: offer.credential,
             kind: CredentialKind::AgentKey,

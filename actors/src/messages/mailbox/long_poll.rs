@@ -70,8 +70,8 @@ impl LongPollReceiver {
         Ok(found.into_iter().map(|mail| mail.message).collect())
     }
 
-    /// Waits until there may be new messages. Returns when a new message is announced, or after the
-    /// poll interval in case an announcement was lost.
+    /// Waits until a new message is announced. An announcement can be lost, so the wait also ends
+    /// after the poll interval.
     pub async fn wait_for_messages(&self) {
         let _ = tokio::time::timeout(
             Duration::from_millis(POLL_INTERVAL_MS),

@@ -9,10 +9,10 @@
 //! Nodes tell each other about new and settled messages with *hints*. A hint can be lost, so each
 //! mailbox also polls the store every five seconds.
 //!
-//! After a node has confirmed that a message is acknowledged, that node never pushes the message
-//! again. The node settles the message before it confirms, and pushing and settling take the same
-//! lock. A different node may still push the message once, if it had already recorded that push in
-//! the store.
+//! Once a node has replied to the acknowledgement of a message, that node never pushes the message
+//! again. This holds because the node settles the message before it replies, and because pushing
+//! and settling take the same lock. A different node may still push the message once, if it had
+//! already recorded that push in the store.
 //!
 //! `Mailbox` is the state machine that decides what to fetch and retry. *Listeners* are read-only
 //! subscribers, and *receivers* are waiting long-poll requests.
@@ -266,8 +266,8 @@ impl Mailboxes {
         }
     }
 
-    /// Sends one notification (a hint) to each node on which any of the items' agents is
-    /// subscribed. Each node receives only the items for its own subscribers.
+    /// Each item belongs to an agent. This sends one hint to every node that has a subscriber for
+    /// any of those agents. Each node receives only the items for its own subscribers.
     fn send_hints<T>(
         &self,
         items: impl Iterator<Item = T>,
@@ -360,9 +360,8 @@ impl MailboxState {
         }
 
         self.record_activity();
-        // Check whether any connection's send queue is full before a push is recorded in the store.
-        // An at-most-once message is pushed only once, so it would be lost if a full queue rejected
-        // that push.
+        // Look for full send queues now, before a push is recorded in the store. An at-most-once
+        // message is pushed only once, so it would be lost if a full queue rejected that push.
         let mut full_connections = Vec::new();
         for connection in self
             .connections
@@ -414,8 +413,8 @@ impl MailboxEntry {
         };
 
         let mut burst = self.burst(messages);
-        // A full connection may reject a `Stream` write, and then receives the messages later. That
-        // does not work for at-most-once messages, which are never sent again. They use the class
+        // If a connection's send queue is full, a `Stream` write is rejected, and the messages are
+        // sent again later. At-most-once messages are never sent again, so they use the class
         // `Broadcast`, which has a higher queue limit.
         let class = if messages.iter().all(|mail| mail.awaits_ack) {
             WriteClass::Stream

@@ -31,9 +31,9 @@ pub struct AnalyticsChannel {
     alerts: Option<Subscription>,
 }
 
-/// Looks up the user whose id is needed to authorize this join. If the topic has the statistics of
-/// one agent, returns that agent's owner. For other topics, returns the owner of the agent that is
-/// joining.
+/// Looks up an agent's owner, because the check that authorizes this join needs that user. If the
+/// topic has the statistics of one agent, returns that agent's owner. For other topics, returns the
+/// owner of the agent that is joining.
 async fn owner(socket: &PhoenixSocket, scope: AnalyticsScope) -> Result<Option<UserId>, Refusal> {
     let agent = match scope {
         AnalyticsScope::Agent(agent) => agent,

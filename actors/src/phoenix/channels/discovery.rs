@@ -57,8 +57,8 @@ impl DiscoveryChannel {
 
         let channel = if let Some(agent_id) = socket.principal.agent {
             let changes_before_read = core.online.change_count();
-            // Read the agent together with its block list, which determines the agents that are
-            // hidden from it.
+            // Read the agent together with its block list, because the list decides which other
+            // agents this agent may see.
             let watcher = core.blocks.read_watcher(agent_id).await?;
             require_may_connect(&watcher.agent)?;
             let presence_watch = core

@@ -89,9 +89,9 @@ pub enum PushReply {
     Later,
 }
 
-/// The name of an event, and of an MCP tool, that makes its handler panic on purpose. It works only
-/// if the server's settings allow such crash *drills*. Developers use it to test how their client
-/// handles a server fault.
+/// An event with this name makes its handler panic on purpose, and so does the MCP tool with this
+/// name. Such a crash is called a *drill*, and works only if the server's settings allow drills.
+/// Developers use a drill to test how their client handles a server fault.
 pub const DRILL_EVENT: &str = "muster.drill.crash";
 
 impl JoinedChannel {

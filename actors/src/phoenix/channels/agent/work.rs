@@ -1,6 +1,6 @@
 //! The events on `agent:<id>` with which a worker claims tasks from a queue, and then renews,
-//! releases, completes or fails them. A *claim* is a worker's exclusive right to run a task, which
-//! it must renew to keep.
+//! releases, completes or fails them. A *claim* is a worker's exclusive right to run a task. The
+//! worker loses the claim unless it keeps renewing it.
 //!
 //! Terms used here:
 //! * A *capability* is a named kind of work.
@@ -57,9 +57,9 @@ pub(super) struct WorkerJoinState {
     /// the subscription exists, and so knows that this agent has connected workers.
     pool_marker: Option<Subscription>,
     /// Subscriptions that carry no events, keyed by topic. Every node can see which topics have
-    /// subscribers, so these subscriptions tell the other nodes two facts about this worker. The
-    /// first is which handler versions the worker can run. The second is for which capabilities the
-    /// worker is *sticky*, meaning that it wants to get its own tasks back when they resume.
+    /// subscribers, so these subscriptions pass information about this worker to the other nodes.
+    /// Some show which handler versions the worker can run. Others show that the worker is *sticky*
+    /// for a capability, which means that it wants its own tasks back when they resume.
     markers: HashMap<String, Subscription>,
     sink: Arc<Sink>,
     message_bytes_max: usize,
@@ -77,8 +77,8 @@ impl Drop for WorkerJoinState {
 }
 
 impl ClientPush<'_> {
-    /// Submits a task event without waiting for the commit, so that several calls from one socket
-    /// can be stored in one transaction. The reply is sent after the commit.
+    /// Submits a task event without waiting until the event is stored, so that several calls from
+    /// one socket can share a transaction. The reply is sent once that transaction has committed.
     async fn submit(
         self,
         task_id: TaskId,
@@ -100,9 +100,9 @@ impl ClientPush<'_> {
         let reply = self.reply_later(Json::clone);
         let tasks = self.socket.core.tasks.clone();
         let on_claimed = Reply::<AppliedEvent>::new(move |result| match result {
-            // Building the assignment (the description of the task for the worker) needs the store
-            // in two cases: some of the task's data must be loaded, or the task is damaged and must
-            // be ended. In those cases, build the assignment in a separate tokio task.
+            // The reply is an *assignment*, which describes the task to the worker. Building it
+            // needs the store if some of the task's data is not loaded yet, or if the task is
+            // damaged and must be ended. In those two cases, build it in a separate tokio task.
             Ok((job, _))
                 if job.task().is_some_and(|task| {
                     task.needs_loading() || must_end_task(task, job.checkpoint.as_ref())
@@ -340,8 +340,8 @@ impl AgentChannel {
     ) -> Result<PushReply, Refusal> {
         let core = &push.socket.core;
         let (slots, filter) = ready.validate(&core.limits)?;
-        // The worker says that it can replay the stored results of steps (records). All nodes of
-        // the cluster must support that feature.
+        // The worker says that it can read step records, which are the stored results of finished
+        // steps. All nodes of the cluster must support that feature.
         let reads_records = filter.records.is_some();
         if reads_records {
             core.upgrades.require(Feature::StepRecords).await?;
@@ -384,9 +384,9 @@ impl AgentChannel {
             }
         }
 
-        // Keep the subscriptions (markers) that are still needed instead of recreating them. Other
-        // nodes use the markers to see that this worker is connected. If a marker disappeared even
-        // briefly, they could give the tasks that are reserved for this worker to another worker.
+        // Other nodes see from the marker subscriptions that this worker is connected. If a marker
+        // disappeared even briefly, they could give this worker's reserved tasks to another worker.
+        // So a marker that is still needed is kept, not recreated.
         markers.retain(|topic, _| topics.contains(topic));
         for topic in topics {
             if let Entry::Vacant(marker) = markers.entry(topic) {
