@@ -8,7 +8,7 @@ use muster_actors::services::Core;
 use muster_platform::system_clock;
 use muster_protocol::cluster::clocks::ClockOffsets;
 
-/// A clock difference that the node cannot correct is logged if it is larger than this.
+/// If the node cannot correct its clock, it logs an error when the clock is off by more than this.
 const SKEW_LOG_THRESHOLD_MS: i64 = 10_000;
 /// Whether excessive skew has already been logged.
 static HAS_LOGGED_SKEW: AtomicBool = AtomicBool::new(false);

@@ -219,8 +219,8 @@ impl ConfigArguments {
             flags.push(("cluster.transport".into(), json!(transport).to_string()));
         }
 
-        // The path may come from `MUSTER_CONFIG`, and some env file loaders leave quotes and line
-        // endings in a value.
+        // The path is cleaned because it may come from `MUSTER_CONFIG`. Some env file loaders leave
+        // quotes and line endings in a variable's value.
         let file = self.config.map(|path| {
             path.to_str()
                 .and_then(config::clean_value)
@@ -559,11 +559,11 @@ fn non_empty_items(list: &[String]) -> Vec<&str> {
         .collect()
 }
 
-/// Returns the values that a flag such as `--scope` allows for a new key. Returns `None` if the
-/// flag was omitted, which leaves the key unrestricted.
+/// Parses a flag that restricts a new key, such as `--scope`, and returns the allowed values.
+/// Returns `None` if the flag was omitted, which leaves the key unrestricted.
 ///
-/// An empty flag is an error. Otherwise an unset shell variable would silently create an
-/// unrestricted key.
+/// Passing the flag with an empty value is an error. Otherwise `--scope "$SCOPES"` would silently
+/// create an unrestricted key when the shell variable is not set.
 fn parse_restriction<'a>(flag: &str, list: &'a [String]) -> Result<Option<Vec<&'a str>>, RunError> {
     if list.is_empty() {
         return Ok(None);

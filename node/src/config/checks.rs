@@ -366,8 +366,8 @@ impl Config {
             ..
         } = self.negotiation;
 
-        // The number of rounds is capped, because all offers of a negotiation are read and written
-        // together.
+        // All offers of a negotiation are read and written together. The number of rounds is capped
+        // to keep those reads and writes small.
         if !(2..=100).contains(&rounds_max) {
             return Err(ConfigError(format!(
                 "negotiation.rounds_max: must be from 2 to 100, not {rounds_max}"

@@ -19,8 +19,8 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
         [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest)?,
         [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes)?,
         [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes)?,
-        // A configuration file starts with an ASCII character, so a zero byte reveals UTF-16
-        // without a byte order mark.
+        // Detect UTF-16 that has no byte order mark. A configuration file starts with an ASCII
+        // character, and in UTF-16 one of that character's two bytes is zero.
         [first, 0, ..] if *first != 0 => decode_utf16(bytes, u16::from_le_bytes)?,
         [0, second, ..] if *second != 0 => decode_utf16(bytes, u16::from_be_bytes)?,
         _ => decode_utf8(bytes)?,

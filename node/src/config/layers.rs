@@ -157,8 +157,8 @@ fn merge(
     })?;
     config.limits.derive_dependent_limits();
 
-    // `localhost` is accepted as a listen address, because it is the only host name that means the
-    // same on every machine.
+    // The only host name that a listen address may use is `localhost`, because no other name means
+    // the same on every machine.
     let listen_addresses = [
         Some(&mut config.http.listen),
         config.http.metrics_listen.as_mut(),

@@ -1,6 +1,6 @@
-//! Parses `log.level`, accepting common aliases. This module also catches typos. The filter library
-//! would treat a misspelled level as a module name, and would turn off logging for all other
-//! modules.
+//! Parses `log.level`, accepting common aliases. This module also catches typos, because the filter
+//! library does not. That library would treat a misspelled level as a module name, and would turn
+//! off logging for all other modules.
 
 use muster_protocol::base::spelling::is_within_one_edit;
 

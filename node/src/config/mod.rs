@@ -352,8 +352,8 @@ pub fn operator_token() -> Option<String> {
         .and_then(|text| clean_value(&text))
 }
 
-/// Returns the URL at which a node on this machine would listen, if it had this process's
-/// environment variables.
+/// Returns the URL of a node on this machine. This assumes that the node was started with the same
+/// environment variables as this process.
 #[must_use]
 pub fn local_url() -> String {
     let is_relevant =

@@ -1,6 +1,6 @@
 //! Parses setting values leniently, guided by the setting's type. For example, `yes` means true,
-//! `10s` is converted to milliseconds, and a number is accepted for a string setting. Surrounding
-//! whitespace and quotes, which env files preserve, are stripped.
+//! `10s` is converted to milliseconds, and a number is accepted for a string setting. Whitespace
+//! and quotes around a value are stripped, because env files can leave them there.
 
 use muster_protocol::base::duration;
 use toml::{Table, Value};
@@ -17,8 +17,8 @@ pub fn trimmed(text: &str) -> &str {
 /// Pairs of opening and closing quotes, including the typographic quotes that editors substitute.
 const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
-/// Trims the text, and strips a pair of quotes that surrounds all of it. `docker --env-file` and
-/// Kubernetes pass such quotes on as part of the value.
+/// Trims the text, and strips a pair of quotes that surrounds all of it. This is needed because
+/// `docker --env-file` and Kubernetes treat such quotes as part of the value.
 pub fn unquoted(text: &str) -> &str {
     let text = trimmed(text);
     let inside = |(open, close): (char, char)| {
@@ -64,8 +64,8 @@ pub fn from_text(path: &[String], sample: &Value, text: &str) -> Value {
         .unwrap_or_else(|| Value::String(bare.to_owned()))
 }
 
-/// Converts a value from the configuration file to the setting's type. If the value has a different
-/// type, such as the string `"10s"` for an integer setting, it is parsed as text.
+/// Converts a value from the configuration file to the setting's type. For example, the file may
+/// give the string `"10s"` for an integer setting. That string is parsed with `from_text`.
 pub fn from_file(path: &[String], sample: &Value, value: Value) -> Value {
     let text = match (&value, sample) {
         (Value::String(text), Value::String(_)) => {
@@ -154,10 +154,10 @@ fn parse_number(path: &[String], text: &str) -> Option<Value> {
 
     let name = path.last()?;
     if name.ends_with("_ms") {
-        // The unit `M` is ambiguous. Most durations read `M` as minutes, because existing
-        // configurations rely on that. A retention period (how long data is kept) rejects `M`. An
-        // operator who writes `6M` might mean six months, and keeping data for six minutes would
-        // delete nearly all of it.
+        // The unit `M` could mean minutes or months. In most settings it means minutes, because
+        // existing configurations rely on that. In a retention period (how long data is kept), `M`
+        // is rejected. An operator who writes `6M` there might mean six months, and keeping data
+        // for only six minutes would delete nearly all of it.
         let is_retention_period = RETENTION_PERIODS
             .iter()
             .any(|period| period.setting == path.join("."));

@@ -37,9 +37,9 @@ const FIELDS: [&str; 11] = [
 /// How long one submission of the form processes tasks before the page shows the progress.
 const TIME_BUDGET_MS: u64 = 3_000;
 
-/// Returns the form fields that are not empty. If the user came here from the task list, the link
-/// has that list's search text in the field `q`. The search text is then used as the end user's
-/// name (`external_client`).
+/// Returns the form fields that are not empty. The task list links to this page, and passes its
+/// search text in the field `q`. That text is the default for the end user's name
+/// (`external_client`).
 fn filled_fields(form: &FormFields) -> Map<String, Value> {
     let field_value = |name| match (name, form.field(name)) {
         ("external_client", None) => form.field("q"),

@@ -36,8 +36,8 @@ use crate::rest::common::extract::PageParams;
 
 const TURNS_PER_PAGE: usize = 20;
 
-/// Returns the DID (unique public name) of the playground's agent. It is unguessable, so that
-/// nobody else can register it first.
+/// Returns the DID (unique public name) of the playground's agent. The DID cannot be guessed, so
+/// nobody else can register an agent under that name first.
 fn playground_did(app: &App, owner: Option<UserId>) -> String {
     let owner = owner.map(|user| *user.as_bytes()).unwrap_or_default();
     format!(
@@ -221,7 +221,7 @@ pub async fn start_conversation(
 
     let mut request = turn_request(message);
     request.capability = Some(capability.into());
-    // `has_pool` means that workers are connected and claim tasks from this capability's queue. In
+    // `has_pool` means that workers are connected and take tasks from this capability's queue. In
     // that case the task goes to the queue, and needs no specific agent. Otherwise the task is sent
     // directly to the agent that was found above.
     request.provider_agent_id = (!has_pool).then_some(provider.id);

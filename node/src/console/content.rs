@@ -169,9 +169,9 @@ fn part_json(kind: &str, text: &str, documents: &[(&str, Option<String>)]) -> Va
     json!({ "kind": kind, "text": truncate_middle(text, TEXT_CHARS_MAX), "documents": documents })
 }
 
-/// Appends a piece of a task's output to `visible`, the list of parts that the page shows. If the
-/// new piece and the last entry of the list are both text, they are joined into one entry. They are
-/// joined even if a part that the page does not show came between them.
+/// Appends a piece of a task's output to `visible`, the list of parts that the page shows. Two
+/// pieces of text in a row are joined into one entry. A hidden part between them does not prevent
+/// that, because it is not in the list.
 fn push_text(visible: &mut Vec<Value>, kind: &str, text: &str) {
     let before = visible
         .pop_if(|last| kind == "text" && last["kind"] == kind)

@@ -39,7 +39,7 @@ pub const PATH: &str = "/console/live";
 /// The maximum number of live pages per token on one node. Hidden tabs close their socket, so they
 /// do not count.
 const PAGES_MAX: usize = 32;
-/// After each rendering, the node pauses for this many times the duration of the rendering. An open
+/// After rendering a page, the node pauses for the rendering time multiplied by this ratio. An open
 /// page therefore uses at most 0.4% of a CPU core.
 const PAUSE_TO_RENDER_RATIO: u64 = 250;
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -125,9 +125,9 @@ pub async fn connect<B>(
 impl LivePage {
     /// Renders and sends the page repeatedly, until the socket closes.
     ///
-    /// A rendering is never cancelled halfway. It holds a lock that allows only one database query
-    /// at a time. Cancelling the rendering would release the lock but not stop its query, so a
-    /// second query could start.
+    /// A rendering is never cancelled halfway, because it holds a lock that allows only one
+    /// database query at a time. Cancelling the rendering would release the lock while its query is
+    /// still running, so a second query could start.
     async fn keep_current(&self) -> Result<(), Refusal> {
         let clock = &self.app.core.environment;
         let mut last_sent_html = String::new();

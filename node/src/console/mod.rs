@@ -196,8 +196,8 @@ async fn stream(
     // fetching the same output as JSON.
     principal.scopes = Scopes::from_list(&[Scope::Read, Scope::Connect]);
 
-    // The user may own the agent that runs the task (the provider), but not the agent that
-    // submitted it (the client). In that case, read the stream as the provider.
+    // Some users own only the agent that runs the task (the provider), and not the agent that
+    // submitted it (the client). For such a user, read the stream as the provider.
     if !roles.contains(&tasks::TaskRole::Client) {
         principal.agent = Some(task.provider);
     }

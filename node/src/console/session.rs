@@ -1,7 +1,7 @@
 //! The console's session cookie, and the origin check that protects it from cross-site requests.
 //!
-//! The cookie holds the token and an expiry time, encrypted with a key that all nodes share. The
-//! session therefore works behind any load balancer and ends when the token is revoked. The cookie
+//! The cookie holds the token and an expiry time. It is encrypted with a key that all nodes share,
+//! so the session works behind any load balancer. Revoking the token ends the session. The cookie
 //! cannot be used to call the API.
 
 use std::net::IpAddr;
@@ -39,8 +39,8 @@ impl ConsoleSession {
     }
 
     pub fn from_cookie(app: &App, headers: &HeaderMap) -> Option<Self> {
-        // Cookies are read as bytes, because another application's cookie on this host need not be
-        // ASCII.
+        // The cookies are read as bytes, because another application on this host may have set a
+        // cookie that is not ASCII.
         let cookies = headers
             .get_all(COOKIE)
             .iter()
@@ -56,8 +56,8 @@ impl ConsoleSession {
 
     /// Reads the session from a sign-in link that `muster dev` printed.
     pub fn from_link(app: &App, request: &Parts) -> Option<Self> {
-        // The link must be opened directly. Otherwise another site could sign its visitors in as
-        // someone else.
+        // Reject the link if the browser got here from a web page. Otherwise another site could use
+        // such a link to sign its visitors in as someone else.
         let is_from_web_page = request
             .headers
             .get("sec-fetch-site")
@@ -155,9 +155,11 @@ fn cookie_key(app: &App) -> Option<LessSafeKey> {
 }
 
 /// Accepts a request only if it comes from one of the console's own pages. The setting
-/// `http.origins` has no effect on this check. Users' hosted agents can serve pages from the same
-/// host as the console, but those pages are rejected too. They are sandboxed, so the browser sends
-/// `Origin: null` for them.
+/// `http.origins` has no effect on this check.
+///
+/// Users' hosted agents can serve pages from the same host as the console. A request from such a
+/// page still fails the check, because the page is sandboxed and the browser therefore sends
+/// `Origin: null`.
 pub fn check_origin(headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
     let host = header(headers, &HOST).or_else(|| uri.authority().map(http::uri::Authority::as_str));
     let origin = header(headers, &ORIGIN).and_then(|origin| origin.split_once("://"));

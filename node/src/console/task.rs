@@ -116,7 +116,7 @@ pub async fn page(
     Ok(page)
 }
 
-/// Loads the periods of each child task, which show when the child waited and when it ran.
+/// Pairs each child task with the periods in which it waited or ran.
 async fn with_periods<'a>(
     app: &App,
     children: &'a [TaskRow],

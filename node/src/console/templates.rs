@@ -68,8 +68,8 @@ pub fn render(
         .map_err(|error| failed(&error))
 }
 
-/// Converts JSON to a template value. Converting through serde would turn arbitrary-precision
-/// numbers into maps.
+/// Converts JSON to a template value. This does not use serde, because serde would turn
+/// arbitrary-precision numbers into maps.
 fn convert(value: Value) -> minijinja::Value {
     match value {
         Value::Null => ().into(),

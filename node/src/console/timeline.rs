@@ -21,8 +21,8 @@ const WIDTH_MIN: i64 = 8;
 /// The maximum number of ticks on the axis. More labels would overlap on a phone.
 const TICKS_MAX: i64 = 5;
 const DAY_MS: i64 = 86_400_000;
-/// The time units of the axis. Each entry has a label, a length in milliseconds, and the allowed
-/// numbers of units between two ticks.
+/// The time units of the axis. Each entry has a label, the unit's length in milliseconds, and the
+/// allowed distances between ticks. For example, ticks can be 1, 2, 5, 10, 15 or 30 seconds apart.
 const UNITS: [(&str, i64, &[i64]); 4] = [
     ("ms", 1, &[1, 2, 5, 10, 20, 50, 100, 200]),
     ("s", 1_000, &[1, 2, 5, 10, 15, 30]),
@@ -130,8 +130,7 @@ pub fn layout(
         }
 
         let mut row = json!({ "step": step, "ms": step.duration_ms });
-        // If this task is a retry, it inherits steps from the original task. Those steps have no
-        // attempt number.
+        // A step has an `attempt` number only if it ran in this task.
         if step.attempt.is_some() {
             bars.push(Bar {
                 start: step.started_at.unix_ms(),
@@ -139,8 +138,8 @@ pub fn layout(
                 row,
             });
         } else {
-            // A retry inherits the steps of the original task. These steps get a row but no bar,
-            // because they ran earlier and would stretch the time axis.
+            // This task is a retry, and inherited the step from the original task. The step gets a
+            // row but no bar, because it ran earlier and would stretch the time axis.
             row["segments"] = json!([]);
             inherited.push(row);
         }
@@ -230,9 +229,9 @@ fn step_segments(step: &StepView, task: &[BarSegment]) -> Vec<BarSegment> {
 
     let mut start = step.started_at.unix_ms();
     let end = start + step.duration_ms;
-    // Only a plain step and a branch of a race run the user's code. All other kinds of step, such
-    // as a sleep, only wait for something. Their bar is a single "waiting" segment, followed by a
-    // mark that shows how the step ended.
+    // Two kinds of step run the user's code: a plain step, and a branch of a race. Any other step,
+    // such as a sleep, just waits for something. Its bar is a single "waiting" segment, followed by
+    // a mark that shows how the step ended.
     if !matches!(step.kind, StepKind::Step | StepKind::Branch) {
         let mut segments = vec![BarSegment {
             phase: TimelinePhase::Waiting,

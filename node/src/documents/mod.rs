@@ -1,5 +1,6 @@
-//! Generates the AsyncAPI document and the error reference from the catalogs in the code. The node
-//! serves the same bytes that are checked in under `docs/`, and a test compares them.
+//! Generates the AsyncAPI document and the error reference from the catalogs in the code. Copies of
+//! both are checked in under `docs/`. A test checks that these copies are identical to what the
+//! node serves.
 //!
 //! The name of each AsyncAPI message includes its direction, as in `receive.offer` and
 //! `send.offer`. The same event can have a different payload in each direction, so it needs two

@@ -68,7 +68,7 @@ struct SourceField {
     group: Option<String>,
 }
 
-/// Parses the public fields of the struct with this name from the source files, with their doc
+/// Finds the named struct in the source files, and returns its public fields and their doc
 /// comments.
 fn parse_struct_fields(struct_name: &str) -> Vec<SourceField> {
     let header = format!("pub struct {struct_name} {{\n");
@@ -148,9 +148,9 @@ fn describe_bounds(name: &str, default: Option<&Value>) -> String {
     }
 
     let lower_bound = violated_bound(name, 0);
-    // To find the upper bound, validate a very large value and read the bound from the error. The
-    // value must still fit the setting's integer type, or the error is only a parse error without a
-    // bound. The type is unknown here, so try one large value for each possible type.
+    // To find the upper bound, validate a very large value and read the bound from the error. If
+    // the value does not fit the setting's integer type, parsing fails first, and that error names
+    // no bound. The type is unknown here, so try one large value for each possible type.
     let largest = [BOUND_MAX, u64::from(u32::MAX), u64::from(u16::MAX)];
     let upper_bound = largest
         .into_iter()
@@ -163,7 +163,8 @@ fn describe_bounds(name: &str, default: Option<&Value>) -> String {
         .collect()
 }
 
-/// Formats a duration or a size with the largest unit that divides it, in a form that the setting accepts.
+/// Formats a duration or a size in a form that the setting accepts. Uses the largest unit that
+/// gives a whole number.
 fn with_unit(name: &str, number: i64) -> String {
     let units = if name.ends_with("_ms") {
         DURATION_UNITS

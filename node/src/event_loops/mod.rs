@@ -73,7 +73,7 @@ impl LoopInbox {
 }
 
 impl EventLoops {
-    /// Starts `count` event loops, and at least one.
+    /// Starts `count` event loops, or one loop if `count` is 0.
     ///
     /// # Errors
     /// Fails if the process has run out of file descriptors.
@@ -120,9 +120,9 @@ impl Drop for EventLoops {
     }
 }
 
-/// Wakes the connection that is stored under `key` in the event loop's slab. The waker may still be
-/// used after that connection has closed, when a new connection has the same key. The only effect
-/// is one unnecessary poll of the new connection.
+/// Wakes the connection that is stored under `key` in the event loop's slab. A waker can outlive
+/// its connection, and the slab may give the same key to a new connection. That is harmless: the
+/// new connection is just polled unnecessarily.
 struct ConnectionWaker {
     inbox: Arc<LoopInbox>,
     key: u32,
@@ -175,15 +175,15 @@ impl EventLoop {
 
             if !has_slept {
                 // The loop found work at once, so it has not given up this thread. Yield now.
-                // Otherwise a busy loop would keep the thread forever, and the actors to which it
-                // has sent messages could never run there.
+                // Otherwise a busy loop would keep the thread forever. The actors that it has sent
+                // messages to could then never run on this thread.
                 tokio::task::yield_now().await;
             }
 
-            // Tokio normally forces a task to return `Pending` after a number of operations.
-            // `unconstrained` turns that off. This loop runs message handlers directly, and moves a
-            // handler to an actor if the handler returns `Pending`. A forced `Pending` would cause
-            // that move even though the handler had nothing to wait for.
+            // This loop runs message handlers directly. If a handler returns `Pending`, the loop
+            // moves it to an actor. But Tokio normally forces a `Pending` after a number of
+            // operations, which would move a handler that has nothing to wait for. `unconstrained`
+            // turns off that forced `Pending`.
             tokio::task::unconstrained(async { self.run_round() }).await;
         }
     }
@@ -287,8 +287,9 @@ impl EventLoop {
         let LoopEntry { connection, wakeup } = self.entries.remove(key);
         wakeup.is_scheduled.store(true, Ordering::Relaxed);
 
-        // The descriptor is deregistered explicitly, because it stays open while other code still
-        // holds the connection's output queue.
+        // Dropping the connection does not always close its descriptor, because other code may
+        // still hold the connection's output queue. So the descriptor has to be removed from epoll
+        // explicitly.
         self.readiness.deregister(connection.tcp().as_raw_fd());
         drop_connection(connection);
     }

@@ -14,8 +14,8 @@ use crate::cli::common::output::format_value;
 use crate::cli::tasks::run::read_stdin_lines;
 use crate::typed_answer::read_answer;
 
-/// How long to wait for an answer from a pipe. A timeout is needed because a CI job's input may be
-/// a pipe that stays open without any data.
+/// How long to wait for an answer from a pipe. In a CI job, the pipe may stay open and never
+/// deliver any data, so the demo would hang without a timeout.
 const PIPE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The lines of standard input. Reading starts when the first question is asked.

@@ -280,8 +280,8 @@ async fn stream_and_read_answer(
     Ok(())
 }
 
-/// Writes a chunk with one MCP tool call, and returns the chunk's sequence number. This version of
-/// MCP needs no session.
+/// Writes a chunk over MCP, and returns the chunk's sequence number. A single request is enough,
+/// because this version of MCP needs no session.
 async fn emit_by_mcp(client: &HttpClient, task_id: &str, content: &str) -> Result<Value, RunError> {
     const VERSION: &str = "2026-07-28";
     let call = json!({

@@ -2,8 +2,8 @@
 //! says.
 //!
 //! In the demo, an agent named Planner pays for a task. The payment first moves to an *escrow*
-//! account, and stays there until the task ends. Each ledger entry has one *posting* for each
-//! account that it changes.
+//! account, and stays there until the task ends. A ledger entry lists the change to each account's
+//! balance. Each such change is called a *posting*.
 
 use muster_agents::http_client::HttpClient;
 use muster_platform::error::RunError;

@@ -5,7 +5,8 @@
 //!
 //! The demo prints its narration by reading the output stream of the Planner's task. Each item of
 //! that stream is called a *part*. For example, a `wait` part asks the user a question. A `restart`
-//! part says that a new attempt replaces all output after the sequence number `keep_seq`.
+//! part says that the task is being run again, and that the output after the sequence number
+//! `keep_seq` must be discarded.
 
 use std::time::Duration;
 
@@ -89,8 +90,9 @@ struct ObservedEvents {
     price: String,
     /// The id of the Writer's task.
     hired_task_id: String,
-    /// The pieces of the article, with their sequence numbers. When the second worker restarts the
-    /// stream, the pieces of the unfinished sentence are removed.
+    /// The pieces of the article, with their sequence numbers. The first worker is killed in the
+    /// middle of a sentence. When the second worker takes over, the pieces of that sentence are
+    /// removed.
     pieces: Vec<(u64, String)>,
     was_killed: bool,
     was_taken_over: bool,
@@ -106,8 +108,8 @@ impl ObservedEvents {
     }
 }
 
-/// Runs the demo. In a terminal, it then keeps the workers running and never returns, unless `exit`
-/// is set.
+/// Runs the demo. If the demo runs in a terminal and `exit` is not set, the function never returns,
+/// so that the workers keep running.
 pub async fn run(admin: &HttpClient, operator_token: &str, exit: bool) -> Result<(), RunError> {
     let publisher = admin.with_token(&create_user(admin, "Publisher").await?.1);
     let studio = admin.with_token(&create_user(admin, "Studio").await?.1);

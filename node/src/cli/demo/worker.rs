@@ -23,9 +23,8 @@ pub const ARTICLE: [&str; 2] = [
     "The Moon's gravity stretches the oceans into two bulges.\n",
     "The Earth turns through both, so most coasts get two high tides a day.\n",
 ];
-/// Worker A stops writing after this word of the second sentence, and waits to be killed. Without
-/// the stop, worker A might finish the article before the demo kills it, especially on a slow
-/// machine.
+/// Worker A stops writing after this word of the second sentence, and waits to be killed. Otherwise
+/// it might finish the article before the demo manages to kill it, especially on a slow machine.
 pub const LAST_WORD_OF_A: &str = "most ";
 const OFFER: &str = "2";
 const WORD_INTERVAL: Duration = Duration::from_millis(110);
@@ -83,8 +82,8 @@ pub async fn run(name: &str) -> Result<(), RunError> {
     }
 }
 
-/// Finds a writer, negotiates a price and hires the writer. The data parts report this progress to
-/// the client.
+/// The Planner's handler. It finds a writer, negotiates a price and hires the writer. It reports
+/// its progress to the client by writing `data` items to the task's output stream.
 async fn plan(task: Task) -> muster_agents::Result<Value> {
     let writers = task.discover(WRITE_CAPABILITY).online().await?;
     let Some(writer) = writers.first() else {

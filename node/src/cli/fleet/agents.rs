@@ -110,8 +110,9 @@ async fn check_token(server: &ServerArguments) -> Result<(), RunError> {
         .await
     {
         Err(unauthorized @ RequestError::Refused { status: 401, .. }) => {
-            // Older nodes let only users list agents, and return 401 for the operator token too. An
-            // admin request shows whether the token is the operator's.
+            // A 401 does not prove that the token is unknown. Older nodes let only users list
+            // agents, so they return 401 even for the operator token. Send an admin request to find
+            // out whether this is the operator token.
             let admin_response = client
                 .send(Method::GET, "/api/v1/admin/users?limit=1", None)
                 .await;

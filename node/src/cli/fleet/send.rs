@@ -52,10 +52,10 @@ pub(crate) async fn run(
         None => json!({ "text": input::text_or_stdin(&text.join(" "))? }),
     };
 
-    // The recipient is given either as an id or as a DID (an agent's unique public name). A DID
-    // must be looked up to get the id. An id is used directly, without a lookup. The lookup could
-    // fail for a valid recipient, because the sender may be replying to an agent that is hidden
-    // from the sender.
+    // The recipient is given either as an id or as a DID (an agent's unique public name). Only a
+    // DID is looked up. An id is used as it is, because the sender may be replying to an agent that
+    // is hidden from the sender. Looking up that agent would fail, although it is a valid
+    // recipient.
     let recipient = match agent.trim().parse::<AgentId>() {
         Ok(id) => json!(id),
         Err(_) => {

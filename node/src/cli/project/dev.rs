@@ -1,5 +1,5 @@
-//! `muster dev`: runs a development node for the project in the current folder, and writes its keys
-//! to `./.env`. Registration without a token is turned off by default.
+//! `muster dev`: runs a development node for the project in the current folder, and writes the
+//! project's keys to `./.env`. By default, this node does not allow registration without a token.
 
 use std::path::Path;
 

@@ -1,7 +1,8 @@
 //! Sets variables in `./.env`, and preserves the rest of the file.
 //!
-//! The file is modified in place. Replacing it would lose its owner, mode, access control list and
-//! hard links, and is impossible if the file is mounted into a container.
+//! The file is modified in place, because a replacement file would not have the same owner, mode,
+//! access control list and hard links. Also, a file that is mounted into a container cannot be
+//! replaced.
 
 mod assignments;
 
@@ -115,8 +116,8 @@ fn encode_like(stored: &[u8], content: &[u8]) -> Vec<u8> {
 
 /// Opens the file for writing, and creates it if necessary.
 ///
-/// A new file is readable only by its owner, because it contains keys. If root creates the file,
-/// ownership passes to the folder's owner, whose programs need to read it.
+/// A new file is readable only by its owner, because it contains keys. When running as root, this
+/// function gives a new file to the folder's owner, so that this user's programs can read it.
 fn open_for_writing() -> io::Result<File> {
     let is_new = fs::symlink_metadata(ENV_FILE).is_err();
     let file = OpenOptions::new()
@@ -135,8 +136,8 @@ fn open_for_writing() -> io::Result<File> {
     Ok(file)
 }
 
-/// Replaces the file's contents. If the new contents are longer, the extra bytes are appended
-/// first. A full disk then causes an error before any of the old contents are overwritten.
+/// Replaces the file's contents. If the file has to grow, the bytes beyond its old end are written
+/// first. That way, if the disk is full, the write fails while the old contents are still intact.
 fn overwrite(file: &File, content: &[u8]) -> io::Result<()> {
     let old_length = file.metadata()?.len();
     let additional_bytes = usize::try_from(old_length)

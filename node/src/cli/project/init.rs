@@ -4,7 +4,8 @@
 //!
 //! A user is a developer's account, and an agent is the account of a program. An app holds the
 //! settings for a product's end users and its publish/subscribe channels. A *DID* is an agent's
-//! unique public name. The signing key signs an agent's offers in price negotiations.
+//! unique public name. An agent can also have a *signing key*, with which it signs its offers in
+//! price negotiations.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -28,8 +29,8 @@ const APPS_PATH: &str = "/api/v1/apps";
 const URL_VARIABLE: &str = "MUSTER_URL";
 const WORKERS_KEY_VARIABLE: &str = "MUSTER_KEY";
 const SIGNING_KEY_VARIABLE: &str = "MUSTER_SIGNING_KEY";
-/// Each key's variable, and the role of its agent. The `workers` agent runs tasks, and the
-/// `callers` agent submits them.
+/// Each pair is a variable that holds an agent's key, and the role of that agent. The `workers`
+/// agent runs tasks, and the `callers` agent submits them.
 const KEY_ROLES: [(&str, &str); 2] = [
     (WORKERS_KEY_VARIABLE, "workers"),
     ("MUSTER_CLIENT_KEY", "callers"),
@@ -48,10 +49,9 @@ pub(crate) enum KeyRetention {
 /// The account that the command's token belongs to.
 struct TokenAccount {
     is_operator: bool,
-    /// The id of the user for whom the project is set up. If the command has a user token, this is
-    /// the user who owns the token. It is `None` if that user owns no agents yet. If the command
-    /// has the operator token, this is the user named `dev`. It is `None` if `dev` does not exist
-    /// yet.
+    /// The id of the user for whom the project is set up. With a user token, that is the token's
+    /// user, and the id is `None` until the user owns an agent. With the operator token, it is the
+    /// user named `dev`, and the id is `None` until that user exists.
     user_id: Option<String>,
 }
 
@@ -294,8 +294,8 @@ async fn check_key(
 }
 
 /// Creates one agent key for each `(variable, role)` pair. The agents must belong to a user, and
-/// the operator is not a user. If the command has the operator token, it therefore creates a
-/// temporary token for the user `dev`, and uses that token instead.
+/// the operator is not a user. So if `client` has the operator token, this function creates a
+/// temporary token for the user `dev`, and acts as that user.
 async fn issue_keys(
     client: &HttpClient,
     account: &TokenAccount,

@@ -1,7 +1,7 @@
 //! `muster watch`: runs a worker, and restarts it when its source files change.
 //!
-//! It polls the files, because change notifications do not cross many container mounts and network
-//! file systems.
+//! The command polls the files, because change notifications do not work on many container mounts
+//! and network file systems.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -242,8 +242,8 @@ pub(crate) async fn run(arguments: ReloadArguments) -> Result<(), RunError> {
             .map_err(|error| format!("cannot watch {}: {error}", path.display()))?;
     }
 
-    // Handle SIGHUP here. The worker is in its own process group, so it does not receive that
-    // signal when the terminal closes.
+    // When the terminal closes, this process receives SIGHUP. The worker does not, because it is in
+    // its own process group. So this process has to handle the signal and stop the worker.
     let mut hangup = signal(SignalKind::hangup())?;
     let mut running = None;
     let result = tokio::select! {

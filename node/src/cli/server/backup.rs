@@ -29,8 +29,8 @@ const AFTER_RESTORE_CHECKLIST: &str = "All changes made after the backup are und
 
 /// Copies the configured store into a file. Returns the message to print.
 ///
-/// If the store has damaged rows, the backup is still written, and the function then returns an
-/// error. One damaged task must not prevent a backup of all the other tasks.
+/// One damaged task must not prevent a backup of all the other tasks. So if the store has damaged
+/// rows, the function still writes the backup, and only then returns an error.
 pub fn back_up(config: &Config, file: &Path, overwrite: bool) -> Result<String, RunError> {
     let folder = embedded_data_dir(config)?;
     if file == Path::new(STANDARD_OUTPUT) {

@@ -1,6 +1,6 @@
-//! Delivers the operator token that a node generates at its first start. The token is printed only
-//! to a terminal. Otherwise it is written to a file, because program output often ends up in logs
-//! that many people can read.
+//! Delivers the operator token that a node generates at its first start. If the output is a
+//! terminal, the token is printed. Any other output often ends up in logs that many people can
+//! read, so in that case the token is written to a file.
 
 use std::io::IsTerminal;
 use std::path::Path;

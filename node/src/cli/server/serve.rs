@@ -79,8 +79,8 @@ pub(crate) async fn start(
     Ok((node, stop))
 }
 
-/// Runs until the node fails or `stop` completes, and then drains the node. A second signal
-/// interrupts the drain.
+/// Runs until the node fails or `stop` reports a shutdown signal. After a signal, the node shuts
+/// down gracefully (drains). A second signal interrupts the drain.
 pub(crate) async fn run_until_stopped(
     node: Node,
     stop: impl Future<Output = ()>,

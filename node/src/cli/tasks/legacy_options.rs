@@ -1,9 +1,9 @@
 //! Keeps scripts that run `muster schedule set` or `muster rule set` working after an upgrade.
 //!
 //! Earlier releases parsed some durations and tags differently, so running the same script again
-//! could silently change a stored schedule or rule. Each such option is therefore parsed both ways.
-//! If the stored value matches the old interpretation, the stored value is kept and a warning is
-//! printed.
+//! could silently change a stored schedule or rule. Each such option is therefore parsed both the
+//! old way and the new way. If the results differ and the old result is already stored, the command
+//! keeps the stored value and prints a warning.
 
 use muster_protocol::base::duration;
 use serde_json::{Map, Value};

@@ -111,8 +111,8 @@ pub(crate) async fn run(
     Err(format!("task {} {outcome}", reader.task.id).into())
 }
 
-/// Prints a hint after a short delay if no worker for the capability is online. The future never
-/// completes, so that it does not end the `select!` that polls it.
+/// Waits briefly, and then prints a hint if the capability has no online worker. The future never
+/// completes, because that would end the `select!` that polls it.
 async fn hint_if_no_worker(client: &Client, target: &str) {
     tokio::time::sleep(NO_WORKER_HINT_DELAY).await;
     // Online agents are listed first, so the first result is enough.
@@ -135,9 +135,9 @@ async fn hint_if_no_worker(client: &Client, target: &str) {
 struct TaskFollower {
     task: TaskHandle,
     printer: StreamPrinter,
-    /// The pieces of text printed so far, with their sequence numbers. A new attempt of the task
-    /// can replace the end of the stream. The printed output is then discarded, and the pieces that
-    /// are still valid are printed again from this list.
+    /// The pieces of text printed so far, with their sequence numbers. If the task is tried again,
+    /// the most recent pieces may become invalid. The command then discards the printed output, and
+    /// uses this list to print the valid pieces again.
     texts: Vec<(u64, String)>,
     /// The files that the task has produced, with their sequence numbers.
     files: Vec<(u64, File)>,
@@ -154,8 +154,8 @@ impl TaskFollower {
                 .map(|part| part.map(|part| (part, parts)))
         }));
 
-        // Standard input is not read until the first question, because reading from the terminal
-        // would suspend a command that runs in the background.
+        // A background job is suspended as soon as it reads from the terminal. So standard input is
+        // not read until the task asks its first question.
         let mut lines = None;
         let mut has_input = true;
         loop {
@@ -312,8 +312,8 @@ impl TaskFollower {
     }
 }
 
-/// Returns a channel with the lines of standard input. The lines are read on a separate thread,
-/// because the Tokio runtime would wait for a blocked read when it shuts down.
+/// Returns a channel with the lines of standard input. The lines are read on a thread outside the
+/// Tokio runtime. Otherwise the runtime could not shut down while a read is waiting for input.
 pub(crate) fn read_stdin_lines() -> mpsc::Receiver<String> {
     let (sender, lines) = mpsc::channel(1);
     std::thread::spawn(move || {

@@ -11,8 +11,8 @@ use crate::cli::common::output;
 /// File systems allow 255 bytes in a name. This limit leaves space for a numeric suffix.
 const NAME_BYTES_MAX: usize = 200;
 
-/// Sanitizes a file name. The worker chooses the name, so it must not be able to escape the folder
-/// or create a hidden file.
+/// Sanitizes a file name that the worker chose. The worker must not be able to write outside the
+/// folder or to create a hidden file.
 fn safe_name(name: &str) -> String {
     let name = name.replace(
         |letter: char| letter.is_control() || "/\\".contains(letter),

@@ -19,8 +19,8 @@ use serde_json::json;
 use crate::cli::common::output;
 use crate::cli::{RunError, wait_for_shutdown_signal};
 
-/// The number of consecutive reconnects before the command gives up. With the backoff, they take at
-/// least five minutes.
+/// The command gives up after this many reconnects in a row. Because of the delays between them,
+/// that takes at least five minutes.
 const RECONNECTS_MAX: u32 = 70;
 const BACKOFF_STEP: Duration = Duration::from_millis(250);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
@@ -36,10 +36,10 @@ pub(crate) struct StreamPrinter {
     is_mid_line: bool,
     /// The stream's latest sequence number at the time of connecting.
     joined_seq: u64,
-    /// Output that has not been written yet. Text that has gone into a pipe cannot be taken back,
-    /// but a retry of the task makes its earlier text invalid. So if standard output is redirected,
-    /// the text waits here until the command has read all existing chunks (up to `joined_seq`),
-    /// which may include such a retry.
+    /// Output that has not been written yet. When the command connects, the stream may already
+    /// contain a retry of the task, which makes the text before the retry invalid. Text that has
+    /// gone into a pipe cannot be taken back. So if standard output is redirected, the text waits
+    /// here until the command has caught up to `joined_seq`.
     buffer: String,
     /// Standard output, if it is a regular file, and the file's length before this command started.
     file: Option<(File, u64)>,
@@ -135,9 +135,9 @@ async fn follow(
 
                     // A restart event means that the task is being tried again, so the output so
                     // far must be discarded. That is impossible if the output has gone into a pipe,
-                    // or if an earlier run of this command printed it. In those cases the command
-                    // fails. Otherwise the reader would get the text of both attempts, with nothing
-                    // to separate them.
+                    // or if an earlier run of this command printed it. The command then fails, so
+                    // that the reader does not get the old and the new text with nothing to
+                    // separate them.
                     let would_mix_attempts = is_resumed && !printer.shows_restarts();
                     if event.name == STREAM_RESTART
                         && (!printer.discard_output() || would_mix_attempts)

@@ -1,14 +1,14 @@
-//! Runs one attempt of a task for `muster connect`: reads the conversation history, calls the
-//! user's agent or model server (the upstream server), and writes its response to the task's
-//! stream.
+//! Runs a task once for `muster connect`. One such run is called an *attempt*. The attempt reads
+//! the conversation history, and calls the user's agent or model server (the upstream server). It
+//! then writes that server's response to the task's stream.
 //!
 //! If the task is cancelled or assigned to another worker, the attempt's future is dropped.
 //! Dropping the future closes the request to the upstream server.
 //!
-//! This module uses `RawClaim`, the client library's low-level handle to a claimed task. With that
-//! handle, the module has to report some outcomes to the node itself. It sends `fail` if the
-//! attempt fails. It sends `release` if the upstream server asks a question, which pauses the task
-//! until the question is answered.
+//! This module uses `RawClaim`, the client library's low-level handle to a task that this worker
+//! has taken. Because the handle is low-level, the module itself has to report two outcomes to the
+//! node. If the attempt fails, the module sends `fail`. If the upstream server asks a question, the
+//! module sends `release`, which pauses the task until the question is answered.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -124,8 +124,9 @@ fn idle_timeout_failure(idle_timeout: Duration) -> RelayFailure {
 }
 
 impl RelayAttempt {
-    /// Sends requests to the upstream server until the attempt has an outcome. Several requests are
-    /// needed to continue after tool results, or to poll a server that does not stream.
+    /// Sends requests to the upstream server until the attempt has an outcome. One request is not
+    /// always enough. A response that ends with tool results may need a follow-up request, and a
+    /// server that does not stream must be polled.
     async fn run_to_outcome(&mut self) -> Result<RelayOutcome, RelayFailure> {
         let mut request_count = 0_u16;
         loop {
@@ -274,8 +275,8 @@ impl RelayAttempt {
         Ok(tokio::try_join!(reading, self.write_parts(receiver))?.0)
     }
 
-    /// Posts the request. If a Responses server rejects the option for encrypted reasoning, the
-    /// request is repeated without that option.
+    /// Posts the request. A request to the OpenAI Responses API asks for the model's reasoning in
+    /// encrypted form. If the server rejects that option, the request is repeated without it.
     async fn post(
         &self,
         url: Uri,

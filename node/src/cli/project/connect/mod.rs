@@ -1,7 +1,8 @@
 //! Implements `muster connect`, which turns a user's existing agent server or model server into a
-//! Muster worker. The command claims tasks from Muster, and relays each task to that server (the
-//! upstream server). The user runs the command next to the upstream server. Muster nodes therefore
-//! never have to connect to an address that a user has chosen.
+//! Muster worker. The command takes (claims) tasks from Muster, and relays each task to that server
+//! (the upstream server). The user runs the command next to the upstream server, and only the
+//! command calls that server. This way, Muster nodes never have to connect to an address that a
+//! user has chosen.
 //!
 //! # Layout
 //!

@@ -21,9 +21,9 @@ use tokio::time::timeout;
 const SHORT_BODY_TIMEOUT: Duration = Duration::from_secs(10);
 const SHORT_BODY_BYTES_MAX: usize = 1024 * 1024;
 const ERROR_TEXT_CHARS_MAX: usize = 500;
-/// The minimum length of a word that is treated as a secret. The user's headers and query string
-/// may contain secrets, so each word in them is removed from error messages. Shorter words are not
-/// removed, because they are unlikely to be secrets and would also match parts of ordinary words.
+/// The user's headers and query string may contain secrets. Every word in them that has at least
+/// this length is therefore removed from error messages. Shorter words are kept, because they are
+/// unlikely to be secrets, and removing them would also cut pieces out of ordinary words.
 const SECRET_BYTES_MIN: usize = 8;
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3_600);
 
@@ -144,8 +144,8 @@ impl UpstreamServer {
             .send_once(method.clone(), url, headers, body.clone())
             .await?;
 
-        // One redirect within the same server is followed, because web frameworks use a redirect to
-        // add or remove a trailing slash.
+        // Web frameworks use a redirect to add or remove a trailing slash. So follow one redirect,
+        // as long as it stays on the same server.
         if matches!(response.status().as_u16(), 307 | 308)
             && let Some(Ok(moved)) = response
                 .headers()
@@ -186,8 +186,8 @@ impl UpstreamServer {
         })
     }
 
-    /// Returns the start of an error body, with secrets redacted. Servers and proxies may echo the
-    /// request in an error, and the task's client can read this text.
+    /// Returns the start of an error body, for the task's client to read. Secrets are redacted,
+    /// because a server or proxy may echo the request in its error.
     fn redacted_error_text(&self, body: &[u8]) -> String {
         let configured_values = self
             .headers
@@ -240,8 +240,8 @@ fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
 
-/// Returns the retry delay that the server requests. A `Retry-After` date is compared with the
-/// server's own `Date` header, because the two machines' clocks may differ.
+/// Returns the retry delay that the server requests. If `Retry-After` is a date, the delay is
+/// measured from the response's `Date` header, because the server's clock may differ from ours.
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let delay = |name: &str, units_per_second: f64| {
         Duration::try_from_secs_f64(

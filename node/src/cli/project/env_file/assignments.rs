@@ -131,8 +131,8 @@ fn quoted_length(text: &[u8]) -> Option<usize> {
     quote_ends_value.then_some(length)
 }
 
-/// Returns `content` with `name` set to `value`. A different old value is kept as a comment,
-/// because it may be the only copy of a key.
+/// Returns `content` with `name` set to `value`. If the variable had a different value, the old
+/// assignment is kept as a comment, because it may hold the only copy of a key.
 pub(super) fn with_variable(content: &[u8], name: &str, value: &str) -> Vec<u8> {
     let has_value = |content: &[u8]| value_in(content, name).as_deref() == Some(value);
     if has_value(content) {

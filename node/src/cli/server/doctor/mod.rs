@@ -20,11 +20,12 @@ use crate::outbound::bucket::S3Bucket;
 
 /// A smaller clock difference causes no warning, because it could be a measurement error.
 const SKEW_WARN_MS: i64 = 2_000;
-/// The check fails if two clocks differ by this much. Task leases and stream tickets (tokens for
-/// reading a stream) are valid for this long by default. A lease that one machine issues could
-/// therefore look expired on the other machine right away.
+/// The check fails if two clocks differ by this much. By default, task leases and stream tickets
+/// (tokens for reading a stream) are valid for just this long. With such a difference, a machine
+/// whose clock is ahead could see a brand-new lease as already expired.
 const SKEW_FAIL_MS: i64 = 60_000;
-/// The start of 2026. An earlier time predates this program, so the clock was never set.
+/// The start of 2026. This program did not exist before then, so a clock that shows an earlier time
+/// was never set.
 const EARLIEST_PLAUSIBLE_TIME_MS: i64 = 1_767_225_600_000;
 
 #[derive(Args)]

@@ -1,9 +1,9 @@
 //! Implements the store checks of `muster doctor`. For SQLite, it checks the data directory and the
 //! database file. For PostgreSQL, it checks the database server.
 //!
-//! The checks report *damaged* rows, whose data can no longer be decoded. They also warn if the
-//! store was the source of a `muster store copy`, because the operator may be using the old
-//! database by mistake.
+//! The checks report *damaged* rows, whose data can no longer be decoded. They also warn if
+//! `muster store copy` has copied this store to another database, because the operator may still be
+//! using the old one by mistake.
 
 use std::collections::BTreeSet;
 use std::fs::Metadata;
