@@ -8,8 +8,8 @@ use crate::base::ids::AgreementId;
 use crate::tasks::record::payment::EscrowState;
 use crate::tasks::record::queue_record::QueueRecord;
 
-/// The payment from a task's client to its provider. Without escrow, no money moves, so `paid`, `held` and `refunded`
-/// are 0.
+/// The payment from a task's client to its provider. If the task does not use escrow, no money
+/// moves. In that case, `paid`, `held` and `refunded` are 0.
 #[derive(Clone, Copy, Debug, Serialize, ToSchema)]
 pub struct TaskPayment {
     /// The fixed price. Null if the task uses `up_to` instead.

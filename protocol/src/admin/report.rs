@@ -47,7 +47,8 @@ pub struct TriggerRow {
 pub struct CleanupRow {
     #[serde(flatten)]
     pub cleanup: CleanupView,
-    /// The status of the cleanup task. Present for the first 100 submitted cleanups, and visible only to their owner.
+    /// The status of the cleanup task. Only the cleanup's owner can see it. It is reported only for
+    /// the first 100 cleanups that were submitted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task_status: Option<TaskStatus>,
 }

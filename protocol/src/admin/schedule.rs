@@ -76,8 +76,9 @@ fn describe_timing(timing: &ScheduleTiming) -> String {
     }
 }
 
-/// Describes a cron expression that runs at one time on every day or weekday. Returns `None` for
-/// other expressions, which are clearer in cron syntax.
+/// Puts a simple cron expression into words, such as "daily at 09:00". The expression must run once
+/// a day, either on all days or from Monday to Friday. Returns `None` for other expressions,
+/// because they are clearer in cron syntax.
 fn describe_daily_cron(expression: &str) -> Option<String> {
     let expression = expression.to_lowercase();
     let fields: Vec<&str> = expression.split_whitespace().collect();

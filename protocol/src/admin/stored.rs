@@ -118,8 +118,9 @@ pub struct TaskRow {
     pub provider: Option<AgentRef>,
     /// Whether it waits in a queue for a worker.
     pub waiting: bool,
-    /// What the task is waiting for: `input`, `tasks`, `time`, `rule` or `turn`. Waiting for a
-    /// worker is not listed here.
+    /// What the task is waiting for: `input`, `tasks`, `time`, `rule`, `budget`, `event` or `turn`.
+    /// The value `turn` means that the task waits for an earlier turn of its conversation. Waiting
+    /// for a worker is not listed here.
     pub waiting_for: Vec<String>,
     /// The name of the rule that keeps the task from starting. A rule is a limit that an owner puts
     /// on tasks.
@@ -174,8 +175,9 @@ pub struct QueueRow {
     pub running: u64,
     /// When the oldest task started waiting.
     pub oldest_at: Option<Timestamp>,
-    /// The number of the caller's workers for this capability. Each socket or waiting request that
-    /// claims tasks of the capability counts as one worker.
+    /// The number of the caller's workers for this capability. A worker asks for tasks either over
+    /// a socket or with a request that waits for a task. Each such socket or request counts as one
+    /// worker.
     pub workers: usize,
     pub free_slots: usize,
     /// The names of up to 20 workers for this capability. Absent if the row describes only one

@@ -34,7 +34,8 @@ pub struct User {
 }
 
 text_forms! {
-    /// What a credential is for. API keys and user tokens share the prefix `ap_`; the stored kind tells them apart.
+    /// What a credential is for. API keys and user tokens both start with `ap_`, so only this
+    /// stored value tells them apart.
     #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize, utoipa::ToSchema)]
     #[serde(rename_all = "snake_case")]
     pub enum CredentialKind {
@@ -121,8 +122,9 @@ pub struct StoredCredential {
     pub id: CredentialId,
     pub kind: CredentialKind,
     pub owner: CredentialOwner,
-    /// A session is a credential that is created by authenticating with a key. For a session, this
-    /// field is the id of that key. The session ends when the key expires or is revoked.
+    /// If this credential is a session, the id of the key that created it. A session is the
+    /// credential that a client receives when it authenticates with a key. The session ends when
+    /// that key expires or is revoked.
     pub parent: Option<CredentialId>,
     /// The key or token that issued this credential, if known. Revoking an agent's key also revokes
     /// the credentials that the key issued.

@@ -1,8 +1,8 @@
 //! The profile with which an agent registers, its validation, and the agent's stored record.
 //!
-//! An agent cannot do business with itself (see [`check_not_self`]). A task, handoff, negotiation
-//! or payment channel with itself would count as work done and money earned, and would let the
-//! agent inflate its reputation.
+//! An agent cannot do business with itself (see [`check_not_self`]). Otherwise, the agent could
+//! inflate its reputation, because its tasks, handoffs, negotiations and payment channels with
+//! itself would count as work done and money earned.
 //!
 //! A profile lists the agent's *capabilities*, which are the names of the kinds of work that the
 //! agent can do. It also lists the agent's *handlers*, which are the functions that do that work.
@@ -92,9 +92,9 @@ pub struct Agent {
     /// Who may submit work to the agent.
     pub takes_work_from: AgentAudience,
     pub handlers: Handlers,
-    /// The agent's own base price, saved here while `base_price` holds a higher value. That happens
-    /// when one of the agent's handlers costs more than the agent's own price, because `base_price`
-    /// always shows the highest price. If no handler costs more, this field is `None`.
+    /// The agent's default price, if it differs from `base_price`. `base_price` always shows the
+    /// agent's highest price. So when a handler costs more than the default, the default is kept
+    /// here. Otherwise, this field is `None`.
     pub own_base_price: Option<Amount>,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
@@ -108,9 +108,10 @@ pub struct Agent {
 const REPUTATION_MAX: f64 = 5.0;
 
 impl Agent {
-    /// Returns the reputation from 0 to 5, which is proportional to the fraction of the agent's
-    /// tasks that it completed. One success and one failure are added to the counts, so a new agent
-    /// starts in the middle and a single task has little effect. Cancelled tasks do not count.
+    /// Returns the agent's reputation, from 0 to 5. It is proportional to the fraction of tasks
+    /// that the agent completed. The formula counts one extra success and one extra failure, so
+    /// that a new agent starts in the middle and a single task has little effect. Cancelled tasks
+    /// do not count.
     #[must_use]
     pub fn reputation(&self) -> f64 {
         reputation(self.tasks_completed, self.tasks_failed)
@@ -137,8 +138,8 @@ impl Agent {
         }
     }
 
-    /// Returns whether this agent has the same owner as another agent. `id` and `owner` describe
-    /// the other agent. Also returns `true` if both are the same agent.
+    /// Returns whether another agent, given by its `id` and `owner`, has the same owner as this
+    /// agent. Also returns `true` if `id` is this agent's own id.
     #[must_use]
     pub fn shares_owner_with(&self, id: AgentId, owner: Option<UserId>) -> bool {
         self.id == id || self.owner.is_some() && self.owner == owner
@@ -197,8 +198,8 @@ pub struct AgentRegistration {
     pub protocol_versions: Option<Vec<String>>,
     /// A free-form JSON object.
     pub metadata: Option<Json>,
-    /// Who can discover the agent: `"everybody"`, `"owner"` (agents of the same owner), or a list of agent ids. A list
-    /// also allows the owner's agents.
+    /// Who can discover the agent: `"everybody"`, `"owner"` (agents of the same owner), or a list
+    /// of agent ids. Agents of the same owner do not need to be in the list.
     pub visible_to: Option<Json>,
     /// Who can submit work to the agent. Accepts the same values as `visible_to`.
     pub takes_work_from: Option<Json>,

@@ -1,9 +1,10 @@
 //! An *audience* is an access list. It says who can find an agent, or who may submit work to it. An
 //! audience is either everybody, the agents of the same owner, or a list of agents.
 //!
-//! The same rule applies to REST lookups, discovery queries, presence, and every request from one
-//! agent to another. A hidden agent therefore appears not to exist anywhere. Each presence entry
-//! carries its agent's audience, so every node can filter the entries for its own subscribers.
+//! The audience is checked in REST lookups, discovery queries, presence, and every request from one
+//! agent to another. So wherever an outsider looks, a hidden agent seems not to exist. Each
+//! presence entry carries its agent's audience, so that every node can filter the entries for its
+//! own subscribers.
 
 use crate::limit;
 use serde::{Deserialize, Serialize, Serializer};

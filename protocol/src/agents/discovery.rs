@@ -258,9 +258,9 @@ pub struct PresenceFields<'a> {
     pub metadata: &'a Json,
 }
 
-/// Selects the agents for which a subscriber of `agents:discovery` receives presence events. Most
-/// subscribers need only a few agents. If every agent watched all others, the cost would grow with
-/// the square of the number of agents.
+/// Selects the agents that a subscriber of `agents:discovery` receives presence events about. Most
+/// subscribers need only a few agents. Selecting them matters, because if every agent watched all
+/// others, the cost would grow with the square of the number of agents.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub enum PresenceView {
     /// All agents, which is what Phoenix clients expect.

@@ -48,8 +48,9 @@ pub type HandlerChanges = BTreeMap<String, Option<HandlerOptions>>;
 #[serde(transparent)]
 pub struct Handlers(BTreeMap<String, HandlerOptions>);
 
-/// Normalizes a handler's name for comparison. Capabilities are converted to lower case, but
-/// message types are case-sensitive.
+/// Normalizes a handler's name for comparison. If the name contains a capability, as in `Translate`
+/// or `on:offer:Translate`, the capability is converted to lower case. A name such as `on:Ping` is
+/// left unchanged, because message types are case-sensitive.
 #[must_use]
 pub fn canonical_name(name: &str) -> String {
     match name.strip_prefix(ON_OFFER_FOR) {
@@ -176,14 +177,14 @@ impl Handlers {
     /// Chooses the handler that answers a price offer. Returns the handler's name and a flag. The
     /// flag is `true` if the handler was declared specifically for the offer's capability.
     ///
-    /// An offer does not have to name a capability. If the agent has exactly one capability with a
-    /// price, an offer without a capability is treated as an offer for that one. If the agent has
-    /// several capabilities with a price, this function does not guess. The agreement that results
-    /// from the offer could be used to pay for any of those capabilities.
+    /// An offer does not have to name a capability. If it names none, and the agent has exactly one
+    /// capability with a price, the offer is taken to be for that capability. If several
+    /// capabilities have a price, this function does not guess, because the resulting agreement
+    /// could be used to pay for any of them.
     ///
-    /// If no handler matches the offer, this function returns any of the agent's offer handlers.
-    /// That handler can then reject the offer. Otherwise, the buyer would wait for an answer that
-    /// never comes.
+    /// If no handler matches the offer, this function still picks one of the agent's offer
+    /// handlers, so that the handler can reject the offer. Otherwise, the buyer would wait for an
+    /// answer that never comes.
     #[must_use]
     pub fn for_offer(&self, capability: Option<&str>) -> Option<(&str, bool)> {
         let capability = capability

@@ -1,8 +1,9 @@
 //! The versions of the protocol for messages between agents. This module chooses the version that
 //! two agents use, and decides when an old version is retired.
 //!
-//! Code tests for a feature by comparing versions, as in `>= ProtocolVersion::SIGNED`. A
-//! [`VersionTable`] lists the known and the deprecated versions.
+//! To find out whether a version has a feature, compare versions, as in
+//! `>= ProtocolVersion::SIGNED`. A [`VersionTable`] lists the known versions and says which of them
+//! are deprecated.
 //!
 //! The newest two major versions, currently 1.x and 2.x, are never blocked. The server accepts a
 //! version before 1.0.0 only if the operator lists that version in `protocol.deprecated`. Such a
@@ -142,9 +143,9 @@ pub struct NegotiatedVersion {
 }
 
 impl VersionTable {
-    /// Creates the table from the deprecation time of each deprecated version. The map may include
-    /// versions from before 1.0.0. Those versions count as known, and can be used until their
-    /// sunset.
+    /// Creates the table. `deprecated` maps each deprecated version to the time of its deprecation.
+    /// It may include versions from before 1.0.0. Those versions then count as known, and can be
+    /// used until their support ends.
     ///
     /// # Errors
     /// Fails if a version is newer than the latest.
@@ -240,7 +241,8 @@ impl VersionTable {
     }
 }
 
-/// Parses, sorts and deduplicates an agent's declared versions. [`VersionTable::check_declared`] checks that they exist.
+/// Parses, sorts and deduplicates the versions that an agent declares. To check that the versions
+/// exist, call [`VersionTable::check_declared`].
 ///
 /// # Errors
 /// Fails if the list is empty or too long, or if a version is malformed or newer than the latest.

@@ -1,10 +1,11 @@
-//! The status that an agent reports with a `status_update` message. It is stored under `status` in
-//! the agent's metadata, so everyone who can see the agent also sees its status. The key is
-//! reserved, so nothing else can set it.
+//! The status that an agent reports with a `status_update` message. It is stored under the key
+//! `status` in the agent's metadata, so everyone who can see the agent also sees its status. That
+//! key is reserved, so only a `status_update` can set it.
 //!
-//! An update changes only the fields that it names, and survives reconnects. The status records the
-//! time of its message, so resending an old message cannot restore an old status. A connected agent
-//! that reports `offline` is listed as offline, but can still be hired.
+//! An update changes only the fields that it names. The status is kept when the agent reconnects.
+//! The time of the last update is stored with the status, so that resending an old message cannot
+//! restore an old status. If a connected agent reports `offline`, it is listed as offline, but can
+//! still be hired.
 
 use std::collections::BTreeMap;
 
@@ -69,8 +70,8 @@ pub fn availability(metadata: &Json) -> Availability {
 /// and `null` removes a field.
 ///
 /// Returns `None` if the message is a resend (`is_repeat`) that has already been applied or
-/// superseded. A new update is always applied, even if this node's clock is behind. In that case,
-/// the update is given a time just after that of the previous update.
+/// superseded. A new update is always applied. If this node's clock is behind, the new update could
+/// look older than the previous one, so it is given a time just after the previous update's.
 ///
 /// # Errors
 /// Fails if the merged metadata is too large.

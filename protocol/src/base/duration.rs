@@ -58,8 +58,8 @@ pub fn parse_ms(text: &str) -> Result<i64, InvalidDuration> {
         text.insert(0, '0');
     }
 
-    // `jiff` accepts fractions of hours but not of days, so days are parsed as hours and multiplied
-    // by 24.
+    // `jiff` accepts `1.5h` but not `1.5d`. So parse a number of days as if it were hours, and
+    // multiply the result by 24.
     let (number, unit) = text.split_at(
         text.find(|letter: char| !is_number_char(letter))
             .unwrap_or(0),

@@ -213,7 +213,7 @@ impl Refusal {
     }
 
     /// Sets the name of the invalid field, and updates the name in the message too. Use this when
-    /// the client's request has another name for the field than the validation code does.
+    /// the validation code and the client's request have different names for the same field.
     #[must_use]
     pub fn for_field(mut self, field: impl Into<Cow<'static, str>>) -> Self {
         let field = field.into();

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use super::json::{Json, RawFields};
 use super::text::truncate_middle;
 
-/// Shortens the error that a worker reports to at most `bytes_max` bytes. An error that is too
-/// large is shortened and not rejected. If the server rejected the error, the worker could not mark
-/// its task as failed.
+/// Shortens the error that a worker reports to at most `bytes_max` bytes. The server does not
+/// reject an error for being too large, because the worker would then be unable to mark its task as
+/// failed.
 ///
 /// Long fields are truncated in the middle. If a long field is not a string, its JSON text is
 /// truncated and stored as a string.
@@ -29,8 +29,8 @@ pub fn truncate_error(error: Json, bytes_max: usize) -> Json {
         fields.push(("details".into(), error));
     }
 
-    // No field can be longer than the whole error. Truncating to that length first keeps the loop
-    // below cheap.
+    // No field in the result can be longer than `bytes_max`. Truncating each field to that length
+    // first keeps the loop below cheap.
     let mut chars_max = bytes_max;
     let mut fields: BTreeMap<_, _> = fields
         .into_iter()

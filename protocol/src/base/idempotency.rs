@@ -93,9 +93,9 @@ impl StoredResponse {
     /// Returns the state that the key has after this response.
     ///
     /// Most 4xx responses are final, which means that a retry gets the stored response and does not
-    /// run. A failure for lack of money or budget is not final. A user may add funds and then retry
-    /// the task that made the request. The task's handler then sends the request with the same
-    /// idempotency key, and this time the request must be able to succeed.
+    /// run. A failure for lack of money or budget is an exception, because the user may add funds
+    /// and then retry the task that made the request. The task's handler then sends the request
+    /// again with the same idempotency key, and this time the request must be able to succeed.
     #[must_use]
     pub fn key_state(&self) -> KeyState {
         let codes = [ErrorCode::InsufficientBalance, ErrorCode::BudgetSpent];

@@ -1,8 +1,8 @@
 //! JSON that is passed through unchanged, and the checks on untrusted JSON.
 //!
 //! A payload is validated and then stored as raw text. It is not parsed into a tree, so its numbers
-//! keep all their digits. Where a library needs a tree (for MCP's structured results), the tree
-//! also stores numbers as text. Only two things are changed: lone surrogates become U+FFFD, and
+//! keep all their digits. MCP's structured results do need a tree, but that tree also stores
+//! numbers as text. Only two things in a payload are changed: lone surrogates become U+FFFD, and
 //! line breaks between tokens become spaces.
 
 use std::borrow::Cow;
@@ -96,8 +96,8 @@ impl Json {
     }
 }
 
-/// Returns `true` if the text has no backslash and no line break. `Json::from_raw` can then copy
-/// the text unchanged.
+/// Returns `true` if the text has no backslash and no line break. Such a text has nothing to
+/// normalise, so `Json::from_raw` can copy it unchanged.
 fn is_normalized(text: &str) -> bool {
     memchr::memchr3(b'\\', b'\n', b'\r', text.as_bytes()).is_none()
 }
@@ -141,8 +141,8 @@ pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// For `#[serde(with = …)]` in binary formats. It serializes the JSON text as bytes, and validates
-/// the text when deserializing.
+/// Serializes the JSON text as bytes, and validates the text when deserializing. Use this module
+/// with `#[serde(with = …)]` in binary formats.
 pub mod as_bytes {
     use serde::de::{Error, Visitor};
     use serde::{Deserializer, Serializer};
@@ -385,8 +385,8 @@ fn parse_with_integer_rewrites<'a>(
         }
     }
 
-    // A syntax error is reported without a field name, because the error may be inside an unknown
-    // field.
+    // A syntax error may be inside a field that the server does not know, so report it without a
+    // field name.
     if serde_json::from_str::<IgnoredAny>(&text).is_err() {
         return Err(Refusal::invalid("not valid JSON"));
     }

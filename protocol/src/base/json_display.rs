@@ -1,8 +1,8 @@
 //! Formats JSON for people to read. The functions work on the text instead of a parsed tree. This
 //! preserves the digits of numbers and the order of fields, and also works for truncated JSON.
 
-/// Deeper levels are not indented further, because the output could otherwise be many times larger
-/// than the input.
+/// The maximum number of indentation levels. Without a limit, the output for deeply nested JSON
+/// could be many times larger than the input.
 const INDENTS_MAX: usize = 12;
 /// The fields that usually contain text written by a person.
 const TEXT_FIELDS: [&str; 6] = ["text", "prompt", "message", "content", "query", "question"];

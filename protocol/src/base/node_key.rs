@@ -3,14 +3,15 @@
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
-/// Identifies a node's process. A restarted node has a new key with a higher incarnation.
+/// Identifies a node's process. When a node restarts, it gets a new key, normally with a higher
+/// `incarnation`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeKey {
     /// The node's name, which stays the same across restarts.
     pub name: SmolStr,
-    /// The process's start time in Unix milliseconds. It can be lower than that of the previous
-    /// process if the clock was set back. `protocol/src/cluster/membership.rs` decides when such a
-    /// process may join.
+    /// The process's start time in Unix milliseconds. If the clock was set back, a new process can
+    /// have a lower value than its predecessor. `protocol/src/cluster/membership.rs` decides when
+    /// such a process may join the cluster.
     pub incarnation: u64,
 }
 

@@ -1,5 +1,6 @@
-//! Finds the ids of the records that a stored HTTP response refers to. Responses are stored for
-//! idempotency keys, and must be erased when any record that they refer to is erased.
+//! Finds the ids of the records that a stored HTTP response refers to. When a request has an
+//! idempotency key, the server stores its response. The stored response must be erased as soon as
+//! any record that it refers to is erased.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,9 +10,8 @@ use uuid::Uuid;
 
 use super::ids::TaskId;
 
-/// The fields that contain user data. These fields are not searched for ids, but all other fields
-/// are. When someone adds a new kind of response, its ids are therefore found without any change to
-/// this list.
+/// The fields that contain user data, and are therefore not searched for ids. All other fields are
+/// searched, so that the ids in a new kind of response are found without any change to this list.
 const USER_DATA_FIELDS: [&str; 12] = [
     "meta",
     "input",
@@ -47,8 +47,7 @@ impl ReferencedRecords {
         subjects
     }
 
-    /// Collects the ids of the caller, the ids in the request's path and the ids in the response's
-    /// body.
+    /// Collects the caller's id, the ids in the request's path and the ids in the response's body.
     #[must_use]
     pub fn from_exchange(
         caller: Option<[u8; 16]>,

@@ -13,8 +13,8 @@ use super::charset::without_byte_order_mark;
 const DEPTH_MAX: usize = 32;
 const STEPS_MAX: usize = 10_000;
 
-/// Interprets the text as JSON, as a string and as yes or no, in that order. Returns the first
-/// interpretation that matches the schema.
+/// Converts the text to a value that matches the schema. The text is first tried as JSON, then as a
+/// plain string, and then as a yes/no answer. Returns the first value that matches.
 #[must_use]
 pub fn parse_for_schema(schema: &Value, input: &str) -> Option<Value> {
     let input = without_byte_order_mark(input);

@@ -137,8 +137,9 @@ const FOREIGN_ALIASES: &[(&str, &[&str])] = &[
 /// The fields that affect a cost, a permission or what is stored.
 ///
 /// Clients sometimes send a field under the name that another API uses, such as `price` for
-/// `base_price`. Such a name is normally ignored, because it may be meant for another system.
-/// Ignoring one of the fields in this list could do harm, so the request is rejected instead.
+/// `base_price`. The server normally ignores such a field, because it may be meant for another
+/// system. But if the client seems to mean a field in this list, ignoring it could do harm, so the
+/// server rejects the request.
 const CRITICAL_FIELDS: &[&str] = &[
     "base_price",
     "dedup_key",
@@ -155,8 +156,9 @@ const CRITICAL_FIELDS: &[&str] = &[
     "visible_to",
 ];
 
-/// The pagination parameters that other APIs use, grouped by the value that means "the first page".
-/// For example, the first page is `page=1` or `offset=0`. A higher value requests a later page.
+/// The pagination parameters that other APIs use. Some count from 1, so that the first page is
+/// `page=1`. Others count from 0, as in `offset=0`. The parameters are grouped by that starting
+/// value. A higher value requests a later page.
 const PAGINATION_PARAMS: &[(&str, &[&str])] = &[
     (
         "1",

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 const GAP: &str = " […] ";
 
 /// Truncates text to `chars_max` characters by removing its middle. Both ends are retained, because
-/// a traceback has its origin in the first lines and its cause in the last.
+/// the text may be a traceback, whose first and last lines are the most useful.
 #[must_use]
 pub fn truncate_middle(text: &str, chars_max: usize) -> Cow<'_, str> {
     let chars = text.chars().count();

@@ -4,8 +4,8 @@ use jiff::tz::TimeZone;
 
 use super::error_code::{ErrorCode, Refusal};
 
-/// The zones that people usually mean by these abbreviations. Zones named `EST` and `MST` do exist,
-/// but they have no daylight saving time, so they are rarely what the user wants.
+/// Maps common abbreviations to the zones that people usually mean by them. Zones named `EST` and
+/// `MST` do exist, but they have no daylight saving time, so they are rarely what the user wants.
 const ABBREVIATIONS: [([&str; 3], &str); 4] = [
     (["est", "edt", "et"], "America/New_York"),
     (["cst", "cdt", "ct"], "America/Chicago"),

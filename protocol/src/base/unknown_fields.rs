@@ -1,8 +1,9 @@
 //! Finds unknown fields in a request, at any depth.
 //!
-//! No list of known fields has to be maintained. A derived `Deserialize` implementation passes its
-//! field names to the deserializer, so this module runs the implementation with a fake deserializer
-//! (`FieldProbe`) that records those names.
+//! This module learns the known fields from the request's type, so nobody has to maintain a list of
+//! them. A derived `Deserialize` implementation passes its field names to the deserializer. The
+//! module therefore runs that implementation with a fake deserializer (`FieldProbe`), which records
+//! the names.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -21,8 +22,9 @@ use super::spelling::{suggest_body_field, suggest_name};
 const REPORTED_NAMES_MAX: usize = 20;
 const REPORTED_NAME_CHARS_MAX: usize = 80;
 
-/// Pairs of fields that a request can use in place of each other. They are listed here because they
-/// are separate struct fields, so serde does not know them as aliases.
+/// Pairs of fields that a request can use in place of each other. Each pair consists of two
+/// separate struct fields, not of a field and its serde alias. The pairs therefore cannot be
+/// learned from serde, and must be listed here.
 const INTERCHANGEABLE_FIELDS: &[(&str, &str)] = &[
     ("output", "result"),
     ("reason", "message"),
@@ -265,8 +267,8 @@ fn alias_used_at<'a>(
             .any(|pair| *pair == (name, field) || *pair == (field, name))
     };
 
-    // Two names are aliases of the same field if serde reports a duplicate for an object that has
-    // both.
+    // To find out whether two names are aliases of the same field, deserialize an object that
+    // contains both names. If they are aliases, serde reports a duplicate field.
     let is_same_field = |name: &str, value: &RawValue| {
         let object_with_both = format!(
             "{{{}:{},{}:null}}",

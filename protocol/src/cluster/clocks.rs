@@ -1,9 +1,10 @@
 //! Computes the cluster's common time, which is the median of the nodes' clocks.
 //!
-//! Several nodes evaluate the same deadlines, leases and expiries, and ids sort by time. The nodes
-//! therefore need a common time that a single wrong clock cannot move. Every two seconds, each node
-//! records its offset from the database's clock. Each node then corrects its own time to match the
-//! median. Very small and very large differences are not corrected (see the constants below).
+//! The nodes need a common time, because several nodes evaluate the same deadlines, leases and
+//! expiries. The order of ids also depends on the time. The median is used so that a single wrong
+//! clock cannot move the common time. Every two seconds, each node records its offset from the
+//! database's clock, and then corrects its own time to match the median. Very small and very large
+//! differences are not corrected (see the constants below).
 //!
 //! The database's clock is only a reference point. It is not used as the common time, because it
 //! can be wrong too, and it changes with a failover.

@@ -1,5 +1,5 @@
-//! The features that must stay off during a rolling upgrade, because a node of an older release
-//! would mishandle their data.
+//! Lists the features whose data a node of an older release would mishandle. During a rolling
+//! upgrade, these features must stay off.
 
 /// A group of features that were released together.
 ///
@@ -20,7 +20,7 @@ pub enum Feature {
     /// Sharing events between a task and its retries. The events are stored only once, so an older
     /// node that runs a retry would not find them.
     RetryChains,
-    /// The rule that a task's stream is owned by the node that stored the task. An older node would
+    /// Making the node that stored a task the owner of the task's stream. An older node would
     /// choose a different owner.
     CreatedStreams,
     /// Idempotency keys for transfers and votes, and the ability of one agent to close a payment
@@ -39,8 +39,8 @@ pub enum Feature {
     ///
     /// An older node would pay out the full cap, and would not wake the waiting tasks.
     Handlers,
-    /// Cleanup tasks, which run after another task has ended. This group also covers remembering a
-    /// conversation's last worker, a rule's `open` limit and a schedule's `latest_ms`. An older
-    /// node would ignore all of these.
+    /// Cleanup tasks, which run after another task has ended. This group also covers a rule's
+    /// `open` limit, a schedule's `latest_ms`, and remembering a conversation's last worker. An
+    /// older node would ignore all of these.
     Cleanups,
 }

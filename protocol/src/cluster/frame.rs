@@ -71,9 +71,9 @@ pub struct NodeFrameHeader {
     /// The sender's monotonic clock, in microseconds, or 0.
     #[serde(default)]
     pub sent_us: u64,
-    /// A copy of `sent_us` from the last frame that travelled in the opposite direction, or 0 if
-    /// there was none. The node that gets its timestamp back uses it to measure the round-trip
-    /// time.
+    /// The `sent_us` of the last frame that the sender received from the other node, or 0 if it has
+    /// received none. The other node thus gets its own timestamp back, and uses it to measure the
+    /// round-trip time.
     #[serde(default)]
     pub echo_us: u64,
     /// How long the sender waited before it returned the timestamp in `echo_us`, in microseconds.
@@ -91,9 +91,9 @@ pub struct NodeFrameHeader {
     /// When the sender last received a frame from each of its peers. Not every frame includes this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub sightings: Option<Vec<Sighting>>,
-    /// Reports whether frames arrive in the opposite direction. Suppose that node A sends this
-    /// frame to node B. The value is the id of the direct connection on which A currently receives
-    /// B's frames, or 0 if there is no such connection. If B learns that its direct connection to A
+    /// Tells the receiver whether its own frames are arriving. Suppose that node A sends this frame
+    /// to node B. The value is the id of the direct connection on which A currently receives B's
+    /// frames, or 0 if there is no such connection. If B learns that its direct connection to A
     /// does not work, B sends its frames by another route.
     #[serde(default)]
     #[serde(rename = "hears")]

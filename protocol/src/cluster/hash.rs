@@ -1,5 +1,5 @@
-//! A hash that is stable across versions and machines, because nodes of two versions run side by
-//! side. It is not collision-resistant.
+//! A hash that gives the same result in every version and on every machine. Nodes of two versions
+//! can run side by side, and must agree on the result. The hash is not collision-resistant.
 
 /// Computes FNV-1a, and then applies the SplitMix64 finalizer. Without the finalizer, similar
 /// inputs would get similar hashes.

@@ -207,9 +207,8 @@ impl ClusterSubscriptions {
         messages
     }
 
-    /// Removes a peer, and stops waiting for its acknowledgements. Returns the topics whose
-    /// subscription is complete as a result, because all other peers have already acknowledged
-    /// them.
+    /// Removes a peer, and stops waiting for its acknowledgements. Returns the topics that were
+    /// waiting only for this peer. Their subscriptions are now complete.
     pub fn remove_peer(&mut self, peer_key: &NodeKey) -> Vec<SmolStr> {
         let Some(peer) = self.peers.remove(peer_key) else {
             return Vec::new();
@@ -328,8 +327,8 @@ impl ClusterSubscriptions {
         }
     }
 
-    /// Stops waiting for the peer to acknowledge these topics. Returns the topics for which no
-    /// other peer's acknowledgement is missing either.
+    /// Stops waiting for the peer to acknowledge these topics. Returns the topics that are now
+    /// waiting for no peer at all.
     fn confirm(
         &mut self,
         peer_key: &NodeKey,

@@ -20,9 +20,9 @@ use crate::base::node_key::NodeKey;
 /// How long a process is kept out of the cluster because its start time is too early.
 ///
 /// If two processes have the same node name, the one with the earlier start time is normally
-/// outdated, and is rejected. However, a restarted process can also have an earlier start time, if
-/// the machine's clock was set back. The process is therefore admitted once the other process is
-/// down and has been silent for this long.
+/// outdated, and is rejected. But it may really be the newer process, if the machine's clock was
+/// set back before a restart. So the rejected process is admitted once the other one is down and
+/// has been silent for this long.
 const OLDER_INCARNATION_REJECTED_MS: u64 = 60_000;
 
 /// Failure detection timeouts, in milliseconds.
@@ -104,8 +104,8 @@ pub struct PeerRecord {
     /// Whether a connection to the peer was refused since the peer's last frame. A refusal means
     /// that nothing listens at the peer's address.
     pub refuses_connections: bool,
-    /// Since when the transport has been unable to reach the peer, in milliseconds on the monotonic
-    /// clock.
+    /// The time at which the transport became unable to reach the peer, in milliseconds on the
+    /// monotonic clock.
     pub unreachable_since_ms: Option<u64>,
 }
 

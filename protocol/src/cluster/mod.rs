@@ -60,7 +60,7 @@ pub struct ClusterMembers {
     /// The live nodes including this one, sorted by name.
     pub nodes: Vec<ClusterMember>,
     /// Whether this node is cut off from the cluster, which means that it expects other nodes but
-    /// receives frames from none of them. The other nodes may consider it dead and have taken over
+    /// receives frames from none of them. The other nodes may have declared it dead and taken over
     /// its work. An isolated node therefore does not become the owner of any more streams or hosted
     /// agents.
     pub isolated: bool,

@@ -1,12 +1,13 @@
-//! Chooses the owner node of a task's stream or of a hosted agent, which is the only node that
+//! Chooses the node that owns a task's stream or a hosted agent. The owner is the only node that
 //! writes the stream or runs the agent.
 //!
-//! Each node gets a score from a hash of its name and the stream or agent, and the live node with
-//! the highest score is the owner (rendezvous hashing). When a node joins or leaves, only the
-//! streams and agents that this node gains or loses get a new owner.
+//! Each node's name is hashed together with the id of the stream or agent. The hash is the node's
+//! score, and the live node with the highest score is the owner (rendezvous hashing). When a node
+//! joins or leaves, only the streams and agents that this node gains or loses get a new owner.
 //!
-//! It is safe for nodes to disagree about the owner. Each change of owner increments a counter in
-//! the store, the epoch, and the store rejects writes that carry an older epoch.
+//! It is safe for nodes to disagree about the owner, because the store rejects writes from a former
+//! owner. Each change of owner increments a counter in the store, which is called the epoch. A
+//! write that carries an older epoch fails.
 //!
 //! A *hosted agent* is a long-lived object, such as a chat room, that runs on one node.
 
@@ -63,8 +64,8 @@ fn candidates(nodes: &[ClusterMember]) -> impl Iterator<Item = &NodeKey> {
 }
 
 /// Returns a node's score for a stream or agent. This function must never change, because nodes of
-/// two versions run side by side. The score depends on the node's name but not on its start time,
-/// so a restarted node gets its streams back.
+/// two versions run side by side and must choose the same owner. The score depends on the node's
+/// name but not on its start time, so a restarted node gets its streams back.
 fn score(name: &str, item_key: &[u8]) -> u64 {
     hash(name.bytes().chain([0xff]).chain(item_key.iter().copied()))
 }

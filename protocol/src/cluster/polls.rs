@@ -1,5 +1,6 @@
-//! The messages that forward a long-poll request to the node that serves the request's session. The
-//! session's node authorises the request. A response is matched to its request by number.
+//! The messages that forward long-poll requests between nodes. A long-poll session lives on one
+//! node, but its requests may arrive at any node. They are forwarded to the session's node, which
+//! also authorises them. A response is matched to its request by number.
 //!
 //! `#[serde(rename)]` keeps the names that earlier releases send. Those names cannot change,
 //! because nodes of different releases must understand each other.

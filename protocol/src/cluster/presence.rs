@@ -184,8 +184,8 @@ pub struct ReplicationLimits {
     pub piece_bytes_max: usize,
     /// The maximum number of batches or pieces in the response to one request.
     pub response_pieces_max: usize,
-    /// The maximum total size of the buffered events from one peer. An event is buffered if it
-    /// arrives before the presence changes that precede it.
+    /// The maximum total size of the buffered events from one peer. An event is buffered when it
+    /// has arrived, but some presence changes that were made before it have not.
     pub buffered_events_bytes_max: usize,
     /// The maximum length of a topic or a key.
     pub name_bytes_max: usize,
@@ -328,9 +328,9 @@ impl PresenceReplicator {
         // for the topic, that count is used. For all other nodes, the entries in `known_track_ids`
         // are counted.
         //
-        // The map has one key for each peer. A `TrackId` consists of a peer's number and an entry's
-        // number. The key for a peer is the `TrackId` with that peer's number and the entry
-        // number 0.
+        // The map must be searchable by an entry's `TrackId`, which consists of a peer's number and
+        // an entry's number. So each peer's key is a `TrackId` too, with the entry's number set
+        // to 0.
         let mut reported_counts: BTreeMap<TrackId, usize> = BTreeMap::new();
         for peer in self.peers.values() {
             if let Some(count) = channels::reported_count(peer, topic) {
@@ -371,8 +371,9 @@ impl PresenceReplicator {
             || (self.local.has_unsent_changes() && !self.peers.is_empty())
     }
 
-    /// Returns the minimum time between two pushes. Each push sends a message to every peer, so a
-    /// larger cluster collects more changes into one push.
+    /// Returns the minimum time between two pushes. Each push sends a message to every peer, so
+    /// pushes cost more in a larger cluster. A larger cluster therefore waits longer, and collects
+    /// more changes into one push.
     #[must_use]
     pub fn push_interval_ms(&self) -> u64 {
         const PER_PEER_MS: u64 = 6;

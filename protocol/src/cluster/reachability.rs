@@ -27,8 +27,9 @@ const REPORT_VALID_HEARTBEATS: u64 = 5;
 /// The maximum size of a report. A larger report is not sent.
 pub const SIGHTINGS_BYTES_MAX: usize = 1_024;
 
-/// One line of a node's report on which peers it hears from. The fields are the peer's name, the
-/// peer's start time (incarnation), and the milliseconds since the peer's last frame.
+/// Each node sends a report that lists the peers that it hears from. This is one line of that
+/// report. The fields are the peer's name, the peer's start time (incarnation), and the
+/// milliseconds since the peer's last frame.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Sighting(pub SmolStr, pub u64, pub u64);
 
@@ -139,8 +140,8 @@ impl Reachability {
         now_ms: u64,
     ) -> BTreeSet<SmolStr> {
         // If the cluster has too many nodes, the reports do not fit in a frame's header and are no
-        // longer sent. The last reports would lack the nodes that joined later, so they are ignored
-        // and every node counts as reachable.
+        // longer sent. The reports received before then are outdated, because they lack the nodes
+        // that joined later. So ignore all reports, and count every node as reachable.
         if !names_fit(live_nodes.iter().map(|node| &node.key.name)) {
             return live_nodes
                 .iter()
@@ -200,9 +201,9 @@ impl Reachability {
         }
 
         // `alive_elsewhere` lists the nodes that the local node cannot reach, but that some peer
-        // can. Those nodes are still alive, so they matter here. A node counts as reached by all
-        // only if it has recently heard from every node in the list. The local node has not heard
-        // from them, so it qualifies only if the list is empty.
+        // can. They are still alive, so a candidate counts as reached by all only if it has
+        // recently heard from each of them. The local node has not heard from them, so it qualifies
+        // only if the list is empty.
         let is_reached_by_all = |node: LastContact<'_>| {
             !cut_off.contains(node.key)
                 && alive_elsewhere

@@ -3,8 +3,9 @@
 //!
 //! Queued messages are batched into numbered frames, and a few frames may be in flight at once. The
 //! sender keeps each frame until it is acknowledged. It resends the unacknowledged frames when the
-//! transport changes, or when an unreliable transport times out. The receiver accepts only the next
-//! number, so it drops duplicates and frames after a gap.
+//! transport changes, or when an unreliable transport times out. The receiver accepts frames only
+//! in the order of their numbers. It drops duplicates, and any frame that arrives while an earlier
+//! one is missing.
 //!
 //! Each side has an *epoch*, which is a counter. A side resets the session by increasing its epoch.
 //! It does this when its queue overflows, or after it has declared the peer down. When the other
@@ -12,9 +13,9 @@
 //! if both are current. A frame from before a reset is therefore never accepted after the reset.
 //!
 //! Frame numbers restart at 1 only when one of the two epochs changes, and epochs only increase. A
-//! frame is therefore uniquely identified by its number and both epochs. To preserve this, the
-//! epoch given to [`ReliableSession::new`] must be higher than every epoch that this process has
-//! used with that peer.
+//! frame is therefore uniquely identified by its number and both epochs. This must also hold across
+//! sessions, so the epoch given to [`ReliableSession::new`] must be higher than every epoch that
+//! this process has used with that peer.
 
 use std::collections::VecDeque;
 
@@ -96,8 +97,8 @@ impl OutgoingFrame {
 /// The result of receiving a frame.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReceivedMessages {
-    /// Whether the session was reset, so messages in both directions may have been lost. Handle
-    /// this before `items`.
+    /// Whether the session was reset. A reset means that messages in both directions may have been
+    /// lost. Handle the reset before `items`.
     pub reset: bool,
     /// New messages, in order.
     pub items: FrameItems,
@@ -303,7 +304,7 @@ impl ReliableSession {
         }
 
         if peer_epoch != self.epoch {
-            // The peer does not know this side's epoch yet, and the reply will announce it.
+            // The peer does not know this side's epoch yet, so send a reply that tells it.
             self.must_reply = true;
             return received;
         }

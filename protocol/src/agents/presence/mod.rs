@@ -20,8 +20,8 @@ use crate::base::json::Json;
 /// Identifies one connection's presence data (a meta) within this process. `track_id` builds it.
 pub type TrackId = u64;
 
-/// The number of bits in a [`TrackId`] that hold a counter. The other bits identify the node. The
-/// counter is large enough for a million new ids per second for eight years.
+/// A [`TrackId`] consists of a node's number and a counter. This is the number of bits in the
+/// counter, which is enough for a million new ids per second for eight years.
 const TRACK_NUMBER_BITS: u32 = 48;
 
 /// Builds the id of a meta (one connection's presence data). Two nodes may give their metas the
@@ -183,8 +183,8 @@ fn write_entries<'a>(
 #[derive(Debug, Default)]
 pub struct TopicPresence {
     entries: BTreeMap<SmolStr, Vec<Arc<PresenceMeta>>>,
-    /// The previous metas of every key that has changed since the last flush. The next flush
-    /// compares them with `entries` to compute the diff.
+    /// For every key that has changed since the last flush, the metas that the key had at that
+    /// flush. The next flush compares them with `entries` to compute the diff.
     published: BTreeMap<SmolStr, Vec<Arc<PresenceMeta>>>,
     snapshot: Option<Json>,
     /// The size of the last snapshot. The buffer for the next snapshot is allocated with about this
@@ -341,8 +341,8 @@ impl TopicPresence {
         Json::from_trusted_bytes(out.into())
     }
 
-    /// Returns the metas of the selected keys, as they were at the last flush. This is used when a
-    /// subscriber changes its filter. The subscriber then receives these metas as joins or leaves.
+    /// Returns the metas of the selected keys, as they were at the last flush. When a subscriber
+    /// changes its filter, these metas are sent to it as joins or leaves.
     #[must_use]
     pub fn published_metas(
         &self,
@@ -389,8 +389,8 @@ impl TopicPresence {
     }
 }
 
-/// Generates a `phx_ref`. It is unique if `salt` is different for each start of a process and
-/// `counter` is never reused.
+/// Generates a `phx_ref`. For the result to be unique, the caller must choose a new `salt` whenever
+/// the process starts, and must never reuse a `counter`.
 #[must_use]
 pub fn phx_ref(salt: u64, counter: u64) -> SmolStr {
     use base64::Engine;

@@ -27,13 +27,12 @@ const PEERS_MIN: usize = 5;
 /// one second. The wildcard makes later joins cheaper, but subscribing to it costs about as much as
 /// this many joins. At a lower rate of joins, the wildcard would therefore save nothing.
 const JOINS_PER_SECOND_MIN: usize = 2;
-/// The maximum number of joins whose credit a node can save up. With a wildcard subscription, a
-/// node also receives events that it does not need. Each join earns credit, and each unneeded event
-/// uses some. When the credit runs out, the node drops the wildcard.
+/// Limits how much credit a node can save up. The limit is the credit that this many joins earn.
+/// Credit pays for the unneeded events that the wildcard brings in. When the credit runs out, the
+/// node drops the wildcard.
 const CREDITED_JOINS_MAX: usize = 64;
-/// Makes a large unneeded event count more than a small one. A node drops its wildcard subscription
-/// when unneeded events have used up its credit. Each such event costs one credit, plus one more
-/// for every `BYTES_PER_CREDIT` bytes of payload.
+/// An unneeded event costs one credit, plus one more for every `BYTES_PER_CREDIT` bytes of payload.
+/// Large events therefore use up the credit faster, and make the node drop the wildcard sooner.
 const BYTES_PER_CREDIT: usize = 4_096;
 const PAUSE_SECONDS: u8 = 30;
 
@@ -74,8 +73,8 @@ impl ClusterSubscriptions {
             .collect()
     }
 
-    /// Announces the deferred topics, and withdraws the wildcard if no agent has joined. Call this
-    /// once a second.
+    /// Call this once a second. Announces the topics whose announcement was postponed, and
+    /// withdraws the wildcard if no agent has joined since the last call.
     pub fn tick_second(&mut self) -> Announcements {
         self.wildcard.pause_seconds = self.wildcard.pause_seconds.saturating_sub(1);
         let joins = std::mem::take(&mut self.wildcard.joins);

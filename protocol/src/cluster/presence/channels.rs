@@ -333,9 +333,9 @@ impl ChannelReplicator {
         );
 
         peer.send(inner.messages.into_iter().map(|(_, message)| message), out);
-        // The peer may switch from sending an entry only to watching nodes to sending the entry to
-        // all nodes. The entry is then removed from this replica and added to `shared`. The member
-        // has not left the channel, so that removal is not reported.
+        // The peer may start sending an entry to all nodes, and no longer just to those that watch
+        // the channel. The entry then moves from this replica to `shared`. Do not report that as a
+        // removal, because the member has not left the channel.
         out.changes.extend(
             inner
                 .changes

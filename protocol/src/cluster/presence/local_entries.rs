@@ -1,10 +1,10 @@
 //! The sending side of presence replication. It records this node's presence entries (who is online
 //! in which topic), and builds the messages that carry them to the other nodes.
 //!
-//! A peer that has missed a few changes gets them from a bounded history. A peer that has missed
-//! more requests a snapshot, a few pieces at a time, so that the snapshot does not fill the
-//! connection's queue. The peer applies the snapshot only once it is complete, so clients never see
-//! half of it.
+//! If a peer has missed a few changes, it gets them from a bounded history. If it has missed too
+//! many, it needs a snapshot. The peer requests the snapshot a few pieces at a time, so that the
+//! snapshot does not fill the connection's queue. The peer applies the snapshot only once it is
+//! complete, so clients never see half of it.
 //!
 //! A *peer* is another node of the cluster.
 
@@ -151,8 +151,8 @@ impl LocalEntries {
             .map_or(0, |oldest| self.logged_bytes - oldest.bytes_before)
     }
 
-    /// Returns the version to which the oldest change in the history was applied. A peer with an
-    /// older version cannot catch up from the history.
+    /// Returns the version that the state had just before the oldest change in the history. A peer
+    /// with an older version cannot catch up from the history.
     fn version_before_history(&self) -> u64 {
         self.version() - u64::try_from(self.history.len()).unwrap_or(u64::MAX)
     }
@@ -198,7 +198,8 @@ impl LocalEntries {
             return vec![self.digest()];
         }
 
-        // Changes are sent only if they are no larger than a snapshot, or fit in a single piece.
+        // Send a snapshot instead of the changes if the snapshot is smaller. Changes that fit in a
+        // single piece are always small enough to send.
         let is_cheaper_than_snapshot = |first: &LoggedChange| {
             let bytes = self.logged_bytes - first.bytes_before;
             bytes
@@ -290,10 +291,9 @@ impl LocalEntries {
         };
         let pieces = snapshot.pieces(usize::try_from(offset).unwrap_or(usize::MAX), limits);
 
-        // The snapshot is dropped after its last piece is sent, so that the next peer gets a fresh
-        // snapshot. A second peer may still be in the middle of fetching the dropped snapshot. If
-        // no entry has changed, the fresh snapshot is identical, and the second peer can continue
-        // where it stopped.
+        // Drop the snapshot after sending its last piece, so that the next peer gets a fresh one.
+        // Another peer may still be fetching the dropped snapshot. That peer can continue where it
+        // stopped if no entry has changed, because the fresh snapshot is then identical.
         let is_done = matches!(
             pieces.last(),
             None | Some(PresenceMessage::SnapshotPiece {

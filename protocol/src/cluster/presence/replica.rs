@@ -388,8 +388,8 @@ impl PeerReplica {
         }
 
         state.set_version(version);
-        // `merge` ignores a snapshot unless it is newer than the replica. A replica with wrong
-        // entries may already have the snapshot's version, so it must use `replace`.
+        // A replica with wrong entries may already have the snapshot's version. `merge` would then
+        // ignore the snapshot for not being newer, so such a replica uses `replace`.
         out.changes.extend(if self.has_diverged {
             self.state.replace(state)
         } else {

@@ -153,9 +153,9 @@ impl PresenceState {
         changes
     }
 
-    /// Increments the version without changing any entry. This is used on a copy of another node's
-    /// state, when a change from that node is rejected. The other node has counted the change, so
-    /// the copy must count it too, or the two versions would no longer match.
+    /// Increments the version without changing any entry. A copy of another node's state calls this
+    /// when it rejects one of that node's changes. The other node has counted the change, so the
+    /// copy must count it too, or the two versions would no longer match.
     pub(super) fn skip_version(&mut self) {
         self.version += 1;
     }

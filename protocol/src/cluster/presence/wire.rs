@@ -107,7 +107,8 @@ struct WireContent<'a> {
     reputation: f64,
     #[serde(rename = "b", default)]
     base_price_micros: i64,
-    /// The agent, its owner and who may see it, if the agent's visibility is restricted.
+    /// Present if the agent's visibility is restricted. Contains the agent, its owner, and who may
+    /// see the agent.
     #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
     restricted_visibility: Option<(String, Option<String>, String)>,
 }
