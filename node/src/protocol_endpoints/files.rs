@@ -69,11 +69,11 @@ impl EndpointClient {
 
     /// Makes the files in `turns` readable for a web page. The turns must be ordered oldest first.
     ///
-    /// A file normally gets a signed URL, which the web page fetches from this server. The page may
-    /// be unable to reach this server if the caller is an app's backend and `http.public_url` is
-    /// not set. In that case, a file that was originally sent as a `data:` URL is returned as a
-    /// `data:` URL again. The total size of these inline files is limited, and the newest files are
-    /// inlined first.
+    /// A file normally gets a signed URL, which the web page fetches from this server. But if the
+    /// caller is an app's backend and `http.public_url` is not set, the page might be unable to
+    /// reach this server. In that case, a file that was originally sent as a `data:` URL is
+    /// returned inline, as a `data:` URL again. The total size of these inline files is limited,
+    /// and the newest files are inlined first.
     pub async fn make_files_readable(&self, turns: Vec<&mut Turn>) -> Result<(), Refusal> {
         let config = &self.app.config;
         let can_reach_server = self.party.end_user().is_some() || config.http.public_url.is_some();

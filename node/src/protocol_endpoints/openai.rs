@@ -122,8 +122,8 @@ pub async fn load_usage(
 /// Builds the response for a task that did not complete. The status is 400 if a model provider
 /// rejected the request, and otherwise 500 with `error` as the body.
 ///
-/// `error` may not contain the model provider's HTTP status, because error details are hidden from
-/// end users. This function therefore reads the task from the store again to get that status.
+/// The model provider's HTTP status can be missing from `error`, because error details are hidden
+/// from end users. This function therefore reads the task from the store again to get that status.
 pub async fn failed_task_response(
     client: &EndpointClient,
     task: TaskId,
@@ -206,8 +206,8 @@ async fn answer_tool_calls(
     ) {
         // The client has changed the earlier messages or the model, so the old task cannot
         // continue. If the caller is an app's backend, a new task is created from the request's
-        // history. An end user gets an error instead. Only the plain text of an end user's history
-        // is accepted, so a new task would lose the tool results.
+        // history. An end user gets an error instead, because the server accepts only the plain
+        // text of an end user's history, so a new task would lose the tool results.
         if !is_trusted {
             let message = "must repeat the earlier messages unchanged, followed by the tool calls and their \
                            results. Also use the same `model` as in the previous request";

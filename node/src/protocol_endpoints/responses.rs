@@ -159,8 +159,8 @@ pub async fn retrieve(
     Ok(TaskStreamReader::new(client, from_first_chunk(id), encoder).respond())
 }
 
-/// Cancels the response's task. One task can produce several responses, and the task is cancelled
-/// only if this response is its latest.
+/// Cancels the task that produced this response. If the task has already moved on to a later
+/// response, it is not cancelled.
 pub async fn cancel(
     client: EndpointClient,
     Id(text): Id<String>,
@@ -226,8 +226,8 @@ impl EndpointClient {
         Ok(task)
     }
 
-    /// Replaces each `item_reference` in a request's body. The added items are subject to the limit
-    /// on the size of a request.
+    /// Replaces each `item_reference` in a request's body with the item that it refers to.
+    /// Together, the inserted items must not exceed the size limit of a request body.
     async fn resolve_references(&self, body: Object) -> Result<Object, Refusal> {
         let Some(mut references) = ReferenceResolver::find(&body)? else {
             return Ok(body);
@@ -471,9 +471,9 @@ async fn handle_new_items(
     task: Task,
 ) -> Result<ResponseId, Refusal> {
     let is_trusted = client.is_trusted();
-    // Only the task's questions and answers are needed from its output. Those are "server parts",
-    // which the server adds to the output, and not the worker. If the task has no server parts,
-    // loading the output is skipped.
+    // From the task's output, only the questions and answers are needed here. They are called
+    // "server parts", because the server writes them rather than the worker. So if the task has no
+    // server parts, the output is not loaded.
     let output = if task.server_part_count() > 0 {
         client.load_start(&task).await?.output
     } else {
@@ -497,7 +497,9 @@ async fn handle_new_items(
 
     let name = conversation_name(client, &task).await?;
 
-    // Any tool results are stored for the history, and the new message then interrupts the task.
+    // The request starts a new turn, but it can also carry tool results for the old task. Those
+    // results are stored so that they appear in the history. The new turn then interrupts the old
+    // task.
     let has_answered =
         !task.status.is_final() && !client.answer(task.id, answers, None).await?.is_empty();
     let Some(name) = name else {
@@ -534,8 +536,8 @@ async fn conversation_name(
 
     let name = client.app.core.conversations.get(id).await?.name;
     // Conversation names are unique only per end user, and an app's backend can read the tasks of
-    // all its end users. So for this caller, `name` might refer to a different conversation than
-    // the task's. Check that it refers to the same one.
+    // all its end users. So when this caller uses `name`, it might reach a different conversation
+    // than the one that the task belongs to. Reject the request in that case.
     if client.owner.conversation_id(&name)? != id {
         let message = "this response belongs to another agent or another end user. Use the same agent key and \
          `external_client` as in the original request";
@@ -545,9 +547,9 @@ async fn conversation_name(
     Ok(Some(name))
 }
 
-/// Converts a task that belongs to no conversation into a turn, so that a new conversation can use
-/// it as history. If the task is still waiting for answers, it is cancelled first. A new message
-/// cancels a waiting turn in the same way.
+/// Converts a standalone task into a turn, so that a new conversation can use it as history. If the
+/// task is still waiting for answers, it is cancelled first, just as a new message in a
+/// conversation cancels a turn that is waiting.
 async fn standalone_task_as_turn(client: &EndpointClient, mut task: Task) -> Result<Turn, Refusal> {
     if task.open_questions().next().is_some() {
         client.cancel_if_open(&task).await?;

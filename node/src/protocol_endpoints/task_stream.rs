@@ -293,8 +293,8 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
     }
 
     /// Like [`Self::into_output`], for a handler that has not started its response yet. The wait
-    /// counts towards the client's open streams. It ends early if the client's credential becomes
-    /// invalid or the node shuts down.
+    /// counts as one of the client's open streams. The wait ends early if the client's credential
+    /// becomes invalid or the node shuts down.
     pub async fn wait_for_output(
         self: Box<Self>,
         deadline: impl Future<Output = ()>,

@@ -1,5 +1,6 @@
-//! Completes the OpenAPI document with what utoipa cannot derive. It adds the credentials that each
-//! operation accepts, allows `null` in free-form values, and lets requests send amounts as numbers.
+//! Completes the OpenAPI document with what utoipa cannot derive. This module adds the credentials
+//! that each operation accepts, allows `null` in free-form values, and lets requests send amounts
+//! as numbers.
 //!
 //! The changes are applied to the whole document as JSON, so no handler can forget them.
 //!

@@ -24,7 +24,8 @@ use crate::rest::tasks::{TaskRole, require_role};
 pub struct ErasedResponse {
     /// Whether the erasure is complete. False while a large erasure continues in the background.
     removed: bool,
-    /// The number of tasks deleted, including turns and children. Null while the erasure is in progress.
+    /// The number of tasks deleted, including conversation turns and child tasks. Null while the
+    /// erasure is in progress.
     tasks_deleted: Option<usize>,
     /// Whether the agent had any data for the end user's name. This field is present only when you
     /// delete an end user. If you delete an agent or a user that does not exist, the response is a
@@ -82,7 +83,8 @@ pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<Str
 
 /// Deletes an agent and all its data, and cancels its open tasks.
 ///
-/// The caller must be the agent, its owner or the operator. The agent's money must be settled first.
+/// The caller must be the agent, its owner or the operator. The agent cannot be deleted while it
+/// has a balance, money in escrow or an unclosed payment channel.
 #[utoipa::path(delete, path = "/api/v1/agents/{id}", params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
 pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> ApiResult {
@@ -92,7 +94,8 @@ pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPa
 
 /// Deletes a user with their agents, apps, hosted classes and all related data.
 ///
-/// Open tasks are cancelled. Money must be settled first.
+/// Open tasks are cancelled. The user cannot be deleted while they or their agents have a balance,
+/// money in escrow or an unclosed payment channel.
 #[utoipa::path(delete, path = "/api/v1/admin/users/{id}", params(("id" = UserId, Path, description = "The user.")),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
 pub async fn remove_user(app: State, _: Operator, Id(id): Id<UserId>) -> ApiResult {

@@ -4,9 +4,10 @@
 //! (`made_by`). Revoking a key also revokes everything that came from it: its sessions, the keys
 //! that it issued, and their webhooks. All of this happens in one transaction.
 //!
-//! A key that an agent issues expires no later than the issuing key. While a credential is being
-//! created, the issuer's database row is locked, so that a concurrent revocation cannot miss the
-//! new credential.
+//! A key that an agent issues expires no later than the issuing key.
+//!
+//! An issuer can be revoked while it is creating a credential. Its database row is locked during
+//! the creation, so that the revocation cannot miss the new credential.
 //!
 //! Sessions are short-lived, so anything that a session creates is attributed to the key that
 //! opened the session.

@@ -1,9 +1,9 @@
 //! Administrative actions on tasks, messages, schedules and connections. The operator can act on
 //! anybody's resources, and a user only on their own.
 //!
-//! `caller_on_behalf_of(agent)` gives the operator the rights of the agent that owns the resource.
-//! A user keeps only their own rights. For a task or a schedule, the owning agent is called the
-//! *client*.
+//! Each resource belongs to an agent. For a task or a schedule, that agent is called the *client*.
+//! `caller_on_behalf_of(agent)` lets the operator act with that agent's rights. A user gains
+//! nothing from the call, and acts with their own rights.
 
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{ConnectionId, MessageId, ScheduleId, TaskId};

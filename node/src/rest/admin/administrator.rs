@@ -93,8 +93,8 @@ impl Administrator {
         caller
     }
 
-    /// Writes a change to the audit log, because the changed record may not show who made the
-    /// change.
+    /// Records an action in the audit log, because the affected resource itself might not show who
+    /// changed it.
     pub fn audit(&self, action: &'static str, id: &dyn std::fmt::Display) {
         self.audit_change(&AuditChange {
             action,

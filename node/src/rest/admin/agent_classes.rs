@@ -65,8 +65,9 @@ pub async fn show_agent_class(app: State, _: Operator, Id(name): Id<String>) -> 
     class_response(&app, &class)
 }
 
-/// Reserves a class of hosted agents for an owner, or transfers it with its instances' state and databases. A transfer
-/// takes three seconds, disconnects the class's hosts and clients, and deletes its timers.
+/// Reserves a class of hosted agents for an owner, or transfers the class to a new owner. A
+/// transfer includes the state and databases of the class's instances. It takes three seconds,
+/// disconnects the class's hosts and clients, and deletes the class's timers.
 #[utoipa::path(put, path = "/api/v1/admin/agent-classes/{class}", request_body = AgentClassOwner,
     params(("class" = String, Path, description = "The class name, as written in code (`ChatAgent`) or in URLs (`chat-agent`).")),
     responses((status = 200, body = Envelope<AgentClassView>), ErrorResponses))]

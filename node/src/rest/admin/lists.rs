@@ -82,7 +82,8 @@ impl ListQuery {
                 .any(|text| !text.trim().is_empty())
     }
 
-    /// Returns whether child tasks are omitted. A filtered list includes them, so that a search finds every match.
+    /// Returns whether the list leaves out child tasks. It never does so when a filter is set,
+    /// because a search must find every match.
     pub fn is_top_level(&self) -> bool {
         self.prefers_top_level && !self.is_filtered()
     }
@@ -265,8 +266,9 @@ lists! {
     apps: "/api/v1/admin/apps", APPS, AppRow;
     /// Lists app keys, without secrets. Users see only their own apps' keys.
     app_keys: "/api/v1/admin/app-keys", APP_KEYS, AppKeyRow;
-    /// Lists the channels at `/v1` that have subscribers. `total_count` may count the same channel on several nodes. Users
-    /// see only their own apps' channels.
+    /// Lists the realtime API's channels (at `/v1`) that have subscribers. A channel with
+    /// subscribers on several nodes may be counted more than once in `total_count`. Users see only
+    /// their own apps' channels.
     channels: "/api/v1/admin/channels", CHANNELS, ChannelRow;
     /// Lists the reachable nodes and their load. Requires the operator token.
     nodes: "/api/v1/admin/nodes", NODES, NodeRow;
@@ -285,7 +287,8 @@ pub async fn overview(app: State, who: Administrator) -> ApiResult {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub struct SearchQuery {
-    /// An id, or part of an agent's name or DID, a channel, a topic or an address.
+    /// An id, or a text to search for. The text can be any part of an agent's name, an agent's DID,
+    /// a channel, a topic or an address.
     q: String,
 }
 

@@ -187,8 +187,8 @@ pub struct RevokeTokenParams {
     derived: bool,
 }
 
-/// Revokes a user's token, closes its sockets and ends the webhooks created with it. Pass `derived` in the query or the
-/// body.
+/// Revokes a user's token, closes its sockets and ends the webhooks created with it. To also revoke
+/// the keys that the token issued, set `derived` in the query or the body.
 #[utoipa::path(delete, path = "/api/v1/admin/users/{id}/tokens/{token}",
     params(RevokeTokenParams, ("id" = UserId, Path, description = "The user."), ("token" = CredentialId, Path, description = "The token's id.")),
     responses((status = 200, body = Envelope<RevokedResponse>), ErrorResponses))]
@@ -304,8 +304,8 @@ pub struct ClockMoved {
 }
 
 /// Shifts this node's wall clock, to test expiry or clock skew. Requires `drills.enabled`. The
-/// nodes of a cluster adjust to the median of their clocks. To change the time of a cluster, shift
-/// the clocks of more than half of its nodes.
+/// nodes of a cluster adjust to the median of their clocks. So to change the time of a whole
+/// cluster, you must shift the clocks of more than half of its nodes.
 #[utoipa::path(post, path = "/api/v1/admin/drills/clock", request_body = MoveClock,
     responses((status = 200, body = Envelope<ClockMoved>), ErrorResponses))]
 pub async fn move_clock(app: State, _: Operator, Body(request): Body<MoveClock>) -> ApiResult {

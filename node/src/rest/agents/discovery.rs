@@ -1,7 +1,10 @@
 //! Agent discovery and the list of capabilities.
 //!
 //! An agent is the account of a program, and a capability is a named kind of work that an agent
-//! offers. Results are ranked, so a page's cursor is the number of results to skip.
+//! offers.
+//!
+//! Search results are sorted by rank, so the cursor of a page is simply the number of results to
+//! skip.
 
 use muster_actors::phoenix::channels::find;
 use muster_protocol::agents::discovery::{

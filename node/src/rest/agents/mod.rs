@@ -234,7 +234,7 @@ pub struct Claimed {
     reason: Option<&'static str>,
 }
 
-/// Assigns agents that have no owner to the caller.
+/// Makes the caller the owner of agents that have no owner yet.
 ///
 /// The request must include each agent's key.
 #[utoipa::path(post, path = "/api/v1/agents/assign", request_body = Claims,
@@ -304,9 +304,9 @@ pub async fn find_by_id_or_did(app: &App, name: &str) -> Result<Agent, ApiReject
     Ok(found?)
 }
 
-/// Finds an agent by id or DID. The caller always finds itself and its own agents. Any other agent
-/// is reported as `not_found` if it is not visible to the caller, or if either agent blocks the
-/// other.
+/// Finds an agent by id or DID. A caller can always find itself and the agents that it owns. Any
+/// other agent is reported as `not_found` if it is not visible to the caller, blocks the caller, or
+/// is blocked by the caller.
 pub async fn find_visible_agent(
     app: &App,
     caller: &Caller,
@@ -638,9 +638,9 @@ pub async fn set_public_key(
     }
 
     let key = PublicKey::parse(&new.public_key)?;
-    // Reject a key that the agent has used before. When the agent replaced that key, it used the
-    // key to sign the replacement request. If the key became current again, that old request would
-    // be valid again too, and anyone could resend it to change the agent's key.
+    // Reject a key that the agent has used before. The agent once signed a request with that key in
+    // order to replace it. If the key became current again, the signature would be valid again too,
+    // and anyone could resend the old request to change the agent's key.
     if !is_operator && app.core.agents.had_key(id, key).await? {
         let message = "the agent has used this key before. Generate a new key";
         return Err(Refusal::field(ErrorCode::InvalidPayload, "public_key", message).into());

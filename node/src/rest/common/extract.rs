@@ -290,9 +290,9 @@ impl<T: DeserializeOwned> Body<T> {
     }
 }
 
-/// If a client sent a body that is not meant to be JSON, replaces the parse error with an error
-/// that tells the client to send JSON. The original error is kept if the content type or the body's
-/// first character suggests JSON.
+/// Improves the parse error for a body that is not JSON at all, such as a form. The new error tells
+/// the client to send JSON. If the content type or the body's first character suggests that the
+/// client meant to send JSON, the original error is kept.
 fn explain_wrong_media_type(refusal: Refusal, content_type: &str, body: &[u8]) -> Refusal {
     let is_json = content_type.is_empty() || content_type.ends_with("json");
     // Some clients label JSON as a form or plain text.
@@ -407,8 +407,8 @@ impl<A: FromStr + Send, B: FromStr + Send> FromRequestParts<Arc<App>> for IdPair
     }
 }
 
-/// The hash of the request's `Idempotency-Key`, if it has one. It is stored with the record that
-/// the request creates, so that a repeated request cannot create a second record.
+/// The hash of the request's `Idempotency-Key`, if the request has one. The hash is stored with the
+/// record that the request creates, so that a repeated request cannot create a second record.
 #[derive(Clone, Copy)]
 pub struct IdempotencyKeyHash(pub Option<RequestHash>);
 

@@ -6,10 +6,12 @@
 //! the owner has switched to a new credential. The retry must have the same body, query and acting
 //! agent as the first request.
 //!
-//! Only hashes of the key and the request are stored. A response that contains a secret is not
-//! stored at all. The keys of unauthenticated requests are ignored, so that anonymous clients
-//! cannot fill the store. Anonymous registration needs no key, because an agent's unique name (its
-//! DID) can be registered only once.
+//! Only hashes of the key and the request are stored. The body of a response that contains a secret
+//! is never stored.
+//!
+//! The keys of unauthenticated requests are ignored, so that anonymous clients cannot fill the
+//! store. It is still safe to repeat an anonymous request to register an agent, because an agent's
+//! unique name (its DID) can be registered only once.
 //!
 //! The key is stored before the request runs, and the response is stored afterwards. Both writes
 //! are separate from the request's own transaction, so that the store's methods need not know about
@@ -230,7 +232,7 @@ async fn keyed_request_of(
     )))
 }
 
-/// Returns whether the route does without stored responses. Such a route either detects repeated
+/// Returns whether responses are never stored for this route. Such a route either detects repeated
 /// requests in its own handler, or ignores idempotency keys.
 fn skips_stored_responses(request: &Request<Bytes>) -> bool {
     match RouteOptions::from_extensions(request.extensions()).idempotency {
@@ -307,9 +309,10 @@ async fn identify_key_owner(
 /// Builds the key's owner, or fails if the credential has reached its rate limit. The limit also
 /// applies to repeated requests.
 ///
-/// The handler checks the rate limit too, but this function must not leave the rejection to the
-/// handler. The limit might have recovered by then, and the handler would run the request without
-/// its idempotency key being stored. A retry would then run the request a second time.
+/// The handler checks the rate limit too, so it may seem enough to pass the request on without
+/// storing its key, and let the handler reject it. But the credential might be back under its limit
+/// by the time the handler checks. The request would then run without a stored key, and a retry
+/// would run it a second time.
 fn owner_within_rate_limit(
     app: &App,
     id: Hash,

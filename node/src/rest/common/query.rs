@@ -1,9 +1,9 @@
 //! Parses query strings into an endpoint's parameters, and collects the names that it ignores.
 //!
 //! The parser is lenient about names. It always accepts a different spelling of a parameter, such
-//! as camel case. It also accepts some synonyms, but the client may have meant something else by
-//! such a name. A synonym is therefore called an "ambiguous alias". The parser uses an ambiguous
-//! alias only if its value is valid for the real parameter, and ignores it otherwise.
+//! as camel case. It also accepts some synonyms. A synonym is called an "ambiguous alias", because
+//! the client might have meant something else by it. The parser uses an ambiguous alias only if its
+//! value is valid for the real parameter, and ignores it otherwise.
 
 use axum::extract::Query;
 use http::Uri;
@@ -33,8 +33,8 @@ const RESERVED: &AsciiSet = &CONTROLS
 /// Values that scripts send when they have no cursor yet.
 const NO_CURSOR: [&str; 4] = ["", "null", "undefined", "None"];
 
-/// The maximum number of ambiguous aliases in one query. Each alias with an invalid value causes
-/// another parse.
+/// The maximum number of ambiguous aliases in one query. The number is limited because the query is
+/// parsed again for each alias that has an invalid value.
 const AMBIGUOUS_ALIASES_MAX: usize = 16;
 
 /// The error text for a duplicate parameter.
@@ -300,7 +300,8 @@ fn deserialize_leniently(
     }
 }
 
-/// Returns another spelling of a value that may parse: lower case, a boolean, or plain digits.
+/// Rewrites a value in a form that is more likely to parse: in lower case, as `true` or `false`, or
+/// as plain digits. Returns `None` if that changes nothing.
 fn normalized_value(value: &str) -> Option<String> {
     let lower = value.to_lowercase();
     let normalized = match lower.as_str() {

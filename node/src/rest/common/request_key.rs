@@ -22,8 +22,9 @@ const MISSPELLED_KEY_HEADERS: [&str; 4] = [
     "x-idempotence-key",
 ];
 
-/// If the request has no idempotency header, copies a key from a misspelled header or from the body
-/// into `Idempotency-Key`. If the key were ignored, a retry could charge the client twice.
+/// Some clients send their idempotency key in a misspelled header or in the body. This function
+/// copies such a key into `Idempotency-Key`, unless the request already has an idempotency header.
+/// Otherwise the key would be ignored, and a retry could charge the client twice.
 pub fn normalize_key_header(request: &mut Request<Bytes>) {
     if KEY_HEADERS
         .iter()
@@ -109,7 +110,8 @@ fn is_valid_key(key: &str, bytes_max: usize) -> bool {
     key.len() <= bytes_max && key.bytes().all(|byte| matches!(byte, b' '..=b'~'))
 }
 
-/// Turns any value into a key, hashing it if it is not a valid one. `None` if it is empty.
+/// Converts any header value into a key. A value that is not a valid key is hashed. Returns `None`
+/// for an empty value.
 fn key_from_any_value(sent: &[u8], bytes_max: usize) -> Option<String> {
     let text = std::str::from_utf8(sent).map(unquote);
     let key = text.as_ref().map_or(sent, |text| text.as_bytes());

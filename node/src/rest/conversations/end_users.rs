@@ -20,8 +20,8 @@ pub(crate) async fn check_settings(
     settings: &EndUserSettings,
 ) -> Result<(), Refusal> {
     // During a rolling upgrade, an older node would drop these settings when it saves the app. So
-    // allow the settings only once every node supports `Feature::Waits`, which shows that no such
-    // node is left.
+    // the settings are rejected until all older nodes are gone, which is the case once every node
+    // supports `Feature::Waits`.
     app.core.upgrades.require(Feature::Waits).await?;
     // Some of the settings need an even newer release on every node. They have no feature flag of
     // their own, so check for `StepRecords`, which was added in the same release.
@@ -40,8 +40,8 @@ pub(crate) async fn check_settings(
 }
 
 /// Sets or removes an app's settings for end users. If `settings` is `None`, the settings stay
-/// unchanged. If it is `Some(None)`, they are removed. The agent that the resulting settings name
-/// must be one of the app's `agents`.
+/// unchanged. If it is `Some(None)`, they are removed. Fails if the app ends up with settings whose
+/// `agent_id` is not in `agents`.
 pub(crate) fn apply_settings(
     app: &State,
     updated_app: &mut RealtimeApp,

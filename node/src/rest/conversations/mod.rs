@@ -193,7 +193,8 @@ pub async fn remove(
 pub struct SendParams {
     /// Lets an agent access this end user's conversation instead of the agent's own conversation.
     external_client: Option<String>,
-    /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
+    /// Controls how files that were sent inline are returned. Set it to `reference` to get file
+    /// references instead of `data:` URLs.
     #[param(inline)]
     files: Option<InlineFileFormat>,
 }
@@ -262,7 +263,8 @@ pub struct TurnsParams {
     limit: Option<usize>,
     /// The `cursor` of the previous page, which leads to older turns.
     cursor: Option<String>,
-    /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
+    /// Controls how files that were sent inline are returned. Set it to `reference` to get file
+    /// references instead of `data:` URLs.
     #[param(inline)]
     files: Option<InlineFileFormat>,
 }
@@ -313,14 +315,16 @@ pub struct WindowParams {
     /// Only the turns after this one.
     #[param(value_type = Option<TaskId>)]
     after: Option<TaskId>,
-    /// The maximum number of earlier turns to return. Unless `after` is set, the oldest returned turn includes the first
-    /// turn's system messages in its `context`.
+    /// The maximum number of earlier turns to return. The system messages of the conversation's
+    /// first turn are still returned, in the `context` of the oldest returned turn, unless you set
+    /// `after`.
     last: Option<u32>,
     /// Maximum number of items. Defaults to 50. A page may have fewer items if the turns are large.
     limit: Option<usize>,
     /// The `cursor` of the previous page, which leads to older turns.
     cursor: Option<String>,
-    /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
+    /// Controls how files that were sent inline are returned. Set it to `reference` to get file
+    /// references instead of `data:` URLs.
     #[param(inline)]
     files: Option<InlineFileFormat>,
 }
@@ -330,8 +334,8 @@ pub struct WindowParams {
 /// The caller must be a party to the task. For a task outside a conversation, the history contains
 /// only that task.
 ///
-/// If a task is still open, its output is returned only up to its last `step` or `answer` part. A
-/// new attempt of the task would continue from that point.
+/// If a task is still open, its output is returned only up to its last `step` or `answer` part,
+/// because a new attempt to run the task would continue from that point.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/history", params(("id" = TaskId, Path, description = "The task."), WindowParams),
     responses((status = 200, body = Envelope<Vec<TurnView>>), ErrorResponses))]
 pub async fn history(
@@ -397,8 +401,8 @@ pub async fn stop(
 pub struct EventsParams {
     /// Lets an agent access this end user's conversation instead of the agent's own conversation.
     external_client: Option<String>,
-    /// Starts the stream by sending the current state of each turn that has changed since this
-    /// version of the conversation.
+    /// A version of the conversation. The stream starts with the current state of each turn that
+    /// has changed since that version.
     after_version: Option<u64>,
     /// Like `Last-Event-ID`, for clients that cannot set headers.
     #[serde(rename = "lastEventId", alias = "last_event_id")]
@@ -406,7 +410,8 @@ pub struct EventsParams {
     /// An end user's token, for clients that cannot set headers.
     #[serde(rename = "token")]
     _token: Option<String>,
-    /// Set to `reference` to receive files that were sent inline as file references, instead of `data:` URLs.
+    /// Controls how files that were sent inline are returned. Set it to `reference` to get file
+    /// references instead of `data:` URLs.
     #[param(inline)]
     files: Option<InlineFileFormat>,
 }

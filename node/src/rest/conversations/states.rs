@@ -48,7 +48,8 @@ pub struct StoredStateResponse {
 
 /// Saves a state for later turns.
 ///
-/// Send it before completing the turn. The state takes effect only if this attempt completes the turn.
+/// Save the state before you complete the turn. The state takes effect only if the same attempt
+/// (one run of the turn by a worker) goes on to complete the turn.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/state", request_body = SaveStateRequest,
     params(("id" = TaskId, Path, description = "The turn.")),
     responses((status = 200, body = Envelope<StoredStateResponse>), ErrorResponses))]

@@ -4,7 +4,8 @@ use muster_protocol::limits::Limits;
 use serde_json::{Map, Value, json};
 
 /// Returns the bounds of body fields, as (schema, field, bounds). OpenAPI measures lengths in
-/// characters. A limit in bytes is also a valid upper bound on the number of characters.
+/// characters, but some limits are in bytes. Those limits can be used unchanged, because a text
+/// never has more characters than bytes.
 fn field_bounds(limits: &Limits) -> Vec<(&'static str, &'static str, Value)> {
     let text = |min: usize, max: usize| json!({ "minLength": min, "maxLength": max });
     let items = |max: usize| json!({ "maxItems": max });

@@ -171,7 +171,7 @@ pub async fn complete(
 
 /// Fails the task of an accepted handoff.
 ///
-/// The caller must be the recipient. Its escrow is refunded.
+/// The caller must be the recipient. The task's escrow is refunded.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/handoff/fail", request_body = FailRequest,
     params(("id" = MessageId, Path, description = "The message.")),
     responses((status = 200, body = Envelope<HandoffView<'static>>), ErrorResponses))]

@@ -34,9 +34,10 @@ use crate::http::route_options::{IdempotencyMode, RouteOptions};
 
 /// Sends a message to another agent.
 ///
-/// The server responds once the message is stored. Setting `dedup_key` implies `exactly_once`. With that guarantee, a
-/// repeated key returns the first message with `deduplicated: true`. If `dedup_key` is absent, `Idempotency-Key` is used
-/// as the key.
+/// The server responds once the message is stored. Setting `dedup_key` implies `exactly_once`
+/// delivery. If you repeat the key of an `exactly_once` message, the server returns the first
+/// message with `deduplicated: true`. If `dedup_key` is absent, `Idempotency-Key` is used as the
+/// key.
 #[utoipa::path(post, path = "/api/v1/messages", request_body = MessageRequest,
     responses((status = 201, body = Envelope<MessageReceipt>), VersionBlocked, ErrorResponses))]
 pub async fn send(
@@ -63,8 +64,9 @@ pub async fn send(
 /// replay the response to a repeated request. That is skipped if the request asks for
 /// `exactly_once` delivery, because such a message is deduplicated by its own key for seven days.
 ///
-/// In some protocol versions, a `dedup_key` alone makes a message exactly-once. The router does not
-/// know the sender's protocol version, so it stores the response to such a request anyway.
+/// In some protocol versions, a `dedup_key` alone also makes a message exactly-once. But the router
+/// does not know the sender's protocol version, so a `dedup_key` alone does not stop the router
+/// from storing the response.
 pub(super) const NEEDS: RouteOptions = RouteOptions {
     idempotency: IdempotencyMode::StoredUnless(is_exactly_once),
     ..RouteOptions::API
@@ -321,7 +323,7 @@ async fn settle(app: &App, caller: &Caller, id: MessageId, verdict: MessageVerdi
     ApiResponse::ok(&status_payload(&outcome))
 }
 
-/// Requeues a dead letter with its attempts reset.
+/// Puts a dead letter back in the queue, and resets its count of delivery attempts.
 ///
 /// The caller must be the sender or recipient.
 #[utoipa::path(post, path = "/api/v1/messages/{id}/redeliver",

@@ -316,7 +316,7 @@ pub struct StoredEntryView {
     pub inserted_at: Timestamp,
 }
 
-/// Resolves an escalation.
+/// Resolves an escalation (a request for help).
 ///
 /// Only the team's owner can do this, and only once. This is equivalent to `escalation_resolve` on the team's channel.
 #[utoipa::path(post, path = "/api/v1/teams/{id}/entries/{entry}/resolve", request_body = Decision,

@@ -3,13 +3,14 @@
 //!
 //! Only the operator can move money out of the account of a suspended or banned agent. The agent's
 //! owner can add money, but cannot spend or withdraw any until the agent is active again. Payments
-//! that the agent promised earlier are still made, because other agents have already done the work.
-//! These are payments from escrow, and payments that the agent has signed.
+//! from escrow, and payments that the agent has already signed, are still made, because other
+//! agents have already done the work.
 //!
-//! *Escrow* is money that is set aside from a task's client (the agent that submitted it) until the
-//! task ends. The money then goes to the provider (the agent that ran the task), or back to the
-//! client. A ledger entry consists of *postings*, each of which changes one account's balance by a
-//! `Delta`.
+//! *Escrow* is money that is taken from a task's client (the agent that submitted it) and held
+//! until the task ends. The money then goes to the provider (the agent that ran the task), or back
+//! to the client.
+//!
+//! A ledger entry consists of *postings*, each of which changes one account's balance by a `Delta`.
 
 use http::HeaderMap;
 use muster_actors::money::ledger::{AdjustmentDirection, MovementRequest, PostedEntry};

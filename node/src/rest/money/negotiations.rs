@@ -142,8 +142,9 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<NegotiationId>) -> ApiR
 }
 
 /// Fails unless the caller is one of the two negotiating agents. Call this before running a command
-/// on the negotiation. A command loads the negotiation into memory, and only a limited number can
-/// be loaded at once. Without this check, any other agent could use up that limit.
+/// on the negotiation. A command loads the negotiation into memory, and only a limited number of
+/// negotiations can be loaded at once. Without this check, an outsider could use up that limit by
+/// sending commands to other agents' negotiations.
 async fn require_party(app: &App, caller: &Caller, id: NegotiationId) -> Result<(), ApiRejection> {
     let negotiation = app.core.negotiations.read(id).await?;
     negotiation
@@ -214,7 +215,8 @@ pub async fn reject(
     run_command(&app, &caller, id, command).await
 }
 
-/// Returns an agreement to its parties and their owners, byte for byte as it was stored.
+/// Returns an agreement, byte for byte as it was stored. The caller must be a party to the
+/// agreement, or a party's owner.
 #[utoipa::path(get, path = "/api/v1/agreements/{id}",
     params(("id" = AgreementId, Path, description = "The agreement.")),
     responses((status = 200, body = Envelope<AgreementDocument>), ErrorResponses))]

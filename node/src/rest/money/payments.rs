@@ -83,9 +83,8 @@ pub async fn accept(
     let agent = caller.acting_agent()?;
     if key.is_some() {
         // The request has an idempotency key, so it may be a retry. A retry must succeed if this
-        // agent has already accepted the channel. The channel itself shows that: accepting sets
-        // `key_b` to the agent's public key. The idempotency key therefore does not have to be
-        // stored.
+        // agent has already accepted the channel. There is no need to store the idempotency key to
+        // detect that case, because `key_b` (the agent's public key) is set when the agent accepts.
         let channel = app.core.payments.get_for_agent(id, agent.id).await?;
         if channel.agent_b == agent.id && channel.key_b.is_some() {
             return ApiResponse::ok(&channel.view());

@@ -16,9 +16,9 @@ use crate::app::App;
 /// How long a scrape waits for the refresh. If the store is slower, the scrape gets the previous
 /// values.
 const WAIT_MAX: Duration = Duration::from_millis(250);
-/// After a refresh, the next refresh must wait this many times as long as the refresh took. Anyone
-/// can request the metrics without a credential, so those requests must not be able to keep the
-/// store busy.
+/// The minimum pause after a refresh is the duration of that refresh times this factor. Anyone can
+/// request the metrics without a credential, so without the pause, anyone could keep the store
+/// busy.
 const PAUSE_FACTOR: u64 = 100;
 
 static FAILURES: FailureLog = FailureLog::new("metrics of the store");
@@ -78,9 +78,9 @@ async fn refresh_tasks(app: &App) -> StoreResult<()> {
     Ok(())
 }
 
-/// Refreshes the gauges of each capability (kind of work). Outdated capabilities are removed one by
-/// one, instead of clearing all gauges first. If the gauges were cleared, a concurrent scrape could
-/// see empty metrics, and an autoscaler would conclude that there is no work.
+/// Refreshes the gauges of each capability (kind of work), and removes the gauges that are
+/// outdated. It would be simpler to clear all gauges first. But a concurrent scrape could then see
+/// empty metrics, and an autoscaler would conclude that there is no work.
 async fn refresh_capabilities(app: &App) -> StoreResult<()> {
     let gauges = &app.metrics.backlog;
     let previous_capabilities = gauges.capabilities.lock().clone();

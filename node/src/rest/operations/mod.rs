@@ -64,9 +64,9 @@ pub async fn healthz() -> ApiResult {
 #[into_params(parameter_in = Query)]
 pub struct ReadyParams {
     /// Set to `404` for load balancers. The probe then returns 404 while the node is shutting down
-    /// (draining). With the option `disable-on-404`, HAProxy stops sending new traffic to such a
-    /// node, but keeps its existing connections open. A brief store outage does not cause a 404,
-    /// because it affects all nodes equally.
+    /// (draining). If HAProxy has the option `disable-on-404`, it then stops sending new traffic to
+    /// the node, but keeps the existing connections open. A brief store outage does not cause a
+    /// 404, because the outage affects all nodes equally.
     unready: Option<u16>,
 }
 

@@ -39,9 +39,9 @@ use crate::http::connection_info::ClientDisconnected;
 
 /// Claims tasks for the caller. The wait for a task ends early if the client disconnects.
 ///
-/// If the client has disconnected, the claimed tasks normally go back to their queues.
-/// `is_repeatable` means that the request has an idempotency key. In that case the tasks stay
-/// claimed, because the client can repeat the request and receive the stored response.
+/// If the client has disconnected, the claimed tasks normally go back to their queues. But if the
+/// request has an idempotency key (`is_repeatable`), the tasks stay claimed, because the client can
+/// repeat the request and receive them in the stored response.
 pub async fn claim_tasks(
     app: &App,
     caller: &Caller,
@@ -70,9 +70,9 @@ pub async fn claim_tasks(
 
     if client_disconnected.is_cancelled() && (jobs.is_empty() || !is_repeatable) {
         queues.calls.release_undelivered(&jobs).await;
-        // The client has disconnected, so nobody will read this error. Returning an error prevents
-        // the response from being stored under the idempotency key. A retry with the same key can
-        // then claim tasks again.
+        // The client has disconnected, so nobody will read this error. Its purpose is to keep an
+        // empty list from being stored under the idempotency key. Otherwise a retry with the same
+        // key would get that empty list instead of claiming tasks.
         return Err(ErrorCode::ReaderStalled.into());
     }
     Ok(jobs)
@@ -191,10 +191,11 @@ pub async fn release_task(
     Ok(ReleasedClaimResponse {})
 }
 
-/// Returns a task to its queue without using up a try.
+/// Returns a task to its queue. This does not count as a failed try.
 ///
-/// With `questions`, `tasks` or `sleep_ms`, the task is parked until the first of these waits ends. A parked task does not
-/// occupy a worker.
+/// Set `questions`, `tasks` or `sleep_ms` to make the task wait for answers, other tasks or a
+/// delay. The task is then parked, which means that it occupies no worker, until the first of these
+/// waits ends.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/release", request_body = ReleaseRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<ReleasedClaimResponse>), ErrorResponses))]
@@ -238,8 +239,8 @@ pub async fn dead_letters(
 /// original. The price is placed in escrow again, and completed steps do not run again.
 ///
 /// If you omit `from` and the task has already been retried, the existing retry is returned with
-/// `existed: true`. However, if the existing retry has failed too, the server retries that task
-/// instead.
+/// `existed: true`. However, if the existing retry has failed too, the server starts a new retry of
+/// that failed retry.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/retry", request_body = Option<RetryRequest>, params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<NewTask<'static>>), ErrorResponses))]
 pub async fn retry(
@@ -264,7 +265,8 @@ pub async fn retry(
     ApiResponse::created(&NewTask::new(&app, &retry).await)
 }
 
-/// Accepts the result of a task that has `review_ms`, and pays the worker immediately.
+/// Accepts the result of a task that has a review period (`review_ms`), and pays the worker
+/// immediately.
 ///
 /// The caller must be the client.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/accept", params(("id" = TaskId, Path, description = "The task.")),

@@ -26,8 +26,8 @@ struct AgentMetadata<'a> {
     capabilities: &'a [String],
 }
 
-/// The credential's agent and its bound app. `None` if the credential is invalid or the agent is
-/// unbound.
+/// Returns the agent that the credential belongs to, and the app that the agent is bound to.
+/// Returns `None` if the credential is invalid or the agent is not bound to any app.
 pub async fn authenticate_bound_agent(
     app: &App,
     credential: &str,

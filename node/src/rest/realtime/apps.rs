@@ -462,7 +462,8 @@ fn parse_allowed_origins(requested: Option<Vec<String>>) -> Result<Vec<String>, 
     }
 }
 
-/// Creates a key. A secret key's secret is shown only once; use `id:secret` as the bearer token at `/v1`.
+/// Creates a key. If it is a secret key, its `secret` is shown only once. To authenticate with that
+/// key at `/v1`, send `id:secret` as the bearer token.
 #[utoipa::path(post, path = "/api/v1/apps/{id}/keys", request_body = KeyRequest,
     params(("id" = AppId, Path, description = "The app.")),
     responses((status = 201, body = Envelope<KeyView>), ErrorResponses))]

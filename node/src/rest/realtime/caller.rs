@@ -195,9 +195,9 @@ impl FromRequestParts<Arc<App>> for PathName {
     }
 }
 
-/// Escapes the slashes in a channel name or namespace prefix, so that the router sees it as one
-/// path segment. This is needed because some clients do not escape a slash as `%2F`. Returns `None`
-/// if nothing needs escaping.
+/// A channel name or namespace prefix can contain slashes, and some clients do not escape them as
+/// `%2F`. This function escapes them, so that the router sees the name as one path segment. Returns
+/// `None` if nothing needs escaping.
 #[must_use]
 pub fn escape_slashes_in_name(uri: &Uri) -> Option<Uri> {
     let path = uri.path();

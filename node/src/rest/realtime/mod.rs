@@ -11,8 +11,8 @@
 //! with a *secret key*. Authentication produces a `Grant`, which has the peer's id and the channels
 //! and actions that the peer may use.
 //!
-//! `as_of` is the number of revocations that the node had seen when it checked the credential. The
-//! node uses that number to notice a revocation that happens after the check.
+//! A credential can be revoked just after the node has checked it. To notice that, the node records
+//! in `as_of` how many revocations it had seen at the time of the check.
 
 pub mod agents;
 pub mod apps;
@@ -197,9 +197,8 @@ async fn admit(
     )
 }
 
-/// Returns the permissions of a realtime client that connects with a token, if the app lists agents
-/// in its `agents` field. Such a client can read the same data as the user who owns the app.
-/// However, this access is limited to the channels that the token lists.
+/// Returns the permissions of a peer that connects to a bound app with a token. The peer can read
+/// the same data as the user who owns the app, but only on the channels that the token lists.
 fn owner_read_principal(app_key: &KeyWithApp, grant: &Grant) -> Principal {
     Principal {
         kind: CredentialKind::UserToken,

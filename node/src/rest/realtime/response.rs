@@ -1,5 +1,5 @@
-//! Responses of the realtime API at `/v1`. Unlike the rest of the REST API, it has no envelope. A
-//! response is either the bare result, or `{error, message}`.
+//! Responses of the realtime API at `/v1`. Unlike other REST responses, they are not wrapped in an
+//! envelope. A response is either the bare result, or `{error, message}`.
 
 use axum::body::Body;
 use axum::response::IntoResponse;

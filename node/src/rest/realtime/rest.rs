@@ -120,7 +120,8 @@ pub async fn publish(
         .publish_and_wait(&meter, publish)
         .await?;
 
-    // Only a channel with history stores a message, and gives it an id, a number and a time.
+    // A message has an id, a sequence number and a timestamp only if it was stored, which happens
+    // only on a channel with history.
     let retained = stored.map(|stored| stored.stamp());
     let id = retained.map(|retained| retained.id);
     let seq = retained.map(|retained| retained.seq);

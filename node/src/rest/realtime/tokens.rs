@@ -38,8 +38,9 @@ const LIFETIME_DEFAULT_S: i64 = 3_600;
 #[derive(Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct TokenRequest {
-    /// The peer's id: 1 to 128 bytes of printable characters. If `targets` is set, it can be any end user's name. Optional
-    /// for an agent.
+    /// The peer's id: 1 to 128 bytes of printable characters. If `targets` is set, this field is
+    /// the end user's name, which must be a valid peer id only if you also request `channels`. An
+    /// agent that creates a token for itself can omit this field.
     peer_id: Option<String>,
     /// The allowed channel names or patterns. Defaults to the key's channels.
     channels: Option<Vec<String>>,
@@ -54,7 +55,8 @@ pub struct TokenRequest {
     /// The capabilities and agent ids that an end user can use. Setting this creates an end-user token. `channels` then
     /// defaults to none, and workers receive `metadata` as the task's `claims`.
     targets: Option<Vec<String>>,
-    /// With `targets`: the tags of the end user's tasks. The user can read them in the token.
+    /// The tags of the end user's tasks. Applies only if `targets` is set. The end user can read
+    /// the tags in the token.
     tags: Option<Tags>,
 }
 

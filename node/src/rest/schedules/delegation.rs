@@ -1,6 +1,6 @@
-//! Endpoints with which a worker acts on behalf of its task's end user. This permission is called a
-//! delegation. The worker can manage the end user's schedules, add a turn (a message to be
-//! answered) to their conversation, and set the conversation's title.
+//! Endpoints with which a worker acts on behalf of its task's end user. The worker's permission to
+//! do so is called a *delegation*. The worker can manage the end user's schedules, add a turn (a
+//! message to be answered) to their conversation, and set the conversation's title.
 //!
 //! An end user is a person who uses an app, and a task's *client* is the agent that submitted the
 //! task for that person. A schedule starts tasks at set times. The *root task* is the top of the
@@ -22,7 +22,8 @@ use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::common::extract::{Body, Id, IdPair, PageParams, Params, State};
 use crate::rest::common::views::{Envelope, ErrorResponses, RemovedResponse};
 
-/// Lists the schedules of a task's end user, or of its client if it has no end user.
+/// Lists the schedules of a task's end user. If the task has no end user, lists the schedules of
+/// the task's client.
 ///
 /// The caller must be the task's worker, and have the same owner as the client.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/schedules", params(("id" = TaskId, Path, description = "The task."), PageParams),

@@ -205,8 +205,8 @@ impl ClientConnection for ChunkUpload {
 
     fn end(&self, code: CloseCode, reason: &str) {
         let end_reason = match code {
-            // A request with a known length ends soon, so a shutdown waits for it as for any other
-            // request.
+            // A request with a known length will end soon by itself, so a shutdown lets it finish
+            // like any ordinary request.
             CloseCode::Restart if self.has_length => return,
             CloseCode::Restart => ErrorCode::Draining.into(),
             _ => Refusal::with_message(ErrorCode::Unauthenticated, reason),
@@ -235,9 +235,9 @@ struct LargeLine {
 struct ChunkPosition {
     /// The number of chunks so far whose `content` was not empty.
     content_chunks: u64,
-    /// Numbers the chunks that have no text, but only a `part` such as a tool call. It counts the
-    /// idempotency keys that have been generated since the latest chunk with text, including the
-    /// key of that chunk.
+    /// The number of idempotency keys generated since the latest chunk with text, including the key
+    /// of that chunk. This count is used to number the chunks that have only a `part`, such as a
+    /// tool call.
     keys_since_content: u64,
 }
 
@@ -354,7 +354,7 @@ impl LineEmitter<'_> {
         Ok(())
     }
 
-    /// Treats the request as a large request while its unfinished line exceeds `SMALL_BYTES`. The
+    /// Applies extra limits for as long as the unfinished line is longer than `SMALL_BYTES`. The
     /// request then needs memory permits, and the rest of the line must arrive before a deadline.
     async fn limit_large_line(&mut self, bytes: usize) -> Result<(), Refusal> {
         if bytes <= SMALL_BYTES {
