@@ -18,8 +18,8 @@ use crate::turn_state_rows;
 
 type DamageSet = BTreeSet<Damage>;
 
-/// Describes a JSON column. The fields are the table, the column, the column with the task's id,
-/// and a function that checks whether a value is intact.
+/// Describes a JSON column. The fields are the table's name, the JSON column's name, the name of
+/// the column that holds the task's id, and a function that checks whether a value is intact.
 type JsonColumn = (&'static str, &'static str, &'static str, fn(&[u8]) -> bool);
 
 const TASK_JSON_COLUMNS: [JsonColumn; 20] = [

@@ -27,9 +27,10 @@ pub fn send_all(sends: &[(BorrowedFd<'_>, &[u8])]) -> Vec<io::Result<usize>> {
     let mut results = Vec::with_capacity(sends.len());
     RING.with_borrow_mut(|slot| {
         for part in sends.chunks(ENTRIES as usize) {
-            // Take the ring out of the thread-local slot, and put it back only if all sends
-            // completed. Otherwise the ring may still contain entries that point to the caller's
-            // buffers. Dropping the ring ensures that those entries are never submitted.
+            // If a send does not complete, the ring may still contain entries that point to the
+            // caller's buffers. Those entries must never be submitted. So take the ring out of the
+            // thread-local slot, and put it back only if all sends completed. If they did not, the
+            // ring is dropped.
             let Some(mut ring) = slot.take() else { return };
             if submit(&mut ring, part, &mut results) == part.len() {
                 *slot = Some(ring);

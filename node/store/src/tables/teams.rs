@@ -81,8 +81,8 @@ pub async fn team(sql: &Sql<'_>, id: TeamId) -> Result<Team, SqlFailure> {
     .await
 }
 
-/// Saves a team and its new entries, unless it changed concurrently. Old entries are evicted to
-/// stay within the count and byte limits.
+/// Saves a team and its new entries. Fails with `Conflict` if the team has changed concurrently.
+/// Old entries are evicted to stay within the count and byte limits.
 pub async fn save(
     sql: &Sql<'_>,
     team: &Team,
@@ -207,8 +207,8 @@ pub async fn adjust_entry_totals(
     .await
 }
 
-/// Adds the new entries to the team's totals, and evicts the oldest beyond the count and byte
-/// limits. The team must be locked.
+/// Adds the new entries to the team's totals. If the totals then exceed the count or byte limit,
+/// evicts the oldest entries. The team must be locked.
 async fn evict_excess_entries(
     sql: &Sql<'_>,
     team: TeamId,
@@ -228,8 +228,8 @@ async fn evict_excess_entries(
     )
     .await?;
 
-    // The newest entry is always kept. If the excess is large, for example after a limit was
-    // lowered, later writes evict the rest.
+    // One write evicts only a limited number of entries, and never the newest one. If the team is
+    // far over a limit, for example because the limit was lowered, later writes evict the rest.
     for _ in 0..EVICTION_BATCH {
         let is_over_limit =
             totals.count > saturating_i64(rows_max) || totals.bytes > saturating_i64(bytes_max);

@@ -1,5 +1,5 @@
-//! Stores webhooks and the queue of their pending deliveries. A node *leases* a webhook while it
-//! sends one of its deliveries.
+//! Stores webhooks and the queue of their pending deliveries. Before a node sends a delivery, it
+//! *leases* the webhook, which reserves the webhook for that node for a limited time.
 //!
 //! [`queue`] runs in the same transaction as the change that it reports, so a crash cannot lose an
 //! event. A delivery's id is derived from the webhook, event type, subject and time, so nothing is
@@ -8,8 +8,9 @@
 //! A webhook's backlog is divided into partitions by the first byte of the delivery's id, and each
 //! partition has its own limit. Checking the limit therefore reads at most 64 index entries.
 //!
-//! The backlog is not counted in the webhook's row. All task and ledger transactions of one owner
-//! would have to lock that row, so they would wait for each other and could deadlock.
+//! It would be simpler to keep the size of the backlog in the webhook's row. But then all task and
+//! ledger transactions of one owner would have to lock that row, so they would wait for each other
+//! and could deadlock.
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
@@ -72,8 +73,9 @@ pub async fn create(
     webhook: &Webhook,
     webhooks_max: usize,
 ) -> Result<Webhook, SqlFailure> {
-    // Lock the owner to enforce the limit. For an agent, also check that it has not been suspended
-    // or banned since the request was authenticated.
+    // Lock the owner, so that concurrent requests cannot exceed `webhooks_max`. If the owner is an
+    // agent, also check that it has not been suspended or banned since the request was
+    // authenticated.
     match webhook.owner {
         CredentialOwner::Agent(agent) => {
             let lock_if_allowed = "SELECT 1 FROM agents WHERE id = ?1 AND status NOT IN ('suspended', 'banned') FOR NO KEY UPDATE";
@@ -338,7 +340,7 @@ fn read_delivery(row: &mut Row<'_>) -> Result<WebhookDelivery, SqlFailure> {
 }
 
 /// Leases up to `limit` webhooks that have a due delivery, and returns each with its next delivery.
-/// No user's webhooks get more than `per_user_max` leases at once.
+/// At most `per_user_max` webhooks of one user are leased at a time.
 pub async fn claim(
     sql: &Sql<'_>,
     now: Timestamp,

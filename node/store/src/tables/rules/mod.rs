@@ -1,20 +1,21 @@
-//! Stores rules, which are an owner's limits on how many of their tasks run and on how much those
-//! tasks use. A rule applies to the tasks that have the tags in `rule.wanted`. It limits one or
-//! more *meters*, which are named quantities such as `tokens` or the number of running tasks.
+//! Stores rules. With a rule, an owner limits how many tasks may run and how much those tasks may
+//! use. A rule applies to the tasks that have the tags in `rule.wanted`. It limits one or more
+//! *meters*, which are named quantities such as `tokens` or the number of running tasks.
 //!
 //! Each limit has *limit counters* (the table `allowances`), one for each value of the rule's `per`
 //! tag. For example, a rule with `per: customer` has one counter for each customer. Tasks that a
 //! limit blocks are moved to a separate queue, called a *wait lane*.
 //!
-//! A batch (a queue transaction) uses a cached copy of the rules, and checks the copy's version in
-//! a statement that it runs anyway. A task that matches no rule therefore costs no extra statement.
-//! A running task that counts against a limit has a row in `rule_claims`. That row is written and
-//! deleted together with the worker's claim, so the count cannot drift.
+//! A batch (a queue transaction) uses a cached copy of the rules. The check that the copy is
+//! current is part of a statement that the batch runs anyway, so a task that matches no rule costs
+//! no extra statement. A running task that counts against a limit has a row in `rule_claims`. That
+//! row is written when a worker takes the task and deleted when the worker no longer holds it, each
+//! time in the same transaction, so the count cannot drift.
 //!
 //! When a rate limit is exhausted, its counter stores the time at which to check the waiting tasks
-//! again. When a rule changes, all of the owner's wait lanes are attached to one counter that is
-//! due immediately, so that every lane is checked again. `node/store/src/conformance/rules.rs`
-//! simulates this with crashes.
+//! again. When a rule changes, all of the owner's wait lanes are checked again immediately.
+//! `node/store/src/conformance/rules.rs` tests this behaviour in a simulation that includes
+//! crashes.
 
 pub mod batch;
 pub mod limit_counters;
@@ -183,8 +184,8 @@ async fn save_rule_change(
         return Err(StoreError::LimitReached.into());
     }
 
-    // The version is at least the current time, so that a version that was lost in a failover is
-    // never reused.
+    // A failover can lose the latest change, and that change's version must never be used again. So
+    // the new version is at least the current time.
     let upsert = "INSERT INTO rule_sets (owner, version, document)
         VALUES (?1, greatest((SELECT coalesce(max(version), 0) + 1 FROM rule_sets), ?2), ?3)
         ON CONFLICT (owner) DO UPDATE SET version = excluded.version, document = excluded.document";
@@ -431,8 +432,9 @@ impl RuleStore for SqlStore {
             return self.write(run()).await;
         };
 
-        // Use half of the usual lock timeout. While a rule change waits for its table lock, all
-        // batches queue behind it, so it must give up before they do.
+        // While a rule change waits for its table lock, all batches (queue transactions) wait
+        // behind it. The rule change must time out before the batches do, so it gets half of the
+        // usual lock timeout.
         let lock_wait = database.contention.lock_wait / 2;
         let statements = |_| run().statements;
         TypedExecution::new(Box::pin(database.contention.write_retrying_locks(

@@ -2,13 +2,14 @@
 //! the tasks that have the tags in `rule.wanted`. If it has a `per` tag, it has a separate *limit
 //! counter* for each value of that tag, for example for each customer.
 //!
-//! Each counted task has a row in `rule_open_tasks` for each limit counter (in SQL, an allowance)
-//! that applies to it. The row is written with the task, and deleted by the transaction that ends
-//! the task. A submission locks its counters before any task, and then counts their rows. Ending a
-//! task needs no such lock.
+//! `rule_open_tasks` has one row for each open task that a limit counter counts. (The SQL calls a
+//! limit counter an allowance.) The row is written with the task, and deleted by the transaction
+//! that ends the task. A transaction that submits a task first locks the task's counters, before it
+//! locks any task, and then counts their rows. Ending a task needs no lock on the counters.
 //!
-//! A batch (a queue transaction) can reject one task without failing the others. A transaction that
-//! creates a top-level task outside a batch must use `write_submission`.
+//! A batch (a queue transaction) enforces these limits itself, and can reject one task without
+//! failing the others. Any other transaction that creates a top-level task must use
+//! `write_submission` to enforce them.
 
 use std::collections::HashMap;
 
@@ -133,8 +134,9 @@ pub async fn create_within_limits(
 
     let locked = lock_counters(sql, rules, enforced_counters(rules, task), task.created_at).await?;
 
-    // Create the task first, and check the limits afterwards. A repeated request creates nothing,
-    // and must succeed even if a limit has been reached.
+    // The request may be a repeat of an earlier one. A repeat creates nothing, and must succeed
+    // even if a limit has been reached. So run `create` first, and check the limits only if it
+    // created the task.
     let output = create.run(sql).await?;
     let rows = open_task_rows(rules, task);
     if !rows.is_empty()

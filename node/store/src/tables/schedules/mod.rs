@@ -1,6 +1,6 @@
-//! Stores schedules, which start tasks at set times. A schedule's owner is an agent (`client`), and
-//! may be narrowed to one end user (`external_client`). To *declare* a schedule is to create it, or
-//! to update the schedule with the same id.
+//! Stores schedules, which start tasks at set times. A schedule belongs to an agent (`client`), and
+//! optionally to one of that agent's end users (`external_client`). To *declare* a schedule is to
+//! create it, or to update the schedule with the same id.
 //!
 //! To avoid deadlocks, a transaction locks a schedule's row before any conversation or task.
 
@@ -32,8 +32,8 @@ use crate::tables::tasks::retries;
 /// The columns that [`read_schedule`] expects.
 pub const COLUMNS: &str = "id, client, external_client, name, definition, next_at, is_paused, runs, last_task, version, updated_at";
 
-/// [`COLUMNS`], followed by the id of the schedule's last task (or its retry) if that is still
-/// open.
+/// [`COLUMNS`], followed by the id of the schedule's last task, or by NULL if that task has ended.
+/// If the task was retried, the retry takes its place.
 static WITH_OPEN_TASK: LazyLock<String> = LazyLock::new(|| {
     let last_run = retries::current_query("schedules.last_task");
     format!(

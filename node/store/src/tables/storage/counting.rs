@@ -242,10 +242,11 @@ pub async fn count_owner_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResu
     }
 
     if owner.is_some() {
-        // Calculate the size of each realtime channel's history from its oldest message alone.
-        // `c.bytes` is the total that was ever published to the channel, and `bytes_end` is that
-        // total just after the oldest message. The difference is the size of all newer messages.
-        // `said` is the oldest message's own content.
+        // The size of a realtime channel's history can be calculated by reading only its oldest
+        // message. `c.bytes` is the total that was ever published to the channel, and `bytes_end`
+        // is what that total was just after the oldest message. So the difference is the size of
+        // all newer messages. Add the oldest message's own content (`said`) to get the whole
+        // history.
         let history = format!(
             "SELECT coalesce(sum((SELECT c.bytes - bytes_end + octet_length(said) + (c.last_seq - seq + 1) * {ROW_BYTES}
                 FROM app_messages WHERE channel = c.id ORDER BY seq LIMIT 1)), 0) FROM app_channels c WHERE app = apps.id"
@@ -259,9 +260,10 @@ pub async fn count_owner_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResu
     Ok(bytes + Box::pin(hosted_instance_bytes(store, owner)).await?)
 }
 
-/// Returns whether a task began with an end user's message, for example as a turn (one exchange) of
-/// a conversation. All of such a task's bytes count against the end user. If the backend or a
-/// worker created the task, only the messages and answers that the end user has added count.
+/// Returns whether a task began with an end user's message, as a turn (one exchange) of a
+/// conversation does. If so, all of the task's bytes count against the end user. Otherwise the
+/// backend or a worker created the task, and only the messages and answers that the end user has
+/// added count.
 fn is_from_end_user(record: &QueueRecord) -> bool {
     record.links.has_chat_input || record.links.conversation_if_turn().is_some()
 }

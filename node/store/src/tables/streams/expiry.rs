@@ -56,8 +56,8 @@ pub async fn purge(
         return Ok(0);
     };
 
-    // Take the streams that fit into the limit completely. If not even the first fits, delete only
-    // a part of that stream.
+    // Delete as many whole streams as `rows_max` allows. If the first stream alone exceeds that
+    // limit, delete only its oldest chunks.
     let (fitting_tasks, chunk_count) = prefix_within_limit(&expired, rows_max);
     let tasks = if fitting_tasks.is_empty() {
         &[first_task][..]
@@ -76,8 +76,8 @@ pub async fn purge(
     .await?;
 
     if fitting_tasks.is_empty() {
-        // Report progress even if no chunk was left, so that the caller continues with the next
-        // stream.
+        // The stream may have had no chunk left to delete. Return at least 1 anyway, because 0
+        // would stop the caller before it reaches the next stream.
         return Ok(delete_oldest_chunks(sql, first_task, rows_max)
             .await?
             .max(1));

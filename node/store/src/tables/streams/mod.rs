@@ -1,8 +1,8 @@
 //! Claims and reads the output streams of tasks. Appending chunks is specific to each database: see
 //! [`crate::sqlite::journal`] and [`crate::postgres::appends`].
 //!
-//! Only the node that has claimed a stream may write to it. Each claim gets a higher *epoch*
-//! number, by which the store rejects the writes of a former owner.
+//! A node *claims* a stream to become its only writer. Each claim gets a higher *epoch* number than
+//! the last, so the store can recognise and reject the writes of a former writer.
 //!
 //! New chunks are first written to a *journal*, which stores the chunks of many streams together,
 //! and are later moved to each stream's own rows. With SQLite, the chunks that are still in the
@@ -78,10 +78,10 @@ pub async fn claim(
                 Box::pin(journals::detach(sql, vec![id])).await?;
             }
 
-            // Lock the task's row, which waits for any transaction that is ending the task right
-            // now. The result then shows that the task has ended. Checking the stream's `closed`
-            // flag would not be enough: if the stream's row was only just inserted above, the other
-            // transaction cannot see that row and will not set the flag.
+            // Another transaction may be ending the task right now. Locking the task's row waits
+            // for that transaction, so that `read_head` below sees that the task has ended. The
+            // stream's `closed` flag would not be enough: if the stream's row was only just
+            // inserted above, the other transaction cannot see that row and will not set the flag.
             sql.lock("SELECT 1 FROM tasks WHERE id = ?1 FOR SHARE", &values![id])
                 .await?;
         }
@@ -147,7 +147,8 @@ pub async fn read_head(
 }
 
 impl SqlStore {
-    /// Returns SQLite's chunks that are durable in the journal, but not yet in their table.
+    /// Returns the in-memory copy of the chunks that are in the journal, but have not yet been
+    /// moved to their streams' own rows. Only SQLite has such a copy.
     fn memtable(&self) -> Option<&Mutex<Memtable>> {
         match &self.database {
             Backend::Embedded(database) => Some(&*database.memtable),
@@ -169,8 +170,8 @@ impl StreamStore for SqlStore {
             return self.stream_head(task, chunks_max, bytes_max).await;
         }
 
-        // This write runs after the stream's queued appends. If the stream's previous writer has
-        // just crashed, the result therefore includes the chunks that it had submitted.
+        // The stream's previous writer may have just crashed and left appends in the queue. This
+        // write runs after those appends, so the result includes their chunks.
         self.write_stream(
             task,
             transaction!(|sql| claim(sql, task, chunks_max, bytes_max).await),

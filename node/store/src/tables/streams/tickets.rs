@@ -1,10 +1,11 @@
 //! Stores stream tickets. A ticket is a temporary credential for reading the event stream of one
 //! task.
 //!
-//! A ticket is a row and not a signed token, because its first use must happen within a minute, and
-//! that use has to be recorded. The column `maker` holds the hash of the credential that created
-//! the ticket, so revoking that credential also invalidates the ticket. A ticket expires an hour
-//! after its task ends, which gives readers time to reconnect for the final event.
+//! A ticket must be used for the first time within a minute, so its first use has to be recorded.
+//! That is why a ticket is stored as a row instead of being a signed token. The column `maker`
+//! holds the hash of the credential that created the ticket, so revoking that credential also
+//! invalidates the ticket. A ticket expires an hour after its task ends, which gives readers time
+//! to reconnect for the final event.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, StreamTicket, StreamTicketStore};

@@ -327,8 +327,9 @@ pub async fn read_chunks(
         ChunkRange::ByArrival { after } => ("nth", saturating_i64(after), i64::MAX, None),
     };
 
-    // If `reference_seq` is given, select only the chunks that arrived out of order. These have a
-    // lower sequence number than that chunk, but arrived after it.
+    // If `reference_seq` is given, select only the chunks that arrived late. A chunk is late if its
+    // sequence number is lower than `reference_seq`, but it arrived after the chunk with that
+    // number.
     let late_condition = match reference_seq {
         Some(_) => {
             "AND seq < ?5 AND nth > (SELECT nth FROM task_channel_chunks WHERE task = ?1 AND direction = ?2 AND seq = ?5)"

@@ -27,9 +27,9 @@ pub const CHUNK_COUNT: &str = "CASE WHEN has_chunks THEN
         + coalesce((SELECT sum(chunks + bytes / 1024)::bigint FROM task_channel_streams WHERE task = tasks.id), 0)
     ELSE 0 END";
 
-/// Takes tasks from the start of `tasks` for as long as they have at most `chunks_max` chunks in
-/// total. Returns those tasks and their total. `tasks` pairs each task with its number of chunks,
-/// and a task without chunks counts as having one.
+/// Returns the longest prefix of `tasks` that has at most `chunks_max` chunks in total, and that
+/// total. `tasks` pairs each task with its number of chunks. A task without chunks counts as having
+/// one.
 pub fn prefix_within_limit(tasks: &[(TaskId, usize)], chunks_max: usize) -> (Vec<TaskId>, usize) {
     let mut fitting = Vec::new();
     let mut total = 0;

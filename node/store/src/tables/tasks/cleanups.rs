@@ -2,9 +2,9 @@
 //! such as deleting temporary files. Rows of `cleanups` change only while their task is locked, so
 //! the transaction that ends the task sees all of them.
 //!
-//! A worker sends a new cleanup along with a renewal of its claim. When the task ends, the same
-//! database transaction (called a batch) creates a task for each cleanup. The batch reads this
-//! table only if the ended task has `has_cleanups` set. Cleanup tasks have no parent or
+//! A worker sends a new cleanup when it renews its claim (its exclusive right to run the task). The
+//! transaction that ends the task, called a batch, also creates a task for each cleanup. The batch
+//! reads this table only if the ended task has `has_cleanups` set. Cleanup tasks have no parent or
 //! conversation. They run one at a time: each is blocked until the previous one ends.
 //!
 //! The ended task's result is not copied into its cleanups. It is read from the task whenever a
@@ -89,8 +89,8 @@ async fn store_change(
     change: &CleanupChange,
 ) -> Result<(), SqlFailure> {
     match change {
-        // The handler has registered a cleanup. The column `step` is a hash of the key of the step
-        // that registered it.
+        // A step of the handler has registered a cleanup. The column `step` holds a hash of that
+        // step's key.
         CleanupChange::Defer(PendingCleanup {
             id,
             step,

@@ -8,7 +8,7 @@
 //! * `provider` is the agent that does the work, and `external_client` is the end user for whom it
 //!   is done.
 //! * `claims` comes from the end user's access token. It has nothing to do with a worker's claim.
-//! * `hiring` is the request to hire an agent that created the task, if there was one.
+//! * `hiring` is set if the task was created by a hiring, which is a request to hire an agent.
 //! * `has_chunks` is set if the task may have stored chunks, either in its output stream or in its
 //!   channel (a pair of binary streams between the client and the provider).
 
@@ -286,17 +286,18 @@ pub static UPDATE: LazyLock<String> = LazyLock::new(|| {
 
 /// Returns the parameters of [`UPDATE`].
 ///
-/// The second parameter is true if the task has ended with an empty output stream. It tells the
-/// statement to recompute the column `has_chunks`. The result is not always false, because a task
-/// can also have chunks in its channel, which carries binary input and output.
+/// The second parameter is true if the task has ended with an empty output stream. The statement
+/// then clears `has_chunks`, unless the task has chunks in its channel, which carries binary input
+/// and output.
 pub fn update_values(task: &Task, is_stream_empty: bool) -> Vec<Value<'_>> {
     let mut row = Vec::from(values![task.id, task.status.is_final() && is_stream_empty]);
     row.extend(column_values(task).changing());
     row
 }
 
-/// Updates only the columns that change when a provider charges for part of its work. SQLite
-/// rewrites the indexes of every column that an `UPDATE` names, even if the value stays the same.
+/// Updates only the columns that change when a provider charges for part of its work. This is
+/// cheaper than the full update, because SQLite rewrites the indexes of every column that an
+/// `UPDATE` names, even if the value stays the same.
 pub const UPDATE_CHARGED: &str = "UPDATE tasks SET updated_at = ?2, queue = ?3 WHERE id IN (?1)";
 
 /// Returns the parameters of [`UPDATE_CHARGED`].

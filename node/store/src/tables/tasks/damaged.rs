@@ -1,7 +1,7 @@
-//! Reads a task's JSON documents, and substitutes a placeholder for any that is corrupt. One
-//! corrupt row therefore cannot fail a transaction that changes many tasks. A job (a queued task or
-//! message) is cancelled if it has lost its state, its input or its queue record (the document with
-//! its options and its links to related tasks).
+//! Reads a task's JSON documents. A corrupt document is replaced by a placeholder, so that one bad
+//! row cannot fail a transaction that changes many tasks. A job (a queued task or message) is
+//! cancelled if it has lost its state, its input or its queue record (the document with its options
+//! and its links to related tasks).
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -20,7 +20,8 @@ use crate::damage::Damage;
 use crate::sql::row::{Cell, damaged_row_error};
 use crate::sql::{Row, SqlFailure};
 
-/// The value of `tries_max` that marks a placeholder. Every real job has at least one try.
+/// The value of `tries_max` that marks a placeholder. A real job never has this value, because it
+/// is always allowed to run at least once.
 const NO_TRIES: u32 = 0;
 
 /// Reads a JSON column of the table `tasks`.
@@ -123,6 +124,7 @@ pub fn cancel_if_damaged(mut job: Job) -> Job {
 }
 
 /// The placeholder for a task's saved output, which is a list of parts such as text and tool calls.
-/// A reader sees the same `chunks_lost` part when a chunk of a stream is corrupt.
+/// It has a single part, `chunks_lost`. That part is also what a stream's reader gets for a corrupt
+/// chunk.
 pub const LOST_PARTS: &str =
     r#"[{"type":"data","data":{},"id":"lost","name":"chunks_lost","seq":1}]"#;

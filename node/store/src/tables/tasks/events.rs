@@ -2,8 +2,8 @@
 //! URLs. An event has a name and a body, and wakes a task that waits for that name.
 //!
 //! A retry is a new task that continues a failed or cancelled one, and it inherits that task's
-//! events (see [`super::retries`]). If an event must not be delivered again, its column
-//! `withheld_from` names the first retry that must not receive it.
+//! events (see [`super::retries`]). An event can be withheld, so that it is not delivered again.
+//! Its column `withheld_from` then names the first retry that does not receive it.
 
 pub mod batch;
 
@@ -217,9 +217,9 @@ fn recipients_query(
     (query, params)
 }
 
-/// Reads a row of [`recipients_query`]. A cancelled task is left out, unless it was cancelled
-/// because an ancestor failed. A retry of that ancestor can continue the task, so the task still
-/// receives events.
+/// Reads a row of [`recipients_query`]. Returns `None` for a cancelled task, unless the task was
+/// cancelled because an ancestor failed. Such a task still receives events, because it can continue
+/// if the ancestor is retried.
 fn read_recipient(
     id: [u8; 16],
     row: &mut Row<'_>,

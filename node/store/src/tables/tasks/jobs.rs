@@ -64,8 +64,8 @@ pub struct CachedAssumptions {
     pub has_webhooks: bool,
 }
 
-/// Writes jobs that are new or that the caller has locked. Locks agents, then payment budgets, and
-/// then ledger accounts.
+/// Writes jobs, each of which must be new or already locked by the caller. This function takes
+/// further locks, in this order: agents, payment budgets, ledger accounts.
 pub async fn save(
     sql: &Sql<'_>,
     jobs: &mut [Job],
@@ -83,8 +83,8 @@ pub async fn save(
 
     let has_webhooks = Box::pin(write_common_rows(sql, jobs, queue, now)).await?;
     Box::pin(write_rare_rows(sql, jobs, now)).await?;
-    // An agent gets a strike when it loses or gives up a claim. Too many strikes in a row stop it
-    // from claiming for a while.
+    // An agent gets a strike when it loses or gives up a job that it had claimed (taken to work
+    // on). After too many strikes in a row, the agent cannot claim jobs for a while.
     Box::pin(strikes::record_strikes(
         sql,
         &history::strike_changes(jobs),
@@ -136,10 +136,10 @@ async fn write_common_rows(
         has_webhooks,
     }) = queue.assumptions
     else {
-        // If a task has ended, read the version of the rules (the owners' limits on tasks) just for
-        // the lock that the read takes. The lock makes this transaction and a concurrent rule
-        // change run one after the other. The rule change counts open tasks, and might otherwise
-        // still count the ended task.
+        // A concurrent change to the rules (the owners' limits on tasks) counts the open tasks, and
+        // must not count a task that this transaction ends. So if a task has ended, read the
+        // version of the rules. The value is not used, but the read takes a lock that makes the two
+        // transactions run one after the other.
         let version = if jobs.iter().any(Job::has_just_ended) {
             rules_version::VERSION
         } else {
@@ -228,8 +228,9 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrite
             .map(|(tag, task)| Vec::from(values![tag, task])),
     );
 
-    // The epoch is a fencing token. A node that later takes over the stream gets a higher epoch, so
-    // the store then rejects writes from the node that created the stream.
+    // The column `epoch` tells which node may write to the stream. A node that later takes over the
+    // stream gets a higher epoch, so the store then rejects writes from the node that created the
+    // stream.
     writes.add(
         "INSERT INTO streams (task, epoch, first_seq, last_seq, producer_node) VALUES (?1, ?2, 1, 0, ?3)",
         new_tasks().filter(|(job, _)| has_stream(job)).map(|(job, _)| {
@@ -246,8 +247,8 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrite
     );
 }
 
-/// Adds the jobs' timeline entries. The entry for a claim has no message, so the column `message`
-/// stores the worker's name instead.
+/// Adds the jobs' timeline entries. When a worker claims a task, the entry has no message, so the
+/// column `message` stores the worker's name instead.
 fn write_timelines<'a>(jobs: &'a [Job], writes: &mut CombinedWrites<'a>) {
     let mut new_task_rows = Vec::new();
     let mut existing_task_rows = Vec::new();
@@ -344,8 +345,9 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
     )
     .await?;
 
-    // A task channel has two binary streams between the client and the provider. Direction 1 is the
-    // output stream.
+    // If a task's output has been restarted, delete the output stream of the task's channel. (A
+    // channel has two binary streams between the client and the provider. Direction 1 is the
+    // output.)
     sql.defer_each(
         "DELETE FROM task_channel_chunks WHERE task = ?1 AND direction = 1",
         &restarted_outputs,

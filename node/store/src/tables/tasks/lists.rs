@@ -149,8 +149,8 @@ impl TaskListBuilder {
     }
 }
 
-/// Returns the parts of a filter that depend on the tasks' queue records. These are JSON documents,
-/// which must be parsed rather than matched in SQL.
+/// Returns the parts of a filter that depend on a task's queue record. That record is a JSON
+/// document, so it must be parsed rather than matched in SQL.
 pub fn record_filters(filter: &TaskFilter) -> Vec<RecordFilter> {
     let mut filters = Vec::new();
     if let Some(action) = &filter.allows_action {
@@ -265,8 +265,8 @@ pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuil
     list.restrict_to_role("provider", filter.provider);
     list.restrict_to_role("client", filter.client);
 
-    // `agent` and `other_agent` each match the client or the provider. They are skipped if another
-    // filter already implies them.
+    // `agent` must be the task's client or its provider, and so must `other_agent`. Skip either
+    // condition if another filter already implies it.
     let is_agent_implied = [filter.provider, filter.client].contains(&filter.agent);
     let agent = if is_agent_implied { None } else { filter.agent };
     let other_agent = if filter.other_agent == filter.agent {

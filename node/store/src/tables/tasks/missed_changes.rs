@@ -17,9 +17,9 @@ use muster_protocol::tasks::notifications::{
 use crate::SqlStore;
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 
-/// How long to keep a reader's notification cursors that other nodes have stored. A cursor records
-/// which notifications the reader has received. After this time, this node's own cursor includes
-/// the same information.
+/// Each node stores its own cursor for a reader. When a node saves its cursor, it deletes the
+/// reader's cursors that are more than this far behind. By then, the saved cursor includes the same
+/// information.
 const OTHER_NODE_CURSOR_RETENTION_MS: i64 = 86_400_000;
 
 fn reader_id(reader: CredentialOwner) -> [u8; 16] {
@@ -53,10 +53,11 @@ fn missed_changes_query(reader: CredentialOwner) -> String {
     let last_agent =
         "(SELECT agent FROM timeline WHERE task = tasks.id ORDER BY entry DESC LIMIT 1)";
 
-    // Report a cancellation only if the provider (the agent that does the work) knew about the
-    // task. If the provider started the task, it certainly knew, and this expression is NULL.
-    // Otherwise, the expression is the time at which the task was assigned to the provider. That
-    // time later shows whether the provider was notified of the task.
+    // A cancellation is reported to the provider (the agent that does the work) only if the
+    // provider knew about the task. If the provider started the task, it certainly knew, and this
+    // expression is NULL. Otherwise, the expression is the time at which the task was assigned to
+    // the provider. The caller uses that time to decide whether the provider was notified of the
+    // task.
     let known_since = "CASE WHEN EXISTS (SELECT 1 FROM timeline WHERE task = tasks.id AND event = 'task_started') THEN NULL ELSE
         (SELECT max(at) FROM timeline WHERE task = tasks.id AND event IN ('task_created', 'task_reassigned')) END";
 

@@ -57,8 +57,9 @@ impl TaskStore for SqlStore {
 
     async fn task(&self, id: TaskId) -> StoreResult<Task> {
         if let Backend::Postgres(_) = self.database {
-            // Small reads share one connection, where a large input would delay the others. A task
-            // with a large input is therefore read again below.
+            // Small reads share one connection, and reading a large input there would delay the
+            // others. So this read omits a large input. In that case, the task is read again below,
+            // outside the shared connection.
             let task = self
                 .read_shared(transaction!(|sql| reads::with_small_input(sql, id).await))
                 .await?;

@@ -2,8 +2,8 @@
 //! The table `retry_links` joins a task and its successive retries into a *chain*.
 //!
 //! External events and callback URLs belong to the whole chain, and are stored once, under its last
-//! task. Code that has the id of an earlier task finds the current task with [`current_query`].
-//! Examples are an incoming event, and a schedule that checks its last run.
+//! task. Some code has only the id of an earlier task, for example when an event arrives or a
+//! schedule checks its last run. Such code finds the current task with [`current_query`].
 //!
 //! A retry can restart from an earlier step (`from`) while another retry is still open. Such a
 //! retry is a *fork*. It begins a second chain, with a copy of the events.
@@ -188,9 +188,9 @@ async fn unlink(sql: &Sql<'_>, retry: TaskId) -> Result<(), SqlFailure> {
         .await?;
     } else if !is_fork && !is_erased {
         // The deleted retry was the last one, so move its events and callbacks back to the previous
-        // task. Keep the row in `retry_links`, which records that the previous task has been
-        // retried once. A second retry could repeat steps that the deleted retry ran. The row
-        // forces the caller of such a retry to name the starting step (`from`) explicitly.
+        // task. Keep the row in `retry_links`, because a second retry of that task could repeat
+        // steps that the deleted retry ran. The row shows that there was an earlier retry, and so
+        // forces whoever asks for a second one to name the starting step (`from`).
         let restore = "UPDATE task_events SET task = ?1, withheld_from = nullif(withheld_from, ?2)
             WHERE task = ?2 AND number <= (SELECT last_event FROM retry_links WHERE retry = ?2)";
         sql.execute(restore, &params).await?;

@@ -84,8 +84,8 @@ pub fn conditions(table: &str, selection: &CommonTaskFilters, bind: Bind<'_>) ->
     all
 }
 
-/// Returns the condition that a task in `table` can be retried, provided that its record also
-/// passes [`NOT_ERASED`].
+/// Returns the SQL condition that a task in `table` can be retried. The caller must also check the
+/// task's record with [`NOT_ERASED`].
 ///
 /// Three kinds of task are excluded:
 ///
@@ -103,8 +103,8 @@ pub fn can_be_retried(table: &str) -> String {
 /// A task whose input was erased with its conversation cannot be retried.
 pub const NOT_ERASED: RecordFilter = RecordFilter::Except(TaskMarker::Erased);
 
-/// Returns the condition that a bulk action can still be applied to a task in `table`, provided
-/// that its record also passes [`record_filter`].
+/// Returns the SQL condition that a bulk action can still be applied to a task in `table`. The
+/// caller must also check the task's record with [`record_filter`].
 pub fn is_eligible_for(table: &str, action: &BulkOperation) -> String {
     match action {
         BulkOperation::Retry => can_be_retried(table),
@@ -123,9 +123,9 @@ pub fn record_filter(
     match action {
         BulkOperation::Retry => Some(NOT_ERASED),
         BulkOperation::Answer(answer) => Some(RecordFilter::OpenQuestion(answer.question.clone())),
-        // A cleanup is a task that starts after another task has ended, for example to delete its
-        // files. If the selection names a capability (a kind of work), the cleanups with that
-        // capability are cancelled too.
+        // A cleanup is a task that starts after another task has ended, for example to delete that
+        // task's files. Cleanups are cancelled only by a selection that names their capability
+        // (their kind of work).
         BulkOperation::Cancel if selection.tags.get(tags::CAPABILITY).is_some() => None,
         // Any other selection skips cleanup tasks. Cancelling a task starts its cleanups, and the
         // same bulk action would then cancel those too.

@@ -19,9 +19,9 @@ fn read_stall(row: &mut Row<'_>) -> Result<UnattendedTask, SqlFailure> {
     let task = row.take()?;
     let provider = row.take()?;
     let since = row.take()?;
-    // The next column is the task's number of chunks. The query returns -1 instead if the task has
-    // ended or was reassigned. That is converted to `u64::MAX`, which tells the caller that the
-    // task is no longer stalled.
+    // The next column is the task's number of chunks, or -1 if the task has ended or was
+    // reassigned. The -1 becomes `u64::MAX`, which tells the caller that the task is no longer
+    // stalled.
     Ok(UnattendedTask {
         task,
         provider,
@@ -44,8 +44,9 @@ pub async fn list_unattended(
     limit: usize,
 ) -> Result<Vec<UnattendedTask>, SqlFailure> {
     // The table `work` holds the queue entries. A task is not stalled if it is in a queue (`lane`)
-    // that other agents can serve, or if it is waiting on purpose (`delayed`, `parked` or paused).
-    // The provider `NOBODY` means that the task has no provider yet.
+    // that other agents can serve. Nor is it stalled if it is waiting on purpose: it is `delayed`,
+    // it is paused, or its handler is waiting for something (`parked`). The provider `NOBODY` means
+    // that the task has no provider yet.
     let query = format!(
         "SELECT t.id, {}, t.provider, greatest(t.updated_at, coalesce(a.last_seen_at, 0))
         FROM tasks t JOIN agents a ON a.id = t.provider

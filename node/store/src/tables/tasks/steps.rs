@@ -1,5 +1,6 @@
 //! Reads step records and task logs. A step record stores the result of one operation of a handler,
-//! so that a replay need not repeat the operation. [`crate::append::steps`] writes the records.
+//! so that the operation need not be repeated when the handler runs again. [`crate::append::steps`]
+//! writes the records.
 //!
 //! A record has the status `waiting` while its operation waits for a child task or an answer.
 //! `began` and `order` place the operation's start and end among the task's other operations. A

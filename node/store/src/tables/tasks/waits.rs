@@ -42,8 +42,8 @@ use crate::tables::json_markers::TaskMarker;
 /// The placeholder for a corrupt server part.
 const LOST_PART: &str = r#"{"type":"data","data":{},"id":"lost","name":"chunks_lost"}"#;
 
-/// Writes the effects of a job (a queued task) that are stored outside the task's row. Call this
-/// before saving the job itself, which closes the stream of an ended task.
+/// Writes those effects of a job (a queued task) that are stored outside the task's row. Call this
+/// before saving the job itself, because saving the job closes the stream if the task has ended.
 pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), SqlFailure> {
     let mut part_rows = Vec::new();
     for effect in &job.effects {
@@ -128,8 +128,9 @@ async fn replace_options(sql: &Sql<'_>, task: &mut Task, options: &Json) -> Resu
     Ok(())
 }
 
-/// Appends the server parts that are still missing from an ending task's stream, because no node
-/// will write to the stream afterwards. Returns the stream's last sequence number.
+/// Appends the server parts that are still missing from the stream of a task that is ending. This
+/// is the last chance to do so, because no node writes to the stream of an ended task. Returns the
+/// stream's last sequence number.
 async fn append_missing_parts(
     sql: &Sql<'_>,
     task: TaskId,

@@ -2,8 +2,9 @@
 //! This mostly concerns direct tasks, which are addressed to one agent (their provider) and bypass
 //! the queue. A `Job` wraps a task so that the task state machine can apply events to it.
 //!
-//! Every change of state first locks the row of the task's stream. The stream's epoch is a fencing
-//! token, which shows whether the calling node still owns the stream.
+//! Every change of state first locks the row of the task's stream. That row holds the stream's
+//! *epoch*, a number that increases whenever a node takes over the stream. The epoch therefore
+//! shows whether the calling node still owns the stream.
 
 use std::collections::{HashMap, HashSet};
 
@@ -97,10 +98,10 @@ pub async fn finish_task(sql: &Sql<'_>, finish: &FinishTask) -> Result<Task, Sql
     let head = stream_output::lock(sql, finish.task).await?;
     let task = locks::lock_direct_task(sql, finish.task).await?;
 
-    // This function ends only simple tasks that bypass the queue. It cannot end a task's children
-    // or questions (counted by `server_part_count`), or start its cleanups (work to run after the
-    // task ends). If the task has any of these, it has been moved into the queue in the meantime.
-    // Fail, so that a queue transaction ends the task instead.
+    // This function ends only simple tasks that bypass the queue. The task may have been moved into
+    // the queue in the meantime, and may now have children, questions (counted by
+    // `server_part_count`) or cleanups (work to run after the task ends). This function cannot
+    // handle any of those, so it fails, and a queue transaction ends the task instead.
     let needs_batch = task.queue.as_ref().is_some_and(|record| {
         record.links.has_children || record.has_cleanups || record.waits.server_part_count > 0
     });
@@ -161,8 +162,9 @@ pub async fn reassign_task(sql: &Sql<'_>, reassign: &ReassignTask) -> Result<Tas
     Ok(reassigned_task)
 }
 
-/// Starts pending tasks at the given times, and returns the ids of the tasks that it started. Other
-/// tasks are ignored, because several kinds of request can start the same task.
+/// Starts pending tasks at the given times, and returns the ids of the tasks that it started. A
+/// task that is no longer pending is skipped without an error, because another kind of request may
+/// have started it first.
 pub async fn start_tasks(
     sql: &Sql<'_>,
     starts: &[(TaskId, Timestamp)],

@@ -1,5 +1,5 @@
-//! Divides the rows of `task_usage` that a usage query must add up into pages of bounded size, so
-//! that no single statement gets slower as the history grows.
+//! A usage query adds up rows of `task_usage`. This module divides those rows into pages of bounded
+//! size, so that no single statement gets slower as the history grows.
 
 use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -193,8 +193,8 @@ impl UsageScope {
                 remaining.from_ms = before_ms;
             }
 
-            // Put the next owners on one page, for as long as all of their rows fit. The first
-            // owner that does not fit is handled by the next iteration.
+            // Fill one page with as many of the following owners as fit on it completely. The next
+            // iteration handles the first owner that does not fit.
             if self.owner.is_none() {
                 next_owner = store
                     .read_scan(transaction!(|sql| owner_after_page(sql, owner).await))
@@ -210,8 +210,8 @@ impl UsageScope {
     }
 }
 
-/// Returns the query for all tasks with a tag, and its parameter. Returns `None` for a capability,
-/// which usually has too many tasks.
+/// Returns the query for all tasks with a tag, and the query's parameter. Returns `None` if the tag
+/// is a capability, because too many tasks usually share one.
 fn tagged_tasks_query((name, value): (&str, &str)) -> Option<(&'static str, Value<'static>)> {
     Some(match name {
         tags::CAPABILITY => return None,

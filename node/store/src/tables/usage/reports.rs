@@ -1,8 +1,8 @@
 //! Records many usage reports in one transaction. A report gives the amounts that a task has used
 //! of one or more *meters*, which are named quantities such as `tokens`. The amounts are added to
 //! the task's own usage, to the budget that covers the task, and to the counters of the rules (the
-//! owner's limits) that apply to the task. The *budget root* is the task, or the ancestor of the
-//! task, that has that budget.
+//! owner's limits) that apply to the task. The budget is set on the task itself or on one of its
+//! ancestors, and that task is called the *budget root*.
 //!
 //! The transaction locks the tasks, then the limit counters, and then the budgets.
 
@@ -438,8 +438,8 @@ async fn write(
     writes.add(insert, rows);
 
     // Save the limit counters that have changed. Keep their due times, which a later queue
-    // transaction recomputes. Their number of claims (running tasks) is zero, because these
-    // counters track usage instead.
+    // transaction recomputes. `claims` is the number of running tasks. It is zero here, because
+    // these counters track usage instead.
     let changed_counters: Vec<_> = totals
         .limit_counters
         .into_iter()

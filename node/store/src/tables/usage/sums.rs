@@ -60,9 +60,10 @@ pub async fn task_totals(
     Ok(usage)
 }
 
-/// Sums the usage of some root tasks and of their descendants with the same owner. `roots` is the
-/// SQL condition that selects the root tasks, in which `?1` is `value`. If a descendant has a
-/// price, the seller's own usage for that descendant is excluded.
+/// Sums the usage of some root tasks, and of those descendants that have the same owner as their
+/// root. `roots` is the SQL condition that selects the root tasks, and `value` is its parameter
+/// `?1`. If a descendant was bought from a seller for a price, what the seller used to run it is
+/// not counted.
 pub async fn tree_totals(
     sql: &Sql<'_>,
     roots: &str,
@@ -127,10 +128,10 @@ async fn sum_page(
 
     let mut conditions = selection::conditions("t", &selection, &mut bind);
 
-    // When the query is for one owner, ignore the tags of tasks that this owner's agents ran for
-    // somebody else. The other party chose those tags. For example, their `customer` tag names
-    // their customers, which must not appear in this owner's totals. A query for all owners always
-    // uses the tags.
+    // The owner's agents may have run tasks for another party, who chose the tags of those tasks.
+    // When the query is for one owner, ignore those tags. Otherwise, a `customer` tag would make
+    // the other party's customers appear in this owner's totals. A query for all owners always uses
+    // the tags.
     let tags_apply = if scope.has_one_owner() {
         "u.owner = coalesce(t.client_owner, t.client)"
     } else {

@@ -19,8 +19,8 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::retries;
 
-/// Reads a summary of the stored events of each task that receives an event in this batch, or
-/// starts to wait for one. Runs no statement if there is no such task.
+/// Finds the tasks that receive an event or start to wait for one in this batch, and reads a
+/// summary of each one's stored events. Runs no statement if there is no such task.
 pub async fn read_inboxes(
     sql: &Sql<'_>,
     batch: &Batch,

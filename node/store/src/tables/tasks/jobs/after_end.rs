@@ -1,4 +1,5 @@
-//! Updates the rows in other tables that depend on a task being open, when the task ends:
+//! When a task ends, this module updates the rows in other tables that depended on the task being
+//! open:
 //!
 //! * If the task was waiting for a negotiation or a vote, that wait (a row of `deal_waits`) becomes
 //!   due, so that it is closed.

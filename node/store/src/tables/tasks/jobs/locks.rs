@@ -33,9 +33,9 @@ use crate::tables::tasks::damaged;
 
 /// Selects the tasks that the providers `?1` are working on.
 ///
-/// The `ORDER BY` makes PostgreSQL use the index by provider, because `PlanningMode::ByKey`
-/// disables sorting. The planner would otherwise choose the index of all open tasks whenever its
-/// statistics show no open tasks.
+/// If PostgreSQL's statistics show no open tasks, its planner prefers the index of all open tasks.
+/// The `ORDER BY` forces it to use the index by provider instead: `PlanningMode::ByKey` disables
+/// sorting, so the order has to come from an index.
 pub const IN_PROGRESS: &str = "SELECT id FROM tasks INDEXED BY tasks_by_provider_status
     WHERE provider = ANY(?1) AND status = 'in_progress' ORDER BY provider";
 
@@ -279,8 +279,9 @@ async fn lock_jobs_from(
         .collect())
 }
 
-/// Locks the jobs that an agent has claimed with a lease, which the worker must renew. Other claims
-/// last as long as the worker's socket is connected, and name the server process in `holder`.
+/// Locks the jobs that an agent holds with a lease. A lease lasts only as long as the worker keeps
+/// renewing it. A job can also be held for as long as the worker's socket is connected. Such a job
+/// names the server process in `holder`, and is left out.
 pub async fn lock_leased(sql: &Sql<'_>, agent: AgentId) -> Result<Vec<Job>, SqlFailure> {
     let condition = format!(
         "id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL FOR UPDATE SKIP LOCKED"
@@ -322,9 +323,9 @@ async fn try_lock_tasks(
 pub fn claimable_direct_sql(sql: &Sql<'_>, provider: &str) -> String {
     let provider = match sql.dialect() {
         Dialect::Sqlite => provider.to_owned(),
-        // Write `provider = ANY(...)` instead of `provider = ...`, so that PostgreSQL uses the
-        // index by provider. The query selects that index through `ORDER BY provider`. With a plain
-        // `=`, the planner knows that all rows have the same provider, and ignores the ordering.
+        // The `ORDER BY provider` below is there to make PostgreSQL use the index by provider. With
+        // a plain `provider = ...`, the planner would know that all rows have the same provider,
+        // and would ignore the ordering. So write `provider = ANY(...)` instead.
         Dialect::Postgres => format!("ANY(ARRAY[{provider}])"),
     };
     format!(

@@ -67,10 +67,9 @@ async fn add_and_check(
         if id != task.id {
             ancestors.push(id);
         } else if family != task.id {
-            // This task is a retry, so also check its price against its own budget. An original
-            // task needs no such check here, because it was checked when it was submitted. A
-            // rejection at this point is costly, because it fails a transaction that other tasks
-            // share.
+            // This task is a retry, so also check its price against its own budget. For an original
+            // task, that check was already made at submission. Checking early is better, because a
+            // rejection here fails a transaction that other tasks share.
             payers.push(task.without_input());
         }
     }
@@ -86,8 +85,8 @@ async fn add_and_check(
     Ok(budgets.first_exceeded(payers))
 }
 
-/// Checks whether this task's price would exceed a payment budget, and returns the task that has
-/// that budget. Takes no locks.
+/// If this task's price would exceed a payment budget, returns the task that set the budget. Takes
+/// no locks.
 pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, SqlFailure> {
     let mut budgets = read_budgets(sql, &[task], "").await?;
     let Some(payer) = add_and_check(sql, &mut budgets, task).await? else {

@@ -3,7 +3,7 @@
 //! groups.
 //!
 //! The position is stored in the column `work.turn`, and the group in `work.party`. A lane's
-//! *floor* is a known lower bound on its positions, at which the queries start.
+//! *floor* is a position that no job in the lane is below. Queries start their search there.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -28,9 +28,9 @@ static SET_PLANNER_OPTIONS: LazyLock<String> = LazyLock::new(|| {
         .join(", ")
 });
 
-/// Makes PostgreSQL use index lookups for the rest of the transaction. Call this before [`assign`],
-/// except in the queue's own transactions, which already have these settings. A plan that was made
-/// for an empty queue would otherwise scan all of a full queue.
+/// Makes PostgreSQL use index lookups for the rest of the transaction. Otherwise it might plan a
+/// full scan while the queue is empty, and keep using that plan once the queue is long. Call this
+/// before [`assign`], except in the queue's own transactions, which already have these settings.
 pub async fn plan_by_key(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     sql.lock(&format!("SELECT {}", *SET_PLANNER_OPTIONS), &[])
         .await
@@ -122,7 +122,8 @@ async fn assign_in_group(
     Ok(assigned)
 }
 
-/// Reads the lowest position in the job's lane, and its group's highest position for each priority.
+/// Reads the lowest position in the job's lane. For each priority, also reads the highest position
+/// in the job's fairness group.
 async fn read_group_positions(
     sql: &Sql<'_>,
     job: &Job,

@@ -1,9 +1,9 @@
 //! Chooses the error for a task whose price was rejected. The error is temporary if a refund may be
 //! about to make the price affordable.
 //!
-//! For example, a handler may run several children and cancel the others once one has finished.
-//! Those children are at first only marked as cancelled, and a later transaction refunds their
-//! prices. If the handler starts another child before the refund, it gets a temporary error and can
+//! For example, a handler may run several children and cancel the rest once one has finished. The
+//! cancelled children are only marked at first, and a later transaction refunds their prices. If
+//! the handler starts another child before the refund, the handler gets a temporary error and can
 //! try again.
 
 use muster_actors::ports::store::StoreError;

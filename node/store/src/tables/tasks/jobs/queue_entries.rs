@@ -113,10 +113,10 @@ pub fn write<'a>(
                 deletions.push(Vec::from(values![job.id]))
             }
             (QueuePlacement::Stored(entry), _) => {
-                // If the job's new due time is later than the stored one, and the stored one is
-                // still in the future, keep the stored time. The only cost is that the job is
-                // checked too early. The benefit is that renewing a claim does not have to update
-                // the index on `due_at`.
+                // Each time a worker renews its hold on a job, the job's due time moves later.
+                // Storing every new time would mean updating the index on `due_at`. So if the
+                // stored time is earlier than the new one but still in the future, keep the stored
+                // time. The only cost is that the job is checked too early.
                 let future_due_at = entry.due_at.filter(|at| *at > now);
                 let due_at = job
                     .state

@@ -1,6 +1,7 @@
-//! Counts an agent's consecutive strikes. An agent gets a strike when it loses or gives up its
-//! claim on a task that any agent may claim. Too many strikes in a row ban the agent from claiming
-//! such tasks for a while.
+//! Counts an agent's consecutive strikes. Some tasks are open to any agent, and an agent *claims*
+//! such a task by taking it to work on. The agent gets a strike if it then loses the task or gives
+//! it up. After too many strikes in a row, the agent is barred from claiming such tasks for a
+//! while.
 
 use std::collections::BTreeMap;
 
@@ -36,9 +37,9 @@ pub async fn record_strikes(
 
     for (agent, StrikeChange { added, .. }) in strikes {
         for _ in 0..*added {
-            // Do not count a strike while the agent is barred from claiming tasks. Any claim that
-            // it loses now was made before it was barred. For example, one crash of a worker with
-            // many tasks must not extend the penalty once for each task.
+            // Do not count a strike while the agent is barred, because any task that it loses now
+            // was claimed before it was barred. Otherwise, one crash of a worker with many tasks
+            // would extend the penalty once for each task.
             let upsert = "INSERT INTO work_strikes (agent, in_a_row, barred_until) VALUES (?1, 1, 0) ON CONFLICT (agent)
                 DO UPDATE SET in_a_row = work_strikes.in_a_row + 1 WHERE work_strikes.barred_until <= ?2 RETURNING in_a_row";
             let Some(in_a_row) = sql

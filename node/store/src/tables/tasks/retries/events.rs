@@ -73,9 +73,9 @@ impl RetryTransfer {
     }
 
     async fn withhold_events(&self, sql: &Sql<'_>) -> Result<(), SqlFailure> {
-        // The new retry continues from `retried_task`, and ignores any other retries that this task
-        // has had. If an event was hidden (withheld) starting from one of those other retries, make
-        // it visible again.
+        // `retried_task` may have been retried before. The new retry continues from `retried_task`
+        // itself and ignores those earlier retries. So if an event was withheld from one of them,
+        // make it visible again.
         let release = "UPDATE task_events SET withheld_from = NULL WHERE task = ?1 AND withheld_from = ANY(?2)";
         sql.execute(
             release,
@@ -93,9 +93,9 @@ impl RetryTransfer {
             &step_outlines(sql, self.retried_task).await?,
             &inherited_steps,
         );
-        // If `retried_task` has been retried before, some events may have arrived only after that
-        // retry began. Decide whether to withhold those events by looking at the steps of the most
-        // recent earlier retry.
+        // If `retried_task` has been retried before, some events may have arrived after it was
+        // retried, so its own steps say nothing about them. For those events, decide what to
+        // withhold from the steps of the last task in the chain.
         if !self.later_retries.is_empty() {
             let query = "SELECT coalesce(max(last_event), 0) FROM retry_links WHERE task = ?1";
             let last_event_before_retry: u32 = sql

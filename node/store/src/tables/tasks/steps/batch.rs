@@ -16,8 +16,9 @@ use muster_protocol::tasks::lifecycle::job::Job;
 use crate::append::steps::{self, hash_of};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
-/// Loads the data that the locked jobs (queued tasks) need for the batch's events: older answers,
-/// and a summary of the steps of each task whose attempt may end.
+/// Loads the data that the locked jobs (queued tasks) need for the batch's events. One part is the
+/// older answers. The other is a summary of a task's steps, which is needed if an event may end the
+/// task's current attempt (one run by a worker).
 pub async fn load_step_data(
     sql: &Sql<'_>,
     batch: &Batch,
@@ -117,8 +118,8 @@ async fn load_stored_answers(sql: &Sql<'_>, job: &mut Job, ids: &[&str]) -> Resu
     Ok(())
 }
 
-/// Saves step records and older answers. Call this before saving the jobs, because it removes those
-/// answers from the jobs.
+/// Saves step records and older answers. This function also removes those answers from the jobs, so
+/// call it before saving the jobs.
 pub async fn write(sql: &Sql<'_>, batch: &Batch, jobs: &mut [Job]) -> Result<(), SqlFailure> {
     let mut all_steps = Vec::new();
     let mut answers = Vec::new();

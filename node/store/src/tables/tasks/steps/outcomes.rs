@@ -34,10 +34,10 @@ const PARTS_AT_ONCE: usize = 16;
 /// `?1`.
 ///
 /// A worker can write any task id into a step record, so the query checks that each task really is
-/// a child. Its parent must be in `?3`, which lists the task `?1` and the earlier tasks that it
-/// retries. Ids in `steps.former_child` are accepted too, because they were checked when they were
-/// stored. The `coalesce` stops the planner from reading all children through the index on
-/// `parent`.
+/// a child. The task's parent must be in `?3`, which lists `?1` and, if `?1` is a retry, the
+/// earlier tasks that it continues. Ids in `steps.former_child` are accepted too, because they were
+/// checked when they were stored. The `coalesce` stops the planner from reading all children
+/// through the index on `parent`.
 const ENDED_CHILDREN: &str =
     "tasks WHERE id = ANY(?2) AND ended_at IS NOT NULL AND (coalesce(parent, id) = ANY(?3)
     OR id IN (SELECT former_child FROM steps WHERE task = ?1 AND former_child IS NOT NULL))";
@@ -322,8 +322,9 @@ pub async fn page_with_outcomes(
     })
 }
 
-/// Pairs each record with the final status and end time of its child, if a waiting record refers to
-/// that child and the child has ended.
+/// Pairs each record with the final status and end time of its child task. Only the children that
+/// waiting records refer to are looked up. A record gets `None` if its child was not looked up or
+/// has not ended.
 pub async fn with_child_statuses(
     sql: &Sql<'_>,
     task: TaskId,

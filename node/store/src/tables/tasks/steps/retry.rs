@@ -33,8 +33,8 @@ pub async fn copy(
         "INSERT INTO steps (task, attempt, {COPIED_COLUMNS}) SELECT ?1::uuid, 0, {COPIED_COLUMNS} FROM steps WHERE task = ?2 AND number <> ALL(?3)"
     );
 
-    // If fewer records were copied than expected, the retried task has just been deleted. Fail in
-    // that case, because the retry would run the missing steps a second time.
+    // If fewer records were copied than expected, the original task has just been deleted. Fail,
+    // because otherwise the retry would run the missing steps a second time.
     let copied_count = sql
         .execute(&copy, &[task.into(), (*from).into(), number_list(dropped)])
         .await?;
