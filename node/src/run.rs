@@ -2,8 +2,9 @@
 //! gracefully.
 //!
 //! A node is one server process. A graceful shutdown is called a *drain*: the node stops accepting
-//! work, and finishes its current work or hands it over. For example, each task's output stream and
-//! each hosted agent lives on one node at a time. A draining node moves them to another node.
+//! work, and finishes its current work or hands it over. For example, a draining node moves its
+//! tasks' output streams and its hosted agents to another node, because each of them lives on only
+//! one node at a time.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -379,8 +380,8 @@ async fn serve_metrics(app: Arc<App>, socket: TcpListener, stop: CancellationTok
 }
 
 impl Node {
-    /// The node's URL on this machine. A wildcard address is replaced with `localhost`, because
-    /// browsers reject it.
+    /// The node's URL on this machine. Browsers reject a wildcard address such as `0.0.0.0`, so
+    /// such an address is replaced with `localhost`.
     #[must_use]
     pub fn local_url(&self) -> String {
         self.url
@@ -538,7 +539,8 @@ async fn close_sockets(app: &App, duration: Duration) {
     }
 }
 
-/// How long streams have to move to other nodes once all clients have left this node.
+/// The time limit for moving streams to other nodes. It starts when all clients have left this
+/// node.
 const STREAM_HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two batches of closes, on average.
 const DRAIN_BATCH_PAUSE: Duration = Duration::from_millis(20);

@@ -173,9 +173,9 @@ impl OtlpExporter {
     }
 
     fn enqueue(&self, span: SpanData) {
-        // `DROPPED` is told only about dropped spans, and never about spans that were queued. A
-        // `FailureLog` writes a "recovered" line whenever a success follows a failure. In an
-        // overflowing queue, successes and failures alternate, so those lines would flood the log.
+        // Report only failures to `DROPPED`, never successes. The reason is that a `FailureLog`
+        // writes a "recovered" line whenever a success follows a failure. In an overflowing queue,
+        // successes and failures alternate, so those lines would flood the log.
         static DROPPED: FailureLog = FailureLog::new("trace queue");
         if self.queued.fetch_add(1, Ordering::Relaxed) < self.queued_max {
             self.processor.on_end(span);

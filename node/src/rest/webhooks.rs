@@ -182,8 +182,9 @@ impl FromRequestParts<Arc<App>> for WebhookAccess {
 
 /// Creates a webhook.
 ///
-/// Its secret is shown only once. The webhook lasts as long as the key or token that created it. A webhook created with a
-/// session lasts as long as the session's agent key.
+/// The webhook's secret is shown only once. The webhook lasts as long as the key or token that
+/// created it. If you authenticate with a session, the webhook lasts as long as the session's agent
+/// key.
 #[utoipa::path(post, path = "/api/v1/webhooks", request_body = WebhookRequest,
     responses((status = 201, body = Envelope<WebhookView>), ErrorResponses))]
 pub async fn create(app: State, caller: Caller, Body(request): Body<WebhookRequest>) -> ApiResult {

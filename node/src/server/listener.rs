@@ -1,9 +1,9 @@
 //! Accepts connections within the configured limits, and passes their requests to the router.
 //!
-//! Each connection takes one token from its address's rate limit (`limits.connects_per_ip`). If the
-//! connection's credential is rejected, the token is refunded. A client that keeps retrying with an
-//! old key therefore does not use up the limit of other clients at the same address. Refunds have
-//! their own rate limit of the same size.
+//! Each connection counts against the rate limit of its address (`limits.connects_per_ip`). If the
+//! connection's credential is rejected, the address gets a refund for that connection. Otherwise, a
+//! client that keeps retrying with an old key would use up the limit for the other clients at the
+//! same address. Refunds have their own rate limit of the same size.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,6 @@
-//! Records on a task why its worker's output was rejected, so that the task's client can see the
-//! cause. This runs in the router, because some requests are rejected before they reach a handler.
+//! When a worker's output is rejected, this module records the reason on the task, so that the
+//! task's client can see it. This runs in the router, because some requests are rejected before
+//! they reach a handler.
 //!
 //! A task's client is the agent that submitted it. Output can also be sent to the routes of a
 //! hiring (a paid task) or a handoff (a task offered in a message). The path of such a route has
@@ -50,9 +51,9 @@ impl OutputRequest {
     }
 
     pub async fn record_rejection(&self, app: &App, refusal: &Refusal) {
-        // If the path has no task id, the error can only be recorded on all tasks that the worker
-        // has claimed, including unrelated ones. Accept that only if the body was too large. Such a
-        // request never reaches a handler, so no other code can find out which task it was for.
+        // If the path has no task id, the only option is to record the error on every task that the
+        // worker is running, including unrelated ones. Do that only if the body was too large. Such
+        // a request never reaches a handler, so no other code can find out which task it was for.
         let is_too_large = refusal.code == ErrorCode::PayloadTooLarge;
         if !refusal.is_caused_by_content() || (self.task_id.is_none() && !is_too_large) {
             return;

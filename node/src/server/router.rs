@@ -93,7 +93,8 @@ impl HttpRouter {
             routes.insert(path, route)?;
         }
 
-        // The table lasts as long as the process, so handlers and metrics can borrow from it.
+        // Leak the route table, so that handlers and metrics can borrow from it. The table is
+        // needed until the process ends anyway.
         Ok(Arc::new(Self {
             app,
             axum_router: router,
@@ -318,7 +319,8 @@ async fn dispatch(
     response
 }
 
-/// The response on a connection that a full node accepted only because it might be a health probe.
+/// A node that is at its connection limit still accepts a few connections, in case they are health
+/// probes. This is the response to any other request on such a connection.
 fn node_full_response(app: &App, request_id: &str) -> Response<Body> {
     let message = "the node cannot accept more connections, because it has reached its limit of open files. Run \
         `muster doctor` for advice";

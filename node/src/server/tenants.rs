@@ -12,9 +12,8 @@ use crate::http::route_options::{AcceptedCredential, RouteOptions};
 use crate::rest::realtime::caller::AppBackend;
 
 /// Returns the request's tenant (the user or IP address whose quotas the request uses). The tenant
-/// normally comes from this node's cache of credentials. If the credential is not cached and the
-/// request is large, the credential is looked up in the store. If the request is small, that lookup
-/// is skipped, and the request counts against its IP address.
+/// normally comes from this node's cache of credentials. On a cache miss, a large request has its
+/// credential looked up in the store, while a small request simply counts against its IP address.
 pub async fn identify(
     app: &App,
     options: &RouteOptions,

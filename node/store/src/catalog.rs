@@ -23,8 +23,8 @@ pub struct CatalogTable {
 /// list of ids to erase as the parameter `?1`.
 pub enum ErasureRule {
     /// The rows are deleted together with their task. The first field is the SQL condition that
-    /// selects the rows by task id. The second field applies if only the task's conversation is
-    /// erased.
+    /// selects the rows by task id. The second field says what happens to the rows when the task's
+    /// conversation is erased but the task remains.
     WithTask(&'static str, OnConversationErasure),
     /// The rows are deleted together with their agent or user. The fields are the table's key
     /// columns, and the SQL condition that selects the rows by account id.
@@ -228,8 +228,9 @@ pub const TABLES: &[CatalogTable] = &[
     table("hosted_classes", &[ByOwnCode], NotCounted),
     table("hosted_pages", &[WithAccount("class, name, number", OF_CLASS)], ByOwnQuery),
     table("hosted_timers", &[WithAccount("class, name, id", OF_CLASS)], ByOwnQuery),
-    // Erasure goes through this list in reverse, so a hosted instance is erased before its stored
-    // pages. That order matters: once the instance is gone, no node can write new pages for it.
+    // A hosted instance must be erased before its stored pages, because a node can write new pages
+    // for as long as the instance exists. Erasure goes through this list in reverse, so the
+    // instances are listed after the pages.
     table("hosted_instances", &[WithAccount("class, name", OF_CLASS)], ByOwnQuery),
 
     table(ANALYTICS_TABLE, &[ByOwnCode], NotCounted),

@@ -59,8 +59,8 @@ pub struct SqlStore {
     database: Backend,
     rules: Arc<RuleCache>,
     caller_lookups: CallerLookups,
-    /// Limits how many connections list queries may use, so that slow queries cannot block all
-    /// other reads. `scan_permits` does the same for scans.
+    /// Limits the number of connections that are used for listing, so that slow list queries cannot
+    /// block all other reads. `scan_permits` does the same for scans.
     list_permits: Semaphore,
     scan_permits: Semaphore,
     permit_timeout: Duration,
@@ -72,7 +72,7 @@ enum Backend {
 }
 
 impl SqlStore {
-    /// Opens the embedded store in a folder, creating both if needed.
+    /// Opens the embedded store in a folder. Creates the folder and the store if they do not exist.
     ///
     /// # Errors
     /// Fails if the folder is not writable, is in use by another process or contains a newer

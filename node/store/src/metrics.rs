@@ -21,8 +21,8 @@ pub static LOCK_TIMEOUTS: LazyLock<Counter> = LazyLock::new(Counter::default);
 
 static CLOCK: LazyLock<Environment> = LazyLock::new(system_clock::environment);
 
-/// Counts a failed call for the alert `store_failing`. Request errors alone would miss the failures
-/// of queues and background jobs, which retry silently.
+/// Counts a failed store call for the alert `store_failing`. Counting only failed requests would
+/// not be enough, because queues and background jobs retry their failed calls silently.
 pub(crate) fn count_failure(error: &StoreError) {
     if matches!(error, StoreError::Unavailable(_)) {
         STORE_FAILURES.inc();

@@ -141,8 +141,9 @@ impl Drop for OpenStreamGuard {
 
 /// Encodes a batch of stream events as server-sent events.
 ///
-/// `current_generation` is carried from one batch to the next. It is zero unless the task has
-/// continued after a restore from a backup, in which case it becomes part of each event's id.
+/// `current_generation` is carried from one batch to the next. The generation is zero unless the
+/// task has continued after a restore from a backup. A generation above zero becomes part of each
+/// event's id.
 fn encode(
     app: &App,
     events: Vec<StreamEvent>,
@@ -192,8 +193,8 @@ fn encode(
             StreamEvent::Chunk { seq, body } => {
                 write_chunk(&mut out, seq, STREAM_CHUNK, body.as_bytes())
             }
-            // The agent that runs the task has gone offline. If `is_over` is true, the agent has
-            // come back.
+            // Reports that the agent that runs the task has gone offline or, if `is_over` is true,
+            // that the agent is back online.
             StreamEvent::Stall { since, is_over } => {
                 let (name, payload) = stall_event(since, is_over);
                 write_event(&mut out, None, name, payload.as_bytes());
@@ -247,8 +248,8 @@ pub fn is_resuming(uri: &Uri, headers: &HeaderMap) -> bool {
 }
 
 /// Replaces a transient error response (a shutdown, overload, store outage or rate limit) with a
-/// short event stream. A browser's `EventSource` gives up on an error status, but reconnects when a
-/// stream ends. The stream tells the client when to retry, and then ends.
+/// short event stream, which tells the client when to retry and then ends. This is needed because a
+/// browser's `EventSource` gives up on an error status, but reconnects when a stream ends.
 ///
 /// If the client is resuming, an error about too many open streams is treated as transient too. The
 /// client's previous stream may just not have been closed yet.

@@ -58,16 +58,16 @@ pub struct ReadParams {
     /// Like `Last-Event-ID`, for clients that cannot set headers. Alias: `last_event_id`.
     #[serde(rename = "lastEventId", alias = "last_event_id")]
     last_event_id: Option<String>,
-    /// A ticket from `POST /api/v1/tasks/{id}/stream-tickets`. It replaces the credential for clients that cannot set
-    /// headers.
+    /// A ticket from `POST /api/v1/tasks/{id}/stream-tickets`. Clients that cannot set headers pass
+    /// a ticket instead of their credential.
     #[serde(rename = "ticket")]
     _ticket: Option<String>,
     /// An end user's token, for clients that cannot set headers.
     #[serde(rename = "token")]
     _token: Option<String>,
-    /// Says how your reader handles a restart, which happens when a new attempt of the task
-    /// replaces all output after the chunk `keep_seq`. Set this if your reader keeps the chunks up
-    /// to `keep_seq`. Otherwise the server sends the text of those chunks again.
+    /// When a task runs again, its stream restarts: the new output replaces everything after the
+    /// chunk `keep_seq`. Set this parameter if your reader keeps the chunks up to `keep_seq` on a
+    /// restart. Otherwise the server sends the text of those chunks again.
     parts: Option<bool>,
     /// The `generation` from the response that you are resuming, if it included one.
     generation: Option<u64>,
@@ -252,10 +252,10 @@ pub async fn read_stream(
             generation = None;
             Some(last_seq)
         }
-        // The reader has seen the stream end, but the store was later restored from a backup in
-        // which the stream had not ended. The restore gave the stream a generation number above 0.
-        // Read with generation 0 on purpose. The mismatch makes the stream tell the reader to start
-        // over.
+        // The reader has received the stream's final event. But the store was later restored from a
+        // backup in which the stream had not ended, so the stream now has a generation number
+        // above 0. Read with generation 0 on purpose, because the stream answers a wrong generation
+        // by telling the reader to start over.
         Some(ResumeCursor::End(last_seq))
             if Box::pin(app.core.streams.read(task, None, 0))
                 .await?

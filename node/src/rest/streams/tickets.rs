@@ -1,6 +1,6 @@
 //! Tickets for event streams. A browser's `EventSource` cannot set headers, so it passes a ticket
-//! in the URL. Because URLs end up in logs, a ticket opens only one task's stream and must be first
-//! used within a minute.
+//! in the URL. Because URLs end up in logs, a ticket opens only one task's stream, and expires if
+//! it is still unused after a minute.
 //!
 //! A ticket is created by a user, an agent (the account of a program) or an end user (a person who
 //! uses an app), and is stored with a hash of its creator's credential. A *tenant* is the account
@@ -45,9 +45,10 @@ pub struct TicketView {
 
 /// Creates a stream ticket for clients that cannot set headers.
 ///
-/// Use it within a minute, as `GET /api/v1/tasks/{id}/stream?ticket=…`. You can then reconnect with the same ticket. It
-/// expires with the credential that created it, or after an hour without use once the task has ended. Creating a ticket
-/// requires the same scopes as reading the stream.
+/// Use the ticket within a minute, as `GET /api/v1/tasks/{id}/stream?ticket=…`. You can then
+/// reconnect with the same ticket. The ticket expires with the credential that created it. Once the
+/// task has ended, the ticket also expires after an hour without use. Creating a ticket requires
+/// the same scopes as reading the stream.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/stream-tickets",
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<TicketView>, description = "The ticket, which is shown only once."), ErrorResponses))]
@@ -143,8 +144,9 @@ impl FromRequestParts<Arc<App>> for StreamReaderCaller {
             .ok()
             .and_then(|params| params.ticket);
 
-        // Ignore the ticket if the request has a credential in a standard header. Fallback headers
-        // such as `apikey` do not count, because API gateways put their own keys there.
+        // Ignore the ticket if the request has a credential in a standard header. A fallback header
+        // such as `apikey` does not override the ticket, because API gateways put their own keys
+        // there.
         let presented_ticket = if secret_from_standard_headers(&parts.headers).is_none() {
             presented_ticket
         } else {

@@ -21,9 +21,10 @@ pub struct DeferredCleanup {
     id: String,
 }
 
-/// Registers a cleanup task, which the server submits when this task ends.
+/// Registers a cleanup for a task. The server submits the cleanup as a new task when the original
+/// task ends.
 ///
-/// The caller must have claimed this task. The request is idempotent.
+/// The caller must be the worker that is running the original task. The request is idempotent.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/cleanups", request_body = DeferRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<DeferredCleanup>), ErrorResponses))]
@@ -50,7 +51,7 @@ pub struct WithdrawnCleanup {}
 
 /// Withdraws a cleanup, so that it is not submitted.
 ///
-/// The caller must have claimed the task.
+/// The caller must be the worker that is running the task.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/cleanups/withdraw", request_body = WithdrawCleanupRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<WithdrawnCleanup>), ErrorResponses))]

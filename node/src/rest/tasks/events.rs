@@ -31,8 +31,10 @@ use crate::rest::common::views::{Envelope, ErrorResponses};
 
 /// Sends an event to a task.
 ///
-/// The caller must be the client. The event is stored, and wakes the task if the task is waiting for that name. An event
-/// for a failed task is saved for a later retry, or forwarded to an existing retry. Any other finished task returns 410.
+/// The caller must be the task's client. The event is stored, and wakes the task if the task is
+/// waiting for an event with this name. If the task has failed, the event is saved for a later
+/// retry, or forwarded to an existing retry. If the task has finished in any other way, the request
+/// returns 410.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/events", request_body = EventRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<EventReceipt>), ErrorResponses))]
@@ -74,7 +76,8 @@ pub struct TaskEventParams {
 
 /// Lists a task's events, oldest first.
 ///
-/// A page has up to 100 events or about 1 MiB. Pass the last event's number as `after` until the list is empty.
+/// A page has up to 100 events or about 1 MiB. To get the next page, pass the last event's number
+/// as `after`. An empty page marks the end of the list.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/events", params(("id" = TaskId, Path, description = "The task."), TaskEventParams),
     responses((status = 200, body = Envelope<Vec<TaskEvent>>), ErrorResponses))]
 pub async fn list_events(
@@ -97,9 +100,10 @@ pub async fn list_events(
 
 /// Sends an event to up to 1,000 tasks that have the specified tags.
 ///
-/// This includes open tasks, and failed tasks that were not yet retried. An agent can reach the tasks that it submitted
-/// and their descendants. A user can reach the tasks of all their agents, and the operator can reach any task. With a key,
-/// the request is safe to repeat.
+/// The event goes to open tasks, and to failed tasks that were not yet retried. An agent can reach
+/// the tasks that it submitted and their descendants. A user can reach the tasks of all their
+/// agents, and the operator can reach any task. With an idempotency key, the request is safe to
+/// repeat.
 #[utoipa::path(post, path = "/api/v1/events", request_body = NotifyRequest,
     responses((status = 200, body = Envelope<NotifyResult>), ErrorResponses))]
 pub async fn notify(
@@ -202,7 +206,8 @@ pub async fn call_back(
     headers: HeaderMap,
     body: Bytes,
 ) -> ApiResult {
-    // The entire body and query are used, so the response must not list their fields as ignored.
+    // A callback accepts any body and any query, so the response must not list any of their fields
+    // as ignored.
     ignored_fields.record_body::<Json>(Vec::new());
     ignored_fields.record_query(Vec::new(), Vec::new());
 

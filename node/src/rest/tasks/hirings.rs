@@ -32,8 +32,9 @@ pub struct HiredResponse<'a> {
     task: TaskView<'a>,
 }
 
-/// Returns the agent that submits and pays for the hiring. This is the calling agent, the agent
-/// that the request names, or the user's only agent, in that order.
+/// Returns the agent that submits and pays for the hiring. If the caller is an agent, that agent
+/// pays. If the caller is a user, the agent named in the request pays, or else the user's only
+/// agent.
 async fn hiring_client(
     app: &App,
     caller: &Caller,

@@ -485,7 +485,8 @@ pub async fn complete(
 
 /// Fails a task.
 ///
-/// The caller must be the provider. Its stream ends with `stream.error`, unless its queue retries it.
+/// The caller must be the provider. The task's stream ends with `stream.error`, unless the queue
+/// retries the task.
 #[utoipa::path(put, path = "/api/v1/tasks/{id}/fail", request_body = FailRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<TaskView<'static>>), ErrorResponses))]
@@ -658,9 +659,10 @@ pub struct NewMessage {
 /// The other parties receive the message as a `new_message` event. If the task's client sends the
 /// message and the task has an open `input` question, the message answers the first such question.
 ///
-/// If the task is a conversation turn without such a question, the worker receives the message as
-/// an extra instruction. If the worker ignores that instruction, the message becomes the
-/// conversation's next turn.
+/// A task can also be a turn of a conversation, which means that it handles one of the
+/// conversation's messages. If a turn has no open `input` question, the worker receives your
+/// message as an extra instruction. If the worker ignores that instruction, your message becomes
+/// the conversation's next turn.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/messages", request_body = NewMessage,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 201, body = Envelope<TaskMessage>), ErrorResponses))]

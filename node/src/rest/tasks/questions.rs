@@ -36,8 +36,9 @@ pub struct QuestionParams {
 
 /// Lists open questions that have `to: "owner"`.
 ///
-/// This covers the tasks that the caller submitted and their descendants, newest task first. `limit` and `total_count`
-/// count tasks rather than questions, so a page can be empty and still have a cursor.
+/// The list covers the tasks that the caller submitted and their descendants, newest task first.
+/// `limit` and `total_count` count tasks rather than questions. If the tasks of a page have no
+/// questions to list, the page is empty but can still have a cursor.
 #[utoipa::path(get, path = "/api/v1/questions", params(QuestionParams),
     responses((status = 200, body = Envelope<Vec<StaffQuestion>>), ErrorResponses))]
 pub async fn list_staff_questions(

@@ -150,7 +150,8 @@ pub struct RecordParams {
 
 /// Returns a page of full step records.
 ///
-/// The caller must have claimed the task, or be allowed to replay it.
+/// The caller must be the worker that is running the task, or be allowed to replay the task (to
+/// test new code against its recorded steps).
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/records", params(("id" = TaskId, Path, description = "The task."), RecordParams),
     responses((status = 200, body = Envelope<RecordPage>), ErrorResponses))]
 pub async fn records(
@@ -179,10 +180,10 @@ pub async fn records(
 
 /// Lists the children that cannot start yet.
 ///
-/// A worker can wait for a child task while it keeps running the parent task. The worker then polls
-/// this endpoint to detect a deadlock. A child may be unable to start because the parent occupies
-/// the worker's slot, or uses up a rule's limit. In that case, the worker releases (parks) the
-/// parent, so that the child can run.
+/// A worker that waits for a child task can keep running the parent task meanwhile. This can cause
+/// a deadlock: the child cannot start if the parent uses up the worker's capacity, or a limit that
+/// a rule sets. The worker polls this endpoint to detect such a deadlock. It then releases (parks)
+/// the parent, so that the child can run.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/children/queued", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<QueuedChildren>), ErrorResponses))]
 pub async fn queued_children(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
@@ -228,7 +229,8 @@ pub async fn list_parked(
     })
 }
 
-/// Previews the next claim of a waiting task, without claiming the task.
+/// Returns what a worker would receive if it claimed this waiting task next. The request does not
+/// claim the task.
 ///
 /// The caller must be the task's last worker, or an agent with the same owner. These agents can also read the task's
 /// `records`, `history` and `state`.
@@ -246,7 +248,8 @@ pub async fn replay(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult
 
 /// Creates up to 100 children of a task that the caller is working on.
 ///
-/// Each child is created or rejected separately, so set a `key` on each to make retries safe.
+/// Each child is created or rejected separately, so a request can partly succeed. Set a `key` on
+/// each child to make retries safe.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/children", request_body = ChildrenRequest,
     params(("id" = TaskId, Path, description = "The parent.")),
     responses((status = 200, body = Envelope<Vec<CreatedChild>>), ErrorResponses))]

@@ -27,8 +27,8 @@ pub async fn save(
         .await
 }
 
-/// Returns the tasks whose appends come from a worker that no longer holds the task. Only appends
-/// that carry a checkpoint or step records are checked.
+/// Finds the appends that were sent by a worker that no longer holds its task, and returns the ids
+/// of those tasks. Only appends that carry a checkpoint or step records are checked.
 ///
 /// The caller must reject these appends, because a new worker may already have taken over the task
 /// and loaded its saved progress. The new worker would not see step records that arrive after that.

@@ -6,9 +6,9 @@ use muster_actors::ports::store::StreamAppend;
 /// The end of a task's stream, and the epoch of the stream's owner.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoredStreamHead {
-    /// The highest epoch with which a node has opened or written the stream. An epoch is a number
-    /// that increases whenever a node takes ownership of the stream, so that the store can reject
-    /// writes from a former owner.
+    /// An epoch is a number that increases whenever a node takes ownership of the stream, so that
+    /// the store can reject writes from a former owner. This field is the highest epoch that any
+    /// node has used to open or write the stream.
     pub epoch: u64,
     /// The sequence number of the last chunk.
     pub last_seq: u64,
@@ -17,8 +17,9 @@ pub struct StoredStreamHead {
 }
 
 impl StoredStreamHead {
-    /// Returns whether the stream is open and the chunks continue it without a gap. The caller
-    /// checks the epoch. PostgreSQL requires an equal epoch, while SQLite also accepts a newer one.
+    /// Returns whether the stream is open and the chunks continue it without a gap. The caller must
+    /// check the epoch, because the backends differ: PostgreSQL requires the append's epoch to
+    /// equal the stored epoch, while SQLite also accepts a newer one.
     #[must_use]
     pub fn admits(&self, append: &StreamAppend) -> bool {
         let expected = self.last_seq + 1..;

@@ -14,8 +14,9 @@ use crate::sql::pages::placeholders;
 use crate::sql::{Sql, SqlFailure, Value, values};
 
 /// The columns that summarize a step record. Every read of a record includes them. `revision`
-/// increases with each change of the record. `began` and `end_order` place the step's start and end
-/// among the task's other steps. `left_behind` is set if a replay skipped the step.
+/// increases with each change of the record. `began` and `end_order` say when the step started and
+/// ended, relative to the task's other steps. `left_behind` is set if a later run of the handler
+/// skipped the step.
 pub const SUMMARY_COLUMNS: &str = "number, revision, kind, status, parent, tries, attempt, started_at, ended_at, began, end_order, child, \
     left_behind, cleanup, name, question";
 /// The remaining columns of a complete record. They follow the summary columns.

@@ -68,8 +68,9 @@ fn copy_error(problem: impl Into<String>) -> SqlFailure {
     StoreError::Unavailable(problem.into()).into()
 }
 
-/// Returns whether the store has no users, agents or ledger entries. This works on the schema of
-/// any release. A store still counts as empty if a node has only been started on it.
+/// Returns whether the store has no users, agents or ledger entries. Merely starting a node adds
+/// none of these, so the store still counts as empty afterwards. This check works on the schema of
+/// any release.
 pub(crate) async fn is_empty(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     let used = "SELECT 1 FROM users UNION ALL SELECT 1 FROM agents WHERE did <> 'nobody' UNION ALL SELECT 1 FROM ledger_entries LIMIT 1";
     Ok(!sql.exists(used, &[]).await?)
@@ -227,7 +228,9 @@ async fn adapt_to_dialect(target: &Sql<'_>) -> Result<(), SqlFailure> {
         .execute_batch("UPDATE meta SET value = '' WHERE key = 'origin'")
         .await?;
 
-    // On PostgreSQL, a queued task has a row in `streams` from the moment it is created.
+    // Advance the counter that numbers the messages. Also add a row to `streams` for each queued
+    // task that has none, because on PostgreSQL a queued task has such a row from the moment it is
+    // created.
     let statements = "SELECT setval('message_seqs', greatest((SELECT max(seq) FROM messages), expired_upto, erased_upto, 1)) FROM messages_swept;
         WITH added AS (INSERT INTO streams (task, epoch, first_seq, last_seq) SELECT id, 0, 1, 0 FROM work WHERE message IS NULL
             ON CONFLICT (task) DO NOTHING RETURNING task)

@@ -16,9 +16,10 @@ async fn has_store(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
 }
 
 async fn require_unused(sql: &Sql<'_>, side: &str) -> Result<(), SqlFailure> {
-    // The store counts as in use if it has both another connection and a recent write. A running
-    // node writes at least twice a minute. A connection alone proves nothing, because it may use
-    // another schema and can have any application name.
+    // The store counts as in use if the database has another connection and the store was written
+    // recently. A running node meets both conditions, because it writes at least twice a minute. A
+    // connection alone proves nothing: it may be working on another schema, and its application
+    // name can be anything.
     let used = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND usename IS NOT NULL
         AND application_name NOT IN ('muster store copy', 'psql', 'pg_dump') AND pid <> pg_backend_pid()
         AND EXISTS (SELECT 1 FROM writes WHERE at > now() - interval '1 minute')";

@@ -13,8 +13,8 @@ use smol_str::SmolStr;
 
 use crate::damage::is_json;
 
-/// The maximum number of a stream's chunks that are reported as lost when a journal record is
-/// damaged. The record's own chunk count cannot be trusted, and could be huge.
+/// When a journal record is damaged, at most this many of the stream's chunks are reported as lost.
+/// A limit is needed because the damaged record's chunk count cannot be trusted, and could be huge.
 pub const LOST_CHUNKS_MAX: u64 = 8_192;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]

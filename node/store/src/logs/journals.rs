@@ -2,9 +2,9 @@
 //! journal. The code that writes a node's own journal is in `postgres::journal_writer`.
 //!
 //! A journal is temporary storage for new stream chunks. It belongs to one process and exists for
-//! some seconds. Each commit adds one row, which contains one record for each stream with new
-//! chunks. The chunks that a stream has in a journal are its *tail*. Compaction moves them to
-//! permanent storage.
+//! some seconds. Each commit adds one row to the journal. That row contains one record for each
+//! stream with new chunks. A stream's chunks that are still in a journal are called the stream's
+//! *tail*. Compaction moves a tail to permanent storage.
 //!
 //! A stream is *attached* to the journal in its column `streams.journal`. Appends to the journal do
 //! not touch the stream's row, so locking that row does not stop them. To take over or end a
@@ -24,8 +24,8 @@ use crate::damage::Damage;
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 
 /// The maximum number of streams that can be fenced (blocked from further writes) in one journal.
-/// At this limit, the whole journal is closed instead. So many fenced streams mean that the
-/// journal's node has stopped, or is handing its streams over to other nodes.
+/// At this limit, the whole journal is closed instead. The limit is reached when the journal's node
+/// has stopped, or is handing its streams over to other nodes.
 const FENCED_STREAMS_MAX: usize = 100;
 /// The maximum number of streams that one transaction compacts.
 pub const COMPACTION_BATCH_MAX: usize = 256;
@@ -220,8 +220,9 @@ pub fn damage_in(task: TaskId, tail: &[Chunk]) -> Option<Damage> {
         .map(|_| Damage::for_task("stream_journal_rows", task))
 }
 
-/// Like [`read_tails`], but does not report damage, so the streams need not be locked. If a stream
-/// is compacted concurrently, its tail may wrongly appear damaged.
+/// Like [`read_tails`], but the streams need not be locked. Without the lock, a stream may be
+/// compacted during the read, and its tail may then wrongly appear damaged. This function therefore
+/// does not report damage.
 pub async fn read_tails_unlocked(
     sql: &Sql<'_>,
     streams: &[AttachedStream],

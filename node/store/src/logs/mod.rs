@@ -16,17 +16,17 @@
 //! not wait. On SQLite, one commit includes up to 256 KiB of large appends, and other writes may
 //! overtake the remaining large appends.
 //!
-//! On PostgreSQL, a stream's first appends lock the stream's row. So does any append that starts a
-//! task or saves step records or a checkpoint. The second append *attaches* the stream to the
-//! node's journal, which means that later chunks go to the journal. One `INSERT` then commits the
-//! new chunks of all attached streams.
+//! On PostgreSQL, a stream's first few appends lock the stream's row. Normally the second append
+//! *attaches* the stream to the node's journal, which means that later chunks go to the journal.
+//! One `INSERT` then commits the new chunks of all attached streams. A later append still locks the
+//! stream's row if it starts a task, or saves step records or a checkpoint.
 //!
 //! The node also caches the tails in memory. Every ten seconds, it opens a new journal, and
 //! compacts and deletes the old one. It also compacts a stream before the stream ends or moves to
 //! another node.
 //!
 //! Citus, PostgreSQL's sharding extension, shards journals by their id and segments by their task.
-//! No statement may therefore join journals or segments with another table.
+//! Because of this, a statement must never join journals or segments with another table.
 
 pub mod codec;
 pub mod journals;

@@ -6,9 +6,10 @@
 //! in between. During the delay, a lookup would miss the segment's idempotency keys, and a deletion
 //! would leave the segment behind.
 //!
-//! A worker's failover can also lose a segment. To distinguish the two cases, the store inserts an
-//! empty segment with the same primary key. If the real segment is pending, the insert waits for it
-//! and then does nothing. If the real segment was lost, the empty one stays and is read as damaged.
+//! A segment can also be lost for good, when a Citus worker fails over. To tell a pending segment
+//! from a lost one, the store inserts an empty segment with the same primary key. If the real
+//! segment is pending, the insert waits for it and then does nothing. If the real segment was lost,
+//! the empty one stays and is read as damaged.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -140,10 +141,11 @@ pub async fn find_gaps(
     Ok(gaps)
 }
 
-/// Always fails with a request to retry the transaction. Before the retry, the connection pool
-/// inserts an empty segment for each range of missing chunks in these streams. If the real segment
-/// is still being committed, the insert waits for it and then does nothing. If the real segment was
-/// lost, the empty one replaces it.
+/// Arranges for the gaps in these streams to be filled. It does so by always returning an error
+/// that asks for the transaction to be retried. Before the retry, the connection pool inserts an
+/// empty segment for each range of missing chunks. If the real segment is still being committed,
+/// the insert waits for it and then does nothing. If the real segment was lost, the empty one takes
+/// its place.
 pub async fn retry_after_filling_gaps<T>(sql: &Sql<'_>, tasks: &[TaskId]) -> Result<T, SqlFailure> {
     let mut inserts = Vec::new();
     for task in tasks {

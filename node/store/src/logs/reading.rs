@@ -185,8 +185,8 @@ impl StreamSnapshot {
         if StreamLayout::read(sql, self.task).await? != self.layout {
             return Ok(Vec::new());
         }
-        // On Citus, a segment can become visible later than the stream's row, so a missing segment
-        // may only be "pending". Wait for it and retry, instead of reporting its chunks as lost.
+        // On Citus, a segment can become visible later than the stream's row, so the missing
+        // segment may still appear. Wait for it and retry, instead of reporting its chunks as lost.
         if self.layout.has_segments && pending_segments::is_possible(sql).await? {
             return pending_segments::retry_after_filling_gaps(sql, &[self.task]).await;
         }

@@ -1,5 +1,6 @@
-//! Reads and writes the stream chunks that have their own row in the table `chunks`. These are
-//! large chunks, runs that are too short to compress, and all chunks that older releases wrote.
+//! Reads and writes the stream chunks that have their own row in the table `chunks`. A chunk has
+//! its own row if it is large, if it is part of a group of chunks that is too short to compress, or
+//! if an older release wrote it.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;

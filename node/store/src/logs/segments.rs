@@ -2,8 +2,8 @@
 //! database row. The compression format includes a checksum.
 //!
 //! An index of the chunks' idempotency keys would be larger than the chunks themselves. Instead, a
-//! segment stores a short hash of each key, and its highest key. If a producer uses increasing
-//! keys, the highest key lets a lookup skip the segment without reading it.
+//! segment stores a short hash of each key. It also stores the highest of the keys. If a producer
+//! uses increasing keys, the highest key lets a lookup skip the segment without reading it.
 
 use std::collections::HashSet;
 
@@ -59,7 +59,8 @@ pub fn keys_of(chunks: &[Chunk]) -> impl Iterator<Item = &str> {
         .filter_map(|chunk| chunk.idempotency_key.as_deref())
 }
 
-/// Chunks of any number of streams, divided into segments and chunks that need their own row.
+/// Chunks of any number of streams, arranged for storage. Each chunk goes either into a segment or
+/// into its own row.
 #[derive(Default)]
 pub struct PackedChunks<'a> {
     segments: Vec<(TaskId, &'a [Chunk])>,
@@ -169,8 +170,9 @@ fn decode(data: &[u8], first_seq: u64, last_seq: u64) -> Result<Vec<Chunk>, Dama
     }
 }
 
-/// Returns the first chunks with `after < seq <= upto` that are stored in segments. It reads as
-/// many segments as are certain to fit into `bytes_max`, plus one.
+/// Reads the next chunks with `after < seq <= upto` from the stream's segments. To respect
+/// `bytes_max`, it assumes that every segment has the maximum size. It reads as many segments as
+/// would then fit, plus one.
 pub async fn read(
     sql: &Sql<'_>,
     task: TaskId,

@@ -28,8 +28,8 @@ pub(super) fn test_migration() -> Option<&'static Migration> {
 /// applies a test migration, which takes the next migration number. A later release would assume
 /// that its real migration with that number had already run, and would skip it.
 ///
-/// This function therefore marks the store when the test migration is enabled, and fails if an
-/// earlier release has marked the store.
+/// So when the test migration is enabled, this function marks the store with the current schema
+/// number. When a later release with more migrations finds that mark, this function fails.
 pub(super) async fn check_store(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     let schema = format!("{:04}", STORE_MIGRATIONS.len()).into_bytes();
     if test_migration().is_some() {

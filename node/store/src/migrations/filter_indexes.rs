@@ -53,8 +53,8 @@ pub async fn create_if_quick(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     exist(sql).await
 }
 
-/// Creates the indexes without blocking writes. This needs a PostgreSQL session without timeouts,
-/// and does nothing while another session is building the indexes.
+/// Creates the indexes without blocking writes. `sql` must be a PostgreSQL session without
+/// timeouts. If another session is already building the indexes, this function does nothing.
 pub async fn create_concurrently(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     // Take an advisory lock (its key is `index` in ASCII), and give up if another session holds it.
     // Waiting would cause a deadlock, because the other session's concurrent index build waits for

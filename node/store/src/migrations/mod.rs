@@ -137,8 +137,9 @@ const ANALYTICS_MIGRATIONS: &[Migration] =
 
 /// Key of the advisory lock held while migrating: `muster` in ASCII.
 const ADVISORY_LOCK_KEY: i64 = 0x6d_75_73_74_65_72;
-/// The default lock timeout of a migration. PostgreSQL cancels an autovacuum that has blocked a
-/// lock for one second (`deadlock_timeout`), so this timeout is a little longer.
+/// The default lock timeout of a migration. If an autovacuum holds the lock that a migration needs,
+/// PostgreSQL cancels the autovacuum after one second (`deadlock_timeout`). This timeout is a
+/// little longer, so that the migration is still waiting by then.
 const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '1500ms'";
 /// The lock timeout of newer migrations. It is short, because other queries on the table queue
 /// behind a waiting migration.
@@ -492,8 +493,7 @@ pub async fn check_postgres(sql: &Sql<'_>, current: usize) -> Result<bool, SqlFa
         .map(|()| current < migrations.len())
 }
 
-/// Fails if the schema contains another application's object with a name that a pending migration
-/// needs.
+/// Fails if a pending migration needs a name that another application already uses in this schema.
 async fn check_name_conflicts(
     sql: &Sql<'_>,
     migrations: &[&'static str],

@@ -17,8 +17,8 @@ pub(super) const READ_RECORD: &str = "SELECT value FROM meta WHERE key = 'oldest
 const INSERT_RECORD: &str =
     "INSERT INTO meta (key, value) VALUES ('oldest_release', ?1) ON CONFLICT (key)";
 const RELEASE: &str = env!("CARGO_PKG_VERSION");
-/// Each store records the oldest release that may run on it. This is the schema number of the
-/// release that introduced that record, so a record with a lower number is invalid.
+/// The lowest valid schema number in a store's record of the oldest allowed release. Releases with
+/// a lower schema number did not write that record.
 const FIRST_RECORDED: usize = 58;
 
 fn own_schema() -> usize {

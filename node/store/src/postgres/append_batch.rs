@@ -208,7 +208,7 @@ impl AppendBatch {
 
 /// Returns whether this append should attach its stream to the journal, so that later chunks are
 /// written there. Attaching reads all of the stream's idempotency keys, which is expensive for a
-/// long stream. Attempts therefore become rarer as the stream grows.
+/// long stream. So the longer a stream with keys is, the less often this returns true.
 fn is_time_to_attach(append: &StreamAppend) -> bool {
     const KEYS_READ_PER_CHUNK: u64 = 128;
     let Some(first) = append.chunks.first().filter(|first| first.seq > 1) else {

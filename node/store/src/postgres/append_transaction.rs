@@ -2,10 +2,10 @@
 //! each stream ends, decides which appends to accept, and writes them with one statement. This
 //! takes two round trips, or more if it starts a task or has to read a stream's idempotency keys.
 //!
-//! A stream may be *attached* to a journal, a staging table for new chunks. Its chunks there are
-//! its *tail*. This transaction also moves the tails to permanent storage, which consists of
-//! compressed *segments* and individual rows, and it attaches streams to this node's current
-//! journal.
+//! A stream may be *attached* to a journal, a staging table for new chunks. The stream's chunks
+//! that are still in the journal are called its *tail*. This transaction also moves the tails to
+//! permanent storage, which consists of compressed *segments* and individual rows. In addition, it
+//! attaches streams to this node's current journal.
 
 use std::collections::{HashMap, HashSet};
 
@@ -97,9 +97,10 @@ pub(super) async fn append_all(
     }
     read_tails(sql, request, &mut streams).await?;
 
-    // On Citus, a committed segment (a compressed range of chunks) may not be visible yet, so its
-    // idempotency keys cannot be checked. Appends to such a stream fail immediately. Waiting for
-    // the segment would occupy connections that all other streams need.
+    // On Citus, a stream may have a committed segment (a compressed range of chunks) that is not
+    // visible yet. The segment's idempotency keys then cannot be checked, so appends to that stream
+    // fail immediately. They do not wait for the segment, because waiting would occupy connections
+    // that all other streams need.
     let pending = Box::pin(with_pending_keys(sql, request, &streams)).await?;
     streams.retain(|task, _| !pending.contains(task));
 
@@ -148,9 +149,9 @@ pub(super) async fn append_all(
 /// Returns the query that locks the streams' rows. All nodes lock the rows in the same order, to
 /// avoid deadlocks.
 ///
-/// With `LockPolicy::Skip`, the query skips a stream whose row is already locked. If an append
-/// starts its task, the query also skips the stream when the task's row is locked, because the
-/// append has to update that row too.
+/// With `LockPolicy::Skip`, the query skips a stream whose row is already locked. An append that
+/// starts its task has to update the task's row too. For such an append, a lock on the task's row
+/// also makes the query skip the stream.
 const fn lock_query(locked: LockPolicy) -> &'static str {
     match locked {
         LockPolicy::Wait => {

@@ -10,9 +10,9 @@
 //! periodically, which is called *rotation*. *Compaction* then moves the old journal's chunks to
 //! permanent storage.
 //!
-//! All other appends lock their streams' rows, and so does compaction. A stream whose row is
-//! already locked, for example by a paused node, is skipped and then waits in a separate
-//! transaction.
+//! All other appends lock their streams' rows, and so does compaction. A stream's row may already
+//! be locked, for example by a paused node. The commit then skips that stream, and a separate
+//! transaction waits for the lock.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -54,8 +54,9 @@ const BATCH_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// An append, or a request to wait for earlier appends, that is queued for the next commit.
 enum AppendQueueEntry {
     Append(StreamAppend, AppendReply),
-    /// A caller that waits for a task. It gets its reply when the task's earlier appends are done,
-    /// and the task's chunks have been moved from the journal to permanent storage.
+    /// A caller that waits for a task's earlier appends. The caller gets its reply when those
+    /// appends are done and the task's chunks have been moved from the journal to permanent
+    /// storage.
     Barrier(TaskId, AppendReply),
 }
 
@@ -235,10 +236,9 @@ impl AppendDispatcher {
         }
     }
 
-    /// Takes the queued entries that can be written now. Two kinds of entries stay queued. The
-    /// first kind belongs to a stream that a running commit is already writing. The second kind is
-    /// meant for the journal while another journal write is running, and would only block on that
-    /// write's lock.
+    /// Takes the queued entries that can be written now. An entry stays queued if a running commit
+    /// is already writing its stream. While a journal write is running, all entries for the journal
+    /// stay queued too, because they would only block on that write's lock.
     async fn next_entries(&mut self) -> Vec<AppendQueueEntry> {
         let is_journal_busy = self.is_running(CommitKind::Journal);
         let may_join = |entry: &AppendQueueEntry| {
@@ -249,8 +249,8 @@ impl AppendDispatcher {
     }
 
     /// Continues the replacement of old journals (temporary storage for new chunks). Deletes the
-    /// old journals that are already empty, and returns the next streams whose chunks should be
-    /// moved out of the others.
+    /// old journals that are already empty. Returns the streams whose chunks should be moved out of
+    /// the remaining old journals next.
     fn advance_rotation(&self) -> Vec<TaskId> {
         let mut tails = self.writer.tails.lock();
         if !tails.is_rotating() || self.is_running(CommitKind::Rotation) {

@@ -82,8 +82,8 @@ pub const fn first_format_with(feature: Feature) -> usize {
     }
 }
 
-/// Measures how far the node's clock is ahead of the database's, and the uncertainty, in
-/// milliseconds.
+/// Measures how far the node's clock is ahead of the database's clock. Returns that offset and its
+/// uncertainty, both in milliseconds.
 pub async fn measure_offset(
     connection: &PooledConnection,
     clock: fn() -> Timestamp,

@@ -1,9 +1,10 @@
 //! Prevents a long-lived row lock, for example from a psql session or a frozen node, from blocking
 //! unrelated work.
 //!
-//! A *shared* transaction, which changes many tasks at once, waits only briefly for a lock. After a
-//! lock timeout, it runs again and skips the locked rows. The following transactions also skip
-//! locked rows for some seconds, because each would otherwise wait just as long.
+//! A transaction that changes many tasks at once is called *shared*. It waits only briefly for a
+//! lock. After a lock timeout, it runs again and skips the locked rows. For the next few seconds,
+//! other shared transactions skip locked rows from the start, because each of them would otherwise
+//! run into the same timeout.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -58,9 +59,8 @@ impl LockContention {
     pub fn begin_skipping(&self, now: Timestamp) {
         let until_ms = now.unix_ms() + self.skip_for_ms;
         match self.lock_mode(now) {
-            // Locked rows are already being skipped, so only extend that period and never shorten
-            // it. A slow caller's `now` may be old, and its `until_ms` may then be earlier than the
-            // stored value.
+            // A period of skipping locked rows is already running. Use `fetch_max`, because a slow
+            // caller's `now` may be old, and storing its `until_ms` could then shorten the period.
             LockPolicy::Skip => _ = self.skip_until_ms.fetch_max(until_ms, Ordering::Relaxed),
             LockPolicy::Wait => self.skip_until_ms.store(until_ms, Ordering::Relaxed),
         }

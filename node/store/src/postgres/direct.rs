@@ -13,9 +13,9 @@ use crate::sql::postgres::probe::probe;
 use crate::sql::postgres::session::PlanningMode;
 use crate::sql::{Sql, SqlFailure};
 
-/// Disables all timeouts. A large table can take arbitrarily long, and each side of a copy is idle
-/// while the other works. The last two settings are changed through `pg_settings`, because `SET`
-/// would fail on older PostgreSQL versions that lack them.
+/// Disables all timeouts, because reading or writing a large table can take arbitrarily long, and
+/// because each side of a copy is idle while the other works. The last two settings are changed
+/// through `pg_settings`, because `SET` would fail on older PostgreSQL versions that lack them.
 pub(super) const NO_TIMEOUTS: &str = "SET statement_timeout = 0; SET lock_timeout = 0; SET idle_in_transaction_session_timeout = 0; SET jit = off; \
     SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN ('transaction_timeout', 'idle_session_timeout')";
 

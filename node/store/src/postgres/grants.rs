@@ -1,5 +1,6 @@
-//! Revokes other database roles' access to Muster's tables, which contain secrets. Some hosting
-//! providers automatically grant every new table to the roles of their web API.
+//! Revokes other database roles' access to Muster's tables, which contain secrets. This is needed
+//! because some hosting providers automatically give the roles of their web API access to every new
+//! table.
 
 use muster_actors::ports::store::StoreError;
 
@@ -23,8 +24,8 @@ impl UntrustedGrant {
             .map_or_else(|| "PUBLIC".into(), quote_identifier)
     }
 
-    /// Returns the startup error for a node that cannot revoke this grant, because it does not own
-    /// the tables.
+    /// Returns the startup error for a node that does not own the tables, and therefore cannot
+    /// revoke this grant.
     #[must_use]
     pub fn startup_error(&self) -> StoreError {
         let role = self.role();
@@ -73,7 +74,8 @@ pub async fn find_untrusted(
     Ok(grants)
 }
 
-/// Revokes the grants to untrusted roles. Fails if the node's role is not allowed to.
+/// Revokes the grants that untrusted roles hold. Fails if the node's role may not revoke one of
+/// them.
 pub async fn revoke(sql: &Sql<'_>, trusted: &[String]) -> Result<(), SqlFailure> {
     migrations::begin_locked(sql).await?;
     for grant in find_untrusted(sql, trusted).await? {

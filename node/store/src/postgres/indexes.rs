@@ -29,8 +29,9 @@ pub async fn create(settings: &PostgresSettings<'_>) -> StoreResult<bool> {
     Ok(Box::pin(direct::with_connection(settings, run)).await?)
 }
 
-/// As long as the indexes are missing, a new build is started once in this many periodic checks.
-/// Builds are repeated because a failover or a stopped node may have interrupted the previous one.
+/// The number of periodic checks between one build and the next, for as long as the indexes are
+/// missing. Builds are repeated because a failover or a stopped node may have interrupted the
+/// previous one.
 const CHECKS_PER_BUILD: usize = 20;
 
 /// Tracks whether the indexes exist, and builds them if they do not.
