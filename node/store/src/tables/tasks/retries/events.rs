@@ -94,8 +94,8 @@ impl RetryTransfer {
             &inherited_steps,
         );
         // If `retried_task` has been retried before, some events may have arrived after it was
-        // retried, so its own steps say nothing about them. For those events, decide what to
-        // withhold from the steps of the last task in the chain.
+        // retried, so its own steps say nothing about them. Use the steps of the last task in the
+        // chain to decide which of those events to withhold.
         if !self.later_retries.is_empty() {
             let query = "SELECT coalesce(max(last_event), 0) FROM retry_links WHERE task = ?1";
             let last_event_before_retry: u32 = sql
