@@ -1,9 +1,9 @@
 //! Stores idempotency keys with their responses, so that a repeated request gets the first response
 //! and does not run again.
 //!
-//! The table `keyed_requests` has a row for each key. Its `fingerprint` is a hash of the request,
-//! and `attempt` identifies the run that may store the response. Until `lease_until`, that run is
-//! assumed to be in progress.
+//! The table `keyed_requests` has a row for each key. The row's `fingerprint` is a hash of the
+//! request. Only one run of the request may store the response, and `attempt` identifies that run.
+//! The run is assumed to be in progress until `lease_until`.
 //!
 //! `response_subjects` indexes each response by its *subjects*, the ids of the tasks, agents and
 //! other records that it mentions. An erasure uses this index to find the responses that it must
@@ -92,9 +92,9 @@ pub async fn store_response(
 ) -> Result<(), SqlFailure> {
     let mut body = response.body.as_deref();
 
-    // If the task has been erased, store a placeholder instead of the response, which contains the
-    // task's content. This can happen if a client erases its task right after the worker's final
-    // request.
+    // The task may already be gone, because a client can erase it right after the worker's final
+    // request. The response contains the task's content, so in that case store a placeholder
+    // instead.
     if let Some(task) = subjects.task
         && !sql
             .exists(

@@ -1,14 +1,15 @@
 //! Finds rows by searching the text of their JSON columns. All such searches are in this file, and
 //! a test in `tests/tidy` forbids them elsewhere.
 //!
-//! A *marker* is a piece of text that a stored document contains whenever some condition holds for
-//! it. A document can also contain the marker by accident, because documents embed users' own JSON,
-//! such as the schema of a question. A search therefore only finds candidates, and the caller must
-//! parse each candidate to be sure. A query with a `LIMIT` uses [`crate::sql::filtered_scan`], so
-//! that false matches do not shorten its page.
+//! A *marker* is a piece of text that appears in every stored document that meets some condition.
+//! Other documents can contain the marker by accident, because they embed users' own JSON, such as
+//! the schema of a question. A search therefore only finds candidates, and the caller must parse
+//! each candidate to be sure. A query with a `LIMIT` uses [`crate::sql::filtered_scan`], so that
+//! false matches do not shorten its page.
+//!
+//! Each marker lies within one field, so the order of the fields does not matter.
 //!
 //! The databases' JSON functions are not used, because one damaged row would fail the whole query.
-//! Each marker lies within one field, so the order of the fields does not matter.
 
 use std::collections::BTreeMap;
 
@@ -21,8 +22,9 @@ use crate::damage::Damage;
 use crate::sql::row::Cell;
 use crate::sql::{SqlFailure, Value};
 
-/// Returns the SQL condition that the JSON in `column` contains the text `marker`, which is given
-/// as an SQL expression. The caller must check each matching row against its parsed document.
+/// Returns an SQL condition that is true if the JSON in `column` contains a given text. `marker` is
+/// an SQL expression for that text. The caller must check each matching row against its parsed
+/// document.
 pub fn preselect(column: &str, marker: &str) -> String {
     format!("strpos({column}, {marker}) > 0")
 }
@@ -160,7 +162,7 @@ impl RecordFilter {
         }
     }
 
-    /// Returns the SQL expression to select, so that its value can be passed to [`Self::accepts`].
+    /// Returns the SQL expression that a query must select to get the value for [`Self::accepts`].
     pub fn select_record(&self, column: &str) -> String {
         match self {
             Self::Except(marker) => marker.select_record_if_marked(column),
@@ -198,9 +200,9 @@ pub fn creation_key_marker(key_hash: u64) -> String {
     format!(r#""created_with":{key_hash}"#)
 }
 
-/// Returns whether the data of a webhook event has `id` in one of the server's own id fields. An id
-/// that a user merely mentions, for example in a task's input, does not count. Callers find
-/// candidates by searching `deliveries.data` for the id.
+/// Returns whether the data of a webhook event has `id` in one of the server's own id fields.
+/// Callers first search `deliveries.data` for the id, and then check each match with this function.
+/// An id that a user merely mentions, for example in a task's input, does not count.
 ///
 /// Damaged data counts as a reference, so that an erasure does not leave it behind.
 pub fn event_refers_to(data: &[u8], id: &str) -> bool {

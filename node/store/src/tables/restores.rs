@@ -41,9 +41,10 @@ async fn restored_at(sql: &Sql<'_>) -> Result<Option<Timestamp>, SqlFailure> {
     Ok(stored.map(i64::from_be_bytes).map(Timestamp::from_unix_ms))
 }
 
-/// Raises the version number of each conversation in the next page to at least `version`. Clients
-/// may have seen versions that the restore has lost, and those numbers must not be reused. Returns
-/// the page's last id, or `None` if no conversations are left or the recovery has finished.
+/// Raises the version number of each conversation in the next page to at least `version`. This is
+/// needed because clients may have seen versions that are newer than the backup, and those numbers
+/// must not be reused. Returns the page's last id, or `None` if no conversations are left or the
+/// recovery has finished.
 async fn raise_conversation_versions(
     sql: &Sql<'_>,
     version: u64,

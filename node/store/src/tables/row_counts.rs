@@ -17,8 +17,8 @@ pub const LIVE_PAYMENT_CHANNELS: &str = "live_payment_channels";
 pub const STREAM_TICKETS: &str = "stream_tickets";
 pub const HOSTED_TIMERS: &str = "hosted_timers";
 pub const SCHEDULES: &str = "schedules";
-/// This count is maintained by [`add`]. A transaction can create conversations for many owners, and
-/// triggers would lock those counts in an arbitrary order.
+/// This count is maintained by [`add`] instead of by triggers. One transaction can create
+/// conversations for many owners, and triggers would lock the owners' counts in an arbitrary order.
 pub const CONVERSATIONS: &str = "conversations";
 
 /// Adds these changes to the owners' counts. Rows are locked in the order of the owners' ids, to

@@ -1,6 +1,8 @@
-//! Reads and writes conversations for a batch, which is one queue transaction that changes many
-//! jobs (queued tasks). A turn is a task that answers one message in a conversation. The data that
-//! is read here goes into `TaskRelations`, which the batch uses to decide its changes.
+//! Reads and writes conversations for a batch. A batch is one queue transaction that changes many
+//! jobs (queued tasks). It decides what to change from `TaskRelations`, which holds the data that
+//! is read here.
+//!
+//! A *turn* is a task that answers one message in a conversation.
 
 use std::collections::{BTreeMap, HashSet};
 
@@ -44,8 +46,8 @@ pub async fn lock_and_load(
         .iter()
         .partition(|turn| relations.conversations.contains_key(&turn.conversation.id));
 
-    // Find out which open turns are instructions, meaning turns whose message only the worker sees.
-    // Skip this query unless the conversation is near its limit of open turns, or the new turn may
+    // Find out which open turns are instructions (turns whose message only the worker sees). This
+    // matters only if the conversation is near its limit of open turns, or if the new turn may
     // replace open turns.
     let mut open_turn_ids = Vec::new();
     for turn in &turns_of_existing {
@@ -113,9 +115,9 @@ pub async fn lock_and_load(
     Ok(())
 }
 
-/// Locks these conversations, but skips any that another transaction has locked. Waiting could
-/// cause a deadlock, because the caller has already locked the turns, and a conversation is
-/// normally locked before its turns.
+/// Locks these conversations, but skips any that another transaction has locked. A conversation is
+/// normally locked before its turns. Here the caller has already locked the turns, so waiting for a
+/// conversation could cause a deadlock.
 pub async fn try_lock(
     sql: &Sql<'_>,
     ids: Vec<ConversationId>,
@@ -156,9 +158,9 @@ async fn lock_into_relations(
     Ok(())
 }
 
-/// Reads a turn together with its output and its steering messages. A steering message is a
-/// correction or an addition that the user sent while the turn ran. The output is folded, which
-/// means that its chunks are combined into complete parts.
+/// Reads a turn together with its output and its steering messages. The output's chunks are
+/// combined into complete parts. A steering message is a correction or an addition that the user
+/// sent while the turn ran.
 pub async fn steered_turn(sql: &Sql<'_>, id: TaskId) -> Result<SteeredTurn, SqlFailure> {
     stream_output::lock(sql, id).await?;
     let task = reads::task(sql, id).await?;
@@ -202,8 +204,9 @@ pub async fn write(sql: &Sql<'_>, changes: &ConversationChanges) -> Result<(), S
     );
 
     writes.run(sql).await?;
-    // If a user edits a message, the conversation starts a new branch. Instructions that were
-    // waiting on the old branch move to the new one.
+    // If a user edits a message, the conversation starts a new branch. Instructions (turns whose
+    // message only the worker sees) may still be waiting on the old branch, so move them to the new
+    // one.
     Box::pin(relinking::move_instructions(
         sql,
         &changes.carried_instructions,

@@ -1,5 +1,6 @@
-//! Remembers the last versions of deleted conversations. A new conversation with the same name gets
-//! the same id, and must not reuse version numbers that clients have already seen.
+//! Remembers the last versions of deleted conversations. If a deleted conversation's name is used
+//! again, the new conversation gets the same id. It must then avoid the version numbers that
+//! clients have already seen for that id.
 //!
 //! One row covers all ids that have the same first two bytes. The table's size is therefore
 //! bounded, and it reveals nothing about any user.

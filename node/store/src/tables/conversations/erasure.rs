@@ -2,8 +2,8 @@
 //! content of its tasks is then erased a few tasks at a time. The tasks' rows remain, because the
 //! payment ledger refers to them.
 //!
-//! A conversation's tasks are its *turns*, each of which answers one message, and the descendants
-//! of those turns.
+//! A *turn* is the task that answers one message. A conversation's tasks are its turns and all of
+//! their descendants.
 
 use muster_actors::ports::store::{ErasedTasks, LockPolicy};
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -22,8 +22,8 @@ use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
 /// The maximum number of output chunks that one transaction deletes.
 const CHUNKS_MAX: usize = 2_000;
-/// The maximum total size of the JSON documents that one transaction deletes. A single task may
-/// exceed it.
+/// The maximum total size of the JSON documents that one transaction deletes. A task that exceeds
+/// this limit on its own is still erased.
 const DOCUMENT_KIB_MAX: usize = 8_192;
 
 /// Returns how many tasks one transaction erases. The limit is low for SQLite, where all other
@@ -222,8 +222,8 @@ async fn erase_tasks(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailu
     erase_related_rows(sql, &[Value::ids(ids)]).await?;
 
     for record in ended.iter_mut().filter_map(|task| task.queue.as_mut()) {
-        // Unlink the task from its conversation. A later conversation with the same name would get
-        // the same id, and the task would then seem to belong to it.
+        // Unlink the task from its conversation. Otherwise the task would seem to belong to any
+        // later conversation with the same name, because that conversation would get the same id.
         record.links.conversation = None;
         record.waits.answer_fingerprints.clear();
         record.schedule = None;

@@ -129,9 +129,9 @@ pub(super) async fn find(
     Ok(None)
 }
 
-/// A `WITH` clause that defines `path`: the turn `?1` and at most `?2` of its predecessors, with
-/// their distance from it. It uses a subquery instead of a join, because a subquery is always one
-/// lookup by key, whatever the planner's statistics say.
+/// A `WITH` clause that defines `path`, which lists the turn `?1` and at most `?2` of its
+/// predecessors. Each row also has its distance from `?1`. The clause uses a subquery instead of a
+/// join, because a subquery is always one lookup by key, whatever the planner's statistics say.
 const PATH: &str = "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 0::bigint UNION ALL
     SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path WHERE id IS NOT NULL AND distance < ?2)";
 
@@ -333,9 +333,9 @@ const CHILD_FOLD_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The maximum number of tasks whose combined output (fold) is held in memory at once.
 const FOLDED_AT_ONCE: usize = 64;
 
-/// Saves the output of ended tasks whose chunks are about to be deleted, if the output is still
-/// needed. It is saved as a fold, in which the chunks are combined into complete parts. It is
-/// needed in two cases:
+/// Saves the output of ended tasks as folds, before their chunks are deleted. A fold holds the
+/// chunks combined into complete parts. A task's output is saved only if it is still needed, as in
+/// these two cases:
 ///
 /// * The task is a conversation turn that has no fold yet.
 /// * The task is a completed child whose parent may still read its stream. The parent must be open
@@ -417,10 +417,10 @@ pub(super) async fn last_user_turn(
     sql: &Sql<'_>,
     task: TaskId,
 ) -> Result<Option<Task>, SqlFailure> {
-    // An instruction is a turn whose message only the worker sees. The query follows the previous
-    // turns for as long as a text search in their JSON record (the column `queue`) says that they
-    // are instructions. That search can match a user's text by accident, so the records are parsed
-    // afterwards to make the final choice.
+    // The query walks back through the turns until it reaches one that does not look like an
+    // instruction. It judges this by a text search in the turn's JSON record (the column `queue`).
+    // That search can match a user's text by accident, so the records are parsed afterwards to make
+    // the final choice.
     let query = format!(
         "WITH RECURSIVE path (id, distance) AS (SELECT ?1::uuid, 1::bigint UNION ALL
         SELECT (SELECT previous FROM turns WHERE task = path.id), distance + 1 FROM path

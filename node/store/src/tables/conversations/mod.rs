@@ -3,8 +3,10 @@
 //! branch. The *head* is the last turn of the current branch.
 //!
 //! A conversation's *owner* is the client agent that created it, together with the end user, if
-//! any. Its `version` increases with every change. A turn can save a *state* for later turns, and
-//! its *folded output* is its streamed chunks combined into complete parts.
+//! any. A conversation's `version` increases with every change.
+//!
+//! A turn can save a *state* for later turns. When a turn's streamed chunks are combined into
+//! complete parts, the result is called its *folded output*.
 //!
 //! Any node can change a conversation. The lock on the conversation's row puts the changes in
 //! order, and must be taken before the locks of its turns.

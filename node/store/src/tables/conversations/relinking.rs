@@ -118,8 +118,8 @@ pub(super) async fn move_instructions(
     .map(drop)
 }
 
-/// Changes the predecessor of `turn` to `retry`. No depths change, because `retry` is at the same
-/// position in the conversation as the old predecessor.
+/// Makes `turn` follow `retry`, a turn that retries an earlier one. No depths change, because
+/// `retry` has the same position in the conversation as the turn that `turn` followed before.
 pub(super) async fn move_behind(
     sql: &Sql<'_>,
     turn: TaskId,

@@ -1,8 +1,8 @@
 //! Stores the state that a conversation turn (the task that answers one message) saves for later
 //! turns. A state is usually stored as a delta from an earlier state, called its base.
 //!
-//! A row is used only once its turn has completed. When a worker claims a turn again, the rows of
-//! the earlier attempt are deleted.
+//! A saved state is used only after its turn has completed. If a worker starts a turn again, the
+//! states that the earlier run saved are deleted.
 
 use muster_actors::ports::store::TurnStateKey;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};

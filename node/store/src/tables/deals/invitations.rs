@@ -19,15 +19,15 @@ use crate::sql::{Row, SqlFailure, transaction, values};
 use crate::tables::json_markers;
 
 /// The query for the negotiations and payment channels that are waiting for an agent's response.
-/// Each subquery has its own limit, so that many offers from strangers cannot push a closing
-/// payment channel out of the result.
+/// Each subquery has its own limit. Otherwise, strangers could fill the result with offers, and the
+/// agent would not learn that one of its payment channels is closing.
 ///
 /// Channel statuses are tested with `<>` rather than `=`. With `=`, the planner might scan the
 /// index by status, which covers the channels of all agents.
 ///
 /// The result has three columns: a flag that is true for a payment channel, the id, and a
-/// negotiation's offers. The offers are returned only if they might include an offer from this
-/// agent, and are NULL otherwise.
+/// negotiation's list of offers. The list is NULL unless this agent may have made one of the
+/// offers.
 static INVITATIONS_QUERY: LazyLock<String> = LazyLock::new(|| {
     // This is only a text search for the agent's id in the JSON list of offers. `read_invitation`
     // checks each match exactly.

@@ -1,6 +1,8 @@
-//! Negotiations between agents, and the tasks that wait for a *deal*, which is either a negotiation
-//! or a team's vote. These transactions change tasks, so this module depends on `tasks`. It is
-//! separate from `money`, on which `tasks` depends.
+//! Stores negotiations between agents, and records which tasks wait for a *deal*. A deal is either
+//! a negotiation or a team's vote.
+//!
+//! The transactions in this module change tasks, so the module depends on `tasks`. It is kept out
+//! of `money`, because `tasks` itself depends on `money`.
 
 pub(crate) mod invitations;
 pub(crate) mod negotiations;

@@ -1,8 +1,9 @@
-//! Stores negotiations, in which a buyer (`client`) and a seller (`provider`) exchange signed
-//! offers, and the agreements in which they result.
+//! Stores negotiations and the resulting agreements. In a negotiation, a buyer (`client`) and a
+//! seller (`provider`) exchange signed offers.
 //!
-//! A task can wait for a negotiation. [`DealWrites`] holds the changes to such waits, and the new
-//! tasks that handle an offer. They are stored in the same transaction as the negotiation.
+//! A change to a negotiation can affect tasks: a task may be waiting for the negotiation, or a new
+//! task may have to handle an offer. [`DealWrites`] holds these effects, which are stored in the
+//! same transaction as the negotiation.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::deals::DealWrites;

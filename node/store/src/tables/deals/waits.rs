@@ -1,8 +1,9 @@
 //! Records which tasks wait for a *deal*, which is a negotiation or a team's vote.
 //!
 //! The table `deal_waits` works as an outbox. A transaction that changes a deal marks the deal's
-//! row as due, and the waiting task is woken later. Each change increments the row's `revision`, so
-//! that a change is not lost while the row is being processed.
+//! row as due, and the waiting task is woken later. The deal may change again while its row is
+//! being processed. Each change therefore increments the row's `revision`, so that the newer change
+//! is not lost.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::deals::{Deal, DealStore, DealWait, DealWrites, DueDealWait};
@@ -24,8 +25,8 @@ const MATCHES_REVISION: &str = "deal = ?1 AND team = ?2 AND revision = ?3";
 const NO_TEAM: [u8; 16] = [0; 16];
 
 /// Returns the value of the column `team`: the team's id for a vote, and `NO_TEAM` for a
-/// negotiation. An agent can choose any id for a new negotiation, including the id of an existing
-/// vote. This column is part of the primary key, so the two rows still cannot collide.
+/// negotiation. A negotiation and a vote can have the same id, because an agent may choose any id
+/// for a new negotiation. `team` is part of the primary key, which keeps their rows apart.
 fn team_key(deal: Deal) -> [u8; 16] {
     if let Deal::Vote(team, _) = deal {
         *team.as_bytes()
@@ -34,9 +35,9 @@ fn team_key(deal: Deal) -> [u8; 16] {
     }
 }
 
-/// Locks the task that is about to start waiting for a negotiation or a vote, if there is one, and
-/// checks that the calling agent is the task's worker. Call this first in a transaction. If another
-/// transaction is ending the task, the lock makes it run afterwards, so it sees the new wait.
+/// If `writes` makes a task start waiting for a deal, locks that task and checks that the calling
+/// agent is its worker. Call this first in a transaction. Another transaction that wants to end the
+/// task then has to wait for this one, and so sees that the task is waiting for the deal.
 pub async fn lock_task(sql: &Sql<'_>, writes: &DealWrites) -> Result<(), SqlFailure> {
     let Some(wait) = &writes.wait else {
         return Ok(());

@@ -23,8 +23,9 @@ const ANONYMIZE_STATEMENTS: [&str; 4] = [
     "UPDATE hirings SET agent = ?3, agent_did = '' WHERE id = ANY(ARRAY(SELECT id FROM hirings WHERE agent = ANY(?1) LIMIT ?2))",
     "UPDATE handoffs SET to_agent = ?3, reason = NULL WHERE message = ANY(ARRAY(
         SELECT message FROM handoffs WHERE to_agent = ANY(?1) LIMIT ?2))",
-    // Keep the rows of revoked credentials, so that a node that missed the notification can still
-    // learn of the revocation. The rows are purged later, like those of other revoked credentials.
+    // Keep the rows of the revoked credentials. A node may have missed the notification about a
+    // revocation, and can then still learn of it from the row. The rows are purged later, like
+    // those of other revoked credentials.
     "UPDATE credentials SET agent = ?3, user_id = NULL, label = NULL, revoked_at = coalesce(revoked_at, created_at)
         WHERE id = ANY(ARRAY(SELECT id FROM credentials WHERE agent = ANY(?1) OR user_id = ANY(?1) LIMIT ?2))",
 ];

@@ -8,8 +8,8 @@ use super::{ROWS_MAX, id_list_parameter};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::idempotency;
 
-/// Returns the balances, money in escrow and unclosed payment channels that keep these accounts
-/// from being erased, or `None` if there are none.
+/// Returns the money that keeps these accounts from being erased, or `None` if there is none. It
+/// can be in a balance, in escrow, or in a payment channel that is not closed yet.
 pub async fn find_unsettled_money(
     sql: &Sql<'_>,
     accounts: &[AccountId],
@@ -56,9 +56,9 @@ pub async fn entries_after(
         .await
 }
 
-/// Removes the user-supplied `reference` from these entries. The column `operation` repeats the
-/// reference, so it is replaced too. Entries of other kinds are left alone, because they refer to a
-/// task or a payment channel.
+/// Removes the user-supplied `reference` from the credits, debits, transfers and rewards among
+/// these entries. The column `operation` repeats the reference, so it is replaced too. Entries of
+/// other kinds are left alone, because they refer to a task or a payment channel.
 pub async fn erase_references(sql: &Sql<'_>, entries: &[LedgerEntryId]) -> Result<(), SqlFailure> {
     let query = "SELECT id FROM ledger_entries WHERE id = ANY(?1) AND kind IN ('credit', 'debit', 'transfer', 'reward')";
     let entry_ids = sql

@@ -94,9 +94,9 @@ async fn deactivate_accounts(
 ) -> Result<Vec<CredentialId>, SqlFailure> {
     let values = values![Value::Ids(accounts), now];
 
-    // An agent that registered a class of hosted agents while it had no owner is recorded as the
-    // owner of that class. If a user has claimed the agent since then, give the class to that user.
-    // The class would otherwise be erased together with the agent.
+    // When an agent without an owner registers a class of hosted agents, the agent itself owns the
+    // class. If a user has since become the agent's owner, give the class to that user. Otherwise
+    // the class would be erased together with the agent.
     let transfer = "UPDATE hosted_classes SET owner = coalesce((SELECT a.owner FROM agents a WHERE a.id = hosted_classes.owner), owner)
         WHERE owner = ANY(?1)";
     sql.execute(transfer, &values[..1]).await?;

@@ -22,9 +22,9 @@ use crate::tables::{files, idempotency, json_markers, messages};
 
 /// The maximum number of tasks that one transaction erases.
 const TASKS_MAX: usize = 32;
-/// Limits the size of a transaction that deletes tasks. A task's *weight* is its number of chunks
-/// plus the size of its documents in KiB. A transaction's weight limit is this value times its
-/// number of tasks, but at least `WEIGHT_MIN`.
+/// Limits the size of a transaction that deletes tasks. The size is measured as *weight*: a task
+/// weighs its number of chunks plus the size of its documents in KiB. A transaction is allowed this
+/// much weight for each of its tasks, and at least `WEIGHT_MIN` in total.
 const WEIGHT_PER_TASK: usize = 64;
 const WEIGHT_MIN: usize = 1_000;
 /// An SQL expression on a row of `tasks`. It gives the total size of the task's input, output, step
@@ -41,7 +41,8 @@ pub struct ExpiredTask {
     pub is_deletable: bool,
 }
 
-/// Returns the next tasks that ended before `ended_before`. A task cannot be deleted yet if:
+/// Returns the next tasks that ended before `ended_before`, and says for each whether it can be
+/// deleted. A task cannot be deleted yet if:
 ///
 /// * It has children or pending webhook deliveries.
 /// * One of its cleanups is open. A cleanup is a task that runs after this task has ended, and
@@ -102,7 +103,7 @@ pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Sq
 struct SelectedTask {
     id: TaskId,
     is_open: bool,
-    /// The conversation, if the task is one of its turns (the task that answers a message).
+    /// The task's conversation, if the task is a turn (a task that answers a message).
     conversation_id: Option<ConversationId>,
 }
 
@@ -111,9 +112,9 @@ async fn find_tasks(
     condition: &str,
     values: &[Value<'_>],
 ) -> Result<Vec<SelectedTask>, SqlFailure> {
-    // Return a task's conversation only if that conversation still exists. The caller has to delete
-    // the conversation before the task. In a damaged store the conversation may already be gone,
-    // and the caller would then retry forever.
+    // If a conversation is returned, the caller has to delete it before the task. In a damaged
+    // store the conversation may already be gone, and the caller would retry forever. So return a
+    // task's conversation only if it still exists.
     let query = format!(
         "SELECT id, ended_at IS NULL, (SELECT c.id FROM conversations c WHERE c.id = tasks.conversation AND tasks.parent IS NULL) AS turn_of
         FROM tasks WHERE {condition} LIMIT {TASKS_MAX}"
@@ -133,8 +134,8 @@ async fn find_selected_tasks(
     selection: &TaskSelection,
 ) -> Result<Vec<SelectedTask>, SqlFailure> {
     match selection {
-        // A hiring (a request to hire an agent) creates a new task for each try. The earlier tasks
-        // have the same input, so they are erased first.
+        // A hiring (a request to hire an agent) may have created several tasks, one after another.
+        // The earlier tasks have the same input as this one, so they are erased first.
         TaskSelection::One(id) => {
             let is_earlier_try = "hiring = (SELECT id FROM hirings WHERE task = ?1) AND id <> ?1";
             let earlier_tries = find_tasks(sql, is_earlier_try, &values![*id]).await?;
@@ -153,19 +154,19 @@ async fn find_selected_tasks(
             .await
         }
         TaskSelection::OfEndUser(client, name) => {
-            // A child task inherits the end user's name from its root task, which another client
-            // may have created. For example, this client's end user "alice" is not the same person
-            // as the other client's "alice". So leave out the child tasks whose root task has an
-            // end user.
+            // Leave out the child tasks whose root task has an end user. Such a child inherits the
+            // end user's name from the root task, which another client may have created. That
+            // client's "alice" is not the same person as this client's "alice".
             let condition = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
             find_tasks(sql, condition, &values![*client, name]).await
         }
     }
 }
 
-/// Erases some of the selected tasks or their descendants. Returns `None` when no task is left. If
-/// a conversation must be deleted first, or open tasks must end first, this erases nothing and
-/// returns that conversation or those tasks.
+/// Erases some of the selected tasks or their descendants. Returns `None` when no task is left.
+///
+/// The erasure may have to wait until a conversation is deleted, or until open tasks end. In that
+/// case nothing is erased, and the result names the conversation or the open tasks.
 pub async fn erase_next_tasks(
     sql: &Sql<'_>,
     selection: &TaskSelection,
@@ -434,9 +435,9 @@ pub async fn delete(
     }
 
     let ids: Vec<TaskId> = deleted.iter().map(|task| task.id).collect();
-    // Chunks may be stored in segments (compressed blocks), and deleting them would miss a segment
-    // that is still being written. In that case, this check fails and the transaction is retried
-    // later.
+    // Chunks may be stored in segments (compressed blocks). The deletion would miss a segment that
+    // is still being written. So this check fails if there is such a segment, and the transaction
+    // is retried later.
     pending_segments::require_deletable(sql, &ids, u64::MAX).await?;
     erase_copies(sql, &ids).await?;
     retries::remove(sql, &ids).await?;

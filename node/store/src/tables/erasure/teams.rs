@@ -1,6 +1,6 @@
-//! Removes erased agents from their teams, along with the votes that they opened and the entries
-//! that they wrote. An entry is a note in a team's shared memory, and `team_terms` is the search
-//! index of those entries.
+//! Removes erased agents from their teams. Also removes the votes that these agents opened, and the
+//! entries that they wrote. An entry is a note in a team's shared memory, and `team_terms` is the
+//! search index of the entries.
 
 use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};

@@ -1,9 +1,11 @@
 //! Attaches files to tasks, and decides who may read a file. A file is readable by its owner and by
 //! those who can read a task to which the file is attached.
 //!
-//! The owner is the agent that uploaded the file (`client`), and may be narrowed to one end user
-//! (`external_client`). A reader that acts for a task has a *scope*, which names the tasks and the
-//! conversation whose files it may read.
+//! The owner is the agent that uploaded the file (`client`). The file may also belong to one of
+//! that agent's end users (`external_client`).
+//!
+//! A reader that acts for a task has a *scope*. The scope names the tasks and the conversation
+//! whose files the reader may read.
 
 use muster_actors::ports::store::StoreError;
 use muster_actors::ports::store::files::{FileAttachment, FileParty, FileReader, TaskScope};

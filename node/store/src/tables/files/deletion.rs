@@ -1,8 +1,8 @@
 //! Finds the files that are no longer needed, and deletes their rows.
 //!
-//! A file is needed while it is attached to a task, or until the time `kept_until`. It is *due*
-//! when the time `due_at` has come to check this. A file that is not needed gets the state
-//! `discarded`, and is then deleted in small steps.
+//! A file is needed while it is attached to a task, or until the time `kept_until`. The next check
+//! of the file is scheduled for `due_at`, and from then on the file is called *due*. A file that is
+//! not needed gets the state `discarded`, and is then deleted in small steps.
 
 use std::collections::HashMap;
 
@@ -21,8 +21,8 @@ const PIECES_MAX: usize = 4;
 /// A failed deletion is retried after this delay.
 const RETRY_DELAY_MS: i64 = 60_000;
 
-/// The condition that the task in a row of `task_files` exists. A file is attached before its task
-/// is stored, and storing the task can fail.
+/// An SQL condition on a row of `task_files`, which is true if the row's task exists. The task can
+/// be missing, because a file is attached before its task is stored, and storing the task can fail.
 const TASK_EXISTS: &str = "EXISTS (SELECT 1 FROM tasks t WHERE t.id = task_files.task)";
 
 /// Detaches the files of these tasks, and schedules an immediate check of whether each file is
@@ -123,8 +123,8 @@ struct DueFile {
 /// The tasks to which a file is attached.
 struct FileAttachments {
     has_stored_task: bool,
-    /// A file can be attached to a task before the task is stored. This is the latest deadline for
-    /// storing such a task.
+    /// A file can be attached to tasks that are not stored yet, each of which must be stored by a
+    /// deadline. This is the latest of those deadlines.
     pending_until: Option<Timestamp>,
 }
 

@@ -3,8 +3,8 @@
 //! class.
 //!
 //! `access` is the level of access that the class's code asks for. `access_min` is the least strict
-//! level that is allowed. It is set when a class changes owner, so that the former owner's
-//! instances do not become more accessible.
+//! level that is allowed. When a class changes owner, `access_min` is set so that the former
+//! owner's instances do not become more accessible.
 
 use muster_actors::ports::store::{AgentClass, ClassOwner, StoreError};
 use muster_protocol::hosted::frame::Access;
@@ -59,9 +59,9 @@ pub async fn find_class(sql: &Sql<'_>, name: &str) -> Result<Option<AgentClass>,
     .await
 }
 
-/// Registers a class. A new class is assigned to the first of `owners`, who may own up to
-/// `classes_max` classes. If the class already belongs to any of `owners`, this updates the class's
-/// `access`.
+/// Registers a class. If the class is new, it is assigned to the first of `owners`, who may own up
+/// to `classes_max` classes. If it already exists and belongs to any of `owners`, its `access` is
+/// updated.
 pub async fn claim(
     sql: &Sql<'_>,
     name: &str,

@@ -2,8 +2,9 @@
 //! hosted agent is a long-lived object, such as a chat room, and an instance is identified by its
 //! class and its name.
 //!
-//! Each time a node claims an instance, the instance gets a higher *epoch* number. A write by the
-//! node locks the instance's row and checks the epoch, which rejects the writes of a former owner.
+//! To run an instance, a node first *claims* it, which makes the node its owner. Each claim gives
+//! the instance a higher *epoch* number. Every write by a node locks the instance's row and checks
+//! the epoch, so a former owner's writes are rejected.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::base::json::Json;
@@ -17,8 +18,9 @@ use crate::sql::{Row, Sql, SqlFailure, values};
 
 const MATCHES_INSTANCE: &str = "class = ?1 AND name = ?2";
 
-/// Claims an instance with a new epoch and loads its data, or creates the instance. The epoch is at
-/// least the current time, so it keeps rising even if the instance is deleted and created again.
+/// Claims an instance with a new epoch and loads its data. Creates the instance if it does not
+/// exist. The epoch is never less than the current timestamp, so it keeps rising even if the
+/// instance is deleted and created again.
 pub async fn claim(
     sql: &Sql<'_>,
     key: &InstanceKey,
@@ -132,9 +134,9 @@ pub async fn state(
     .await
 }
 
-/// Reads an instance's state, and fails if it is damaged. The state is sent to the host, the
-/// process that runs the class's code. A host that received invalid JSON could not parse the
-/// message, and would lose its other instances too.
+/// Reads an instance's state, and fails if it is damaged. A damaged state must not reach the host,
+/// the process that runs the class's code. The host could not parse a message with invalid JSON,
+/// and would lose its other instances too.
 fn read_state(row: &mut Row<'_>) -> Result<Option<Json>, SqlFailure> {
     let cell = row.cell()?;
     if !cell.bytes().is_empty() && !is_json(cell.bytes()) {

@@ -2,8 +2,9 @@
 //! such as a chat room, that is defined by a *class*. Each named *instance* of the class has a JSON
 //! state, a SQLite database and timers.
 //!
-//! Only the node that has claimed an instance may change it. Each claim gets a higher `epoch`
-//! number, by which the store recognizes and rejects the writes of an earlier owner.
+//! A node must *claim* an instance, and so become its only owner, before it may change the
+//! instance. Each claim gets a higher `epoch` number. The store uses this number to recognize and
+//! reject the writes of an earlier owner.
 
 mod classes;
 mod instances;

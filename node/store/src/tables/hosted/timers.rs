@@ -3,11 +3,12 @@
 //! an instance's methods.
 //!
 //! The column `at` is the time for which the call is scheduled. `wakes_at` starts with the same
-//! value. A node that runs the timer *leases* it by moving `wakes_at` to the end of the lease, so
-//! the timer is due again if the node dies.
+//! value. A node that runs the timer *leases* it, which reserves the timer for a limited time. The
+//! node moves `wakes_at` to the end of that time, so the timer becomes due again if the node dies.
 //!
-//! The column `likeness` is a hash by which equivalent timers are recognized. The `epoch`
-//! parameters let the store reject a node that no longer owns the instance.
+//! The column `likeness` is a hash by which equivalent timers are recognized. An instance's `epoch`
+//! number rises each time a node takes over the instance, so the store can reject a node that no
+//! longer owns it.
 
 use muster_actors::ports::store::{DueTimer, NewTimer, StoreError};
 use muster_protocol::base::json::Json;
@@ -208,8 +209,8 @@ pub async fn extend_leases<'a>(
 }
 
 /// Finishes a timer that has fired. The timer is replaced by `next`, or deleted if `next` is
-/// `None`. Does nothing if a new timer with the same id has been set in the meantime, which is
-/// detected by its different `number`.
+/// `None`. If a new timer with the same id has been set in the meantime, it has a different
+/// `number` and is left alone.
 pub async fn finish_run(
     sql: &Sql<'_>,
     leased: &DueTimer,

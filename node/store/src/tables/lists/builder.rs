@@ -1,14 +1,16 @@
 //! Builds the SQL statements that count a filtered list and read a page of it, newest first.
 //!
-//! A row belongs to an agent's or user's list through a *role*, such as being the row's client or
-//! its provider. Each role has an index in list order. No index can return the rows of an `OR` in
-//! order, so the query is a union of *branches*, one for each role and status. Each branch reads at
-//! most one page of ids per agent, and only the rows with the newest ids are then fetched.
+//! A row is in the list of an agent or user who has a *role* in it, such as client or provider.
+//! Each role has an index that is sorted like the list. If the roles were combined with `OR`, no
+//! index could return the rows in order. The query is therefore a union of subqueries, called
+//! *branches*, with one for each role and status. Each branch reads at most one page of ids per
+//! agent. Only the rows with the newest of those ids are then fetched.
 //!
-//! A filter that has its own index may match far fewer rows than the role, or far more, so neither
-//! index is always the better one to scan. The query therefore *intersects* the indexes. It takes
-//! an id from one index, jumps to the newest id in the next index that is not above that id, and so
-//! on. This takes about as many steps as the smallest index range has entries.
+//! A filter may have an index of its own. The filter can match far fewer rows than the role does,
+//! or far more, so neither of the two indexes is always the better one to scan. The query therefore
+//! *intersects* them. It takes an id from one index, and looks it up in the next index. If the id
+//! is not there, it continues with the next older id in that index, and so on. This takes about as
+//! many steps as there are entries in the smallest index range.
 
 use muster_actors::ports::store::COUNTED_MAX;
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -83,8 +85,8 @@ pub struct ListBuilder {
     range: String,
     /// A row must match one of these roles, if there are any.
     roles: Vec<RoleFilter>,
-    /// The roles of a second filter, for a list that is filtered both by a user and by an agent,
-    /// for example. A row must then match one of `roles` and also one of `second_roles`.
+    /// The roles of a second filter. For example, a list can be filtered both by a user and by an
+    /// agent. A row must then match one of `roles` and also one of `second_roles`.
     /// `is_through_agents` is never set on these roles.
     second_roles: Vec<RoleFilter>,
     statuses: Option<Vec<&'static str>>,
@@ -159,9 +161,10 @@ impl ListBuilder {
         self.add_roles(&id_parameter, &[(column, false)], "");
     }
 
-    /// Restricts the list to the rows that match one of at most two roles. Each role is given as a
-    /// column, and whether that column holds the agents of a user. `exclude_first` is the condition
-    /// that a row does not match the first role.
+    /// Restricts the list to the rows that match one of the roles in `columns`, of which there are
+    /// at most two. Each role is a column name and a flag that says whether the column holds a
+    /// user's agents. `exclude_first` is an SQL condition that is true if a row does not match the
+    /// first role.
     fn add_roles(
         &mut self,
         id_parameter: &str,
@@ -179,10 +182,10 @@ impl ListBuilder {
             });
         }
 
-        // A list can be filtered by two groups of roles, `self.roles` and `self.second_roles`. Only
-        // `self.roles` supports matching through a user's agents (`is_through_agents`). The new
-        // group goes into `self.roles` if that is empty, or if the new group needs this support and
-        // the existing group does not.
+        // A list can be filtered by two groups of roles, `self.roles` and `self.second_roles`. The
+        // first group that is added goes into `self.roles`. However, only `self.roles` can match
+        // through a user's agents (`is_through_agents`). So if only the new group needs that, it
+        // takes the place of the existing group.
         let is_direct = |group: &[RoleFilter]| !group.iter().any(|role| role.is_through_agents);
         if self.roles.is_empty() || (!is_direct(&roles) && is_direct(&self.roles)) {
             std::mem::swap(&mut self.roles, &mut roles);
@@ -310,8 +313,8 @@ impl ListBuilder {
     /// Returns the SQL for one branch of the list's `UNION`, which selects the branch's newest
     /// rows. The result has the columns `id` and `place` (the sort key).
     ///
-    /// `cursor` is an exclusive upper bound on the sort key, and is `None` when counting rows. For
-    /// a list of all of a user's agents, the returned query covers a single agent.
+    /// `cursor` is an exclusive upper bound on the sort key, and is `None` when counting rows. Even
+    /// if the list is for all of a user's agents, the returned query covers only one agent.
     fn branch_query(
         &self,
         branch: UnionBranch<'_>,
@@ -378,8 +381,8 @@ impl ListBuilder {
         }
 
         // Builds the SQL for one step of the intersection. The step starts with the branch's newest
-        // id below `bound`. For each index range in turn, it then moves down to the newest id that
-        // is also in that range.
+        // id below `bound`, and looks for it in each index range in turn. If a range lacks the id,
+        // the step continues with that range's next older id.
         let next_candidate = |bound: Option<&str>| {
             let mut candidate = format!(
                 "(SELECT id FROM {table} WHERE {index_condition}{} ORDER BY {order} LIMIT 1)",
@@ -402,9 +405,11 @@ impl ListBuilder {
             candidate
         };
 
-        // The conditions are evaluated as a result column, so that the planner can only look each
-        // row up by its primary key. Without `NOT MATERIALIZED`, SQLite would run the recursion to
-        // its end before applying the limit.
+        // The conditions are evaluated as a result column instead of in a `WHERE` clause. This
+        // leaves the planner no choice but to look up each row by its primary key.
+        //
+        // Without `NOT MATERIALIZED`, SQLite would run the recursion to its end before applying the
+        // limit.
         format!(
             "SELECT * FROM (WITH RECURSIVE walk (reached) AS NOT MATERIALIZED
                  (SELECT {} UNION ALL SELECT {} FROM walk WHERE reached IS NOT NULL)

@@ -2,9 +2,9 @@
 //! message is delivered as a task for that handler, and is not pushed to the agent's sockets.
 //!
 //! Sending a message takes a shared lock on the recipient's row, and registering a handler takes an
-//! exclusive lock. No message can therefore slip between the two. A message that is stored after
-//! the registration becomes a task at once. An earlier message is in the backlog, which the
-//! registration turns into tasks.
+//! exclusive lock. Every message is therefore stored either before or after the registration, and
+//! none is missed. An earlier message is in the backlog, which the registration turns into tasks. A
+//! later message becomes a task at once.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -66,8 +66,9 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     }
 
     // Name the index of open messages explicitly. SQLite would otherwise pick an index of all
-    // messages, because that has fewer columns. To find a sender's messages, the query must scan
-    // all open messages, but there are usually far fewer of those than the sender has ever sent.
+    // messages, because that index has fewer columns. With the index of open messages, a query for
+    // one sender has to scan everyone's open messages. That is usually still far less than all the
+    // messages that the sender has ever sent.
     let table = if is_queued {
         "messages INDEXED BY messages_open"
     } else {
@@ -94,9 +95,9 @@ pub fn statements(filter: &MessageFilter) -> (String, String, Vec<Value<'static>
     let cursor_parameter = values.len() + 1;
     let limit_parameter = values.len() + 2;
 
-    // The same user or agent can be both the sender and the recipient of a message, which must be
-    // listed only once. The count query leaves such messages out of the received ones. In the page
-    // query, skipping them could be slow, so `UNION` removes the duplicates instead.
+    // The same user or agent can be both the sender and the recipient of a message. Such a message
+    // must be listed only once, so the count query leaves it out of the received messages. In the
+    // page query, skipping such messages could be slow, so `UNION` removes the duplicates instead.
     let select_newest = |source: &String| {
         let source = source.replace(&not_sent, "");
         format!(
@@ -152,9 +153,9 @@ pub const BACKLOG_BY_SENDER: &str = "SELECT from_agent, count(*), sum(bytes)::bi
          UNION ALL SELECT from_agent, bytes FROM handled_messages WHERE to_agent = ?1) AS waiting
     GROUP BY from_agent";
 
-/// Measures a recipient's backlog, counting at most `limit` open messages. `heavy_threshold` is a
-/// number of messages and a number of bytes. The result lists a sender individually only if its
-/// messages reach that threshold.
+/// Measures a recipient's backlog, counting at most `limit` open messages. The result lists a
+/// sender individually only if the sender's messages reach `heavy_threshold`, which consists of a
+/// number of messages and a number of bytes.
 pub async fn measure_backlog(
     sql: &Sql<'_>,
     recipient: AgentId,

@@ -10,10 +10,13 @@
 //! an index can find those messages. An index on `status` would be written on every push and
 //! prevent PostgreSQL's in-place (HOT) updates.
 //!
-//! A periodic sweep expires old messages. It continues after the last expired `seq`, which is
-//! stored in `messages_swept`, so it needs no index. An overdue message is reported as expired and
-//! is not pushed, even before the sweep reaches it. A message that was settled, or pushed with
-//! at-most-once delivery, keeps its status when it expires, and loses only its payload.
+//! A periodic sweep expires old messages. It needs no index, because it continues after the last
+//! `seq` that it expired, which is stored in `messages_swept`. A message can be past its expiry
+//! time before the sweep reaches it. Such a message is already reported as expired, and is not
+//! pushed.
+//!
+//! If a message was settled, or was pushed with at-most-once delivery, expiring it removes only its
+//! payload and does not change its status.
 
 pub mod handler_tasks;
 pub(crate) mod handoffs;
@@ -159,8 +162,8 @@ async fn compare_with_stored(
     })
 }
 
-/// Inserts messages in order. Returns for each message whether it was inserted, which is not the
-/// case if its idempotency key is already in use.
+/// Inserts messages in order, and returns for each whether it was inserted. A message is skipped if
+/// its idempotency key is already in use.
 async fn insert(sql: &Sql<'_>, new_messages: &[MessageToStore]) -> Result<Vec<bool>, SqlFailure> {
     // PostgreSQL assigns sequence numbers itself. SQLite would reuse the numbers of deleted
     // messages, so they are assigned here.
@@ -361,8 +364,8 @@ fn read_size(row: &mut Row<'_>) -> Result<(i64, usize), SqlFailure> {
     Ok((row.take()?, row.take()?))
 }
 
-/// Returns the sequence numbers of the first messages that together reach `bytes_max`. The last of
-/// them may exceed the limit.
+/// Takes messages from the start of `sizes` until their total size reaches `bytes_max`, and returns
+/// their sequence numbers. The last message may take the total over the limit.
 fn seqs_within_bytes(sizes: &[(i64, usize)], bytes_max: usize) -> Vec<i64> {
     let mut seqs = Vec::new();
     let mut total_bytes = 0;
@@ -376,8 +379,8 @@ fn seqs_within_bytes(sizes: &[(i64, usize)], bytes_max: usize) -> Vec<i64> {
     seqs
 }
 
-/// Marks a recipient's oldest open messages as delivered and returns them, except for `known_seqs`.
-/// Also returns whether there may be more.
+/// Marks a recipient's oldest open messages as delivered, and returns them. Skips the messages in
+/// `known_seqs`. Also returns whether there may be more.
 pub async fn fetch(
     sql: &Sql<'_>,
     recipient: AgentId,
@@ -406,9 +409,9 @@ pub async fn fetch(
         )
         .await?;
 
-    // Select the open messages, plus the messages that this call has just marked as delivered. The
-    // second group is needed for at-most-once messages, which stop being open as soon as they are
-    // marked. They are returned by this call only, and never by a later one.
+    // An at-most-once message stops being open as soon as it is marked as delivered, so no later
+    // call will return it. Therefore select the messages that this call has just marked, in
+    // addition to the open ones.
     let query = format!(
         "SELECT {COLUMNS} FROM messages WHERE seq = ANY(?1) AND (open = true OR seq = ANY(?2)) ORDER BY seq"
     );
@@ -722,8 +725,8 @@ impl MessageStore for SqlStore {
         bytes_max: usize,
         now: Timestamp,
     ) -> StoreResult<(Vec<QueuedMessage>, bool)> {
-        // Nodes poll in case they missed a notification. Usually there is nothing, so check with a
-        // read first.
+        // Nodes poll in case they missed a notification, and usually no message is waiting. So
+        // check with a read before starting a write transaction.
         if let Backend::Postgres(_) = &self.database {
             let known_seqs = known_seqs.clone();
             let oldest_message = self

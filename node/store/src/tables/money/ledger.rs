@@ -2,10 +2,10 @@
 //! which changes the balance of one account. An entry is stored in the same transaction as the
 //! change that causes it, and a unique constraint rejects a second entry for the same operation.
 //!
-//! An account's key is `(kind, account, side)`. `side` distinguishes the two agents' accounts in a
-//! payment channel, which holds money that they have deposited for many small payments. It is 0 for
-//! other accounts. For money in escrow or in a payment channel, `holder` is the agent whose money
-//! it is.
+//! An account's key is `(kind, account, side)`. A payment channel holds money that two agents have
+//! deposited for many small payments. It has one account for each agent, and `side` tells the two
+//! apart. For all other accounts, `side` is 0. For money in escrow or in a payment channel,
+//! `holder` is the agent whose money it is.
 //!
 //! Every entry goes through [`post_all`], which also queues its webhook events, so no event can be
 //! missed. If no webhooks exist, this costs one lookup.
@@ -108,9 +108,9 @@ pub async fn post_all(sql: &Sql<'_>, entries: &[&LedgerEntry]) -> Result<(), Sql
         }
     }
 
-    // Use an upsert, although on PostgreSQL all of the rows already exist. An `UPDATE` of several
-    // rows is planned as a join. If that plan was cached while the table was small, it would keep
-    // scanning the entire table.
+    // On PostgreSQL all of these rows already exist, but an upsert is still better than an
+    // `UPDATE`. An `UPDATE` of several rows is planned as a join. If that plan was cached while the
+    // table was small, it would keep scanning the entire table.
     let upsert_balance = "INSERT INTO ledger_accounts (kind, account, side, holder, balance, funded) VALUES (?1, ?2, ?3, ?4, ?5, ?6)
         ON CONFLICT (kind, account, side) DO UPDATE SET balance = excluded.balance, funded = ledger_accounts.funded OR excluded.funded";
     let balances = accounts.into_iter().map(|((kind, account, side), row)| {
@@ -355,9 +355,9 @@ impl LedgerStore for SqlStore {
                     .read(transaction!(|sql| entry(sql, &operation).await))
                     .await;
 
-                // If the entry that caused the conflict cannot be found, ask the caller to retry.
-                // The two entries may have been written in the same database transaction, which was
-                // then rolled back.
+                // The conflicting entry may have been written in the same database transaction as
+                // the new entry, and then rolled back. So if it cannot be found, ask the caller to
+                // retry.
                 let to_retryable_error = |_| {
                     StoreError::Unavailable(
                         "the ledger entry was not stored, because another entry in the same database \

@@ -2,11 +2,14 @@
 //! assigns queued tasks to workers. The [`Assigner`] makes all decisions. This file reads the rows
 //! that the assigner needs, and writes the results.
 //!
-//! A *job* is a queue entry, usually a task, and a *lane* is one queue. A *scan* reads the next
-//! jobs of a lane for idle workers. A *rule* is a limit that an owner sets on tasks, and a *limit
-//! counter* tracks how much of that limit is in use. `assigner.admission` applies the rules, and
-//! the jobs that a limit blocks are moved to a *wait lane*. A *turn* is a task that answers a
-//! message in a conversation.
+//! A *lane* is one queue, and a *job* is an entry in it, usually a task. A *scan* reads the next
+//! jobs of a lane for idle workers. A worker that takes a job is said to *claim* it.
+//!
+//! A *rule* is a limit that an owner sets on tasks, and a *limit counter* tracks how much of that
+//! limit is in use. `assigner.admission` applies the rules. If a limit blocks a job, the job is
+//! moved to a *wait lane*.
+//!
+//! A *turn* is a task that answers a message in a conversation.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -47,8 +50,8 @@ pub struct BatchContext<'a> {
     pub locks: LockPolicy,
 }
 
-/// Runs a batch. Fails with `Conflict` if the cached rules are out of date, or if the first webhook
-/// has been added since they were cached.
+/// Runs a batch. Fails with `Conflict` if the cached rules are out of date. It also does so if the
+/// store's first webhook was added after the rules were cached.
 pub async fn apply(
     sql: &Sql<'_>,
     batch: &Batch,
@@ -97,8 +100,8 @@ pub async fn apply(
     let decisions = Box::pin(decide(sql, batch, rules, &mut loader, open_limits));
     let (outcomes, decided) = match locks {
         LockPolicy::Wait => try_join(outcomes, decisions).await?,
-        // Run the two in sequence in this mode. `decide` may roll back to a savepoint, which would
-        // also undo a concurrent statement.
+        // When skipping locks, `decide` may roll back to a savepoint. That would also undo any
+        // concurrent statement, so read the outcomes first.
         LockPolicy::Skip => (outcomes.await?, decisions.await?),
     };
 
@@ -247,8 +250,8 @@ async fn decide(
     }
 
     assigner.assign_new();
-    // A lease is a claim that the worker must renew. Load the leased jobs of the agents whose
-    // leases may need an update.
+    // A job is *leased* if its worker must keep renewing its hold on the job. Load the leased jobs
+    // of each agent whose leases may need an update.
     for agent in assigner.agents_with_stale_leases() {
         assigner.add_jobs(locks::lock_leased(sql, agent).await?);
     }
@@ -284,8 +287,8 @@ async fn apply_events(
 
     assigner.request_counters_for_events(&jobs);
     if assigner.admission.has_requests() {
-        // Related tasks must be locked before the limit counters. Another transaction may have
-        // locked such a task and be waiting for a counter, which would cause a deadlock.
+        // Lock the related tasks before the limit counters. The opposite order could deadlock with
+        // a transaction that has locked one of these tasks and is waiting for a counter.
         Box::pin(locks::lock_relatives(
             sql,
             jobs.iter().flat_map(Job::relatives).collect(),
@@ -355,10 +358,10 @@ async fn assign_scanned(
         mut rows,
     }: ScannedJobs<'_>,
 ) -> Result<(), SqlFailure> {
-    // Skip a job if another transaction has locked the counter of a limit that applies to the job.
-    // Such a lock is normally brief, so request another scan of the queue. With `LockPolicy::Skip`,
-    // however, some transaction is known to be holding locks for a long time. The skipped jobs then
-    // wait for the next regular poll.
+    // A job is skipped if another transaction has locked one of the job's limit counters. Such a
+    // lock is normally brief, so the queue is then scanned again. With `LockPolicy::Skip`, however,
+    // some transaction is known to be holding locks for a long time, so the skipped jobs wait for
+    // the next regular poll.
     if let Some(position) = assigner.skip_rows_with_locked_counters(&mut rows)
         && loader.locks == LockPolicy::Wait
     {
@@ -383,8 +386,8 @@ async fn assign_scanned(
     Ok(())
 }
 
-/// For each task that was just claimed again, reads the stream position and the checkpoint (the
-/// worker's saved state) that its earlier attempts left behind.
+/// A task that a worker has just claimed may have run before. For each such task, reads the stream
+/// position and the checkpoint (the worker's saved state) that the earlier runs left behind.
 async fn prepare_reclaimed_tasks(sql: &Sql<'_>, jobs: &mut [Job]) -> Result<(), SqlFailure> {
     let mut reads = Vec::new();
     for job in jobs {

@@ -3,7 +3,7 @@
 //! tasks to a later batch. The rows of all other tasks are locked here.
 //!
 //! Some rows, such as a ledger account, are shared by many tasks and are locked most of the time.
-//! Such a row counts as blocked only if a long-running transaction has locked it.
+//! Such a row blocks a task only if a long-running transaction holds the lock.
 //!
 //! A *turn* is a task that answers a message in a conversation. A *rule* is a limit that an owner
 //! sets on tasks, and a *limit counter* tracks how much of that limit is in use.
@@ -117,8 +117,8 @@ impl NeededRows {
         if let Some(user) = task.client_owner {
             self.add(USERS, user.as_bytes(), task.id);
         }
-        // Cleanup tasks, which run after another task has ended, run one at a time. Ending one
-        // therefore changes the next.
+        // A cleanup is a task that runs after another task has ended. Cleanups run one at a time,
+        // so ending one also changes the next.
         if let Some(next_cleanup) = task.cleanup().and_then(|cleanup| cleanup.next) {
             self.add_job(next_cleanup, task.id);
         }
@@ -156,8 +156,8 @@ impl NeededSharedRows {
         now: Timestamp,
         task: TaskId,
     ) {
-        // Only the limits that delay a task need their counter locked when a worker claims the
-        // task. Leave out the other limits, which fail the task instead.
+        // A limit that is reached either delays a task or fails it. When a worker takes the task,
+        // only the counters of the delaying limits must be locked, so leave out the others.
         let limits = rules.limits_for(limited_task, now).into_iter().flatten();
         let locked = limits.filter(|limit| !limit.bound.fails_tasks());
         self.add(

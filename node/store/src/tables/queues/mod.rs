@@ -3,10 +3,10 @@
 //! changes are made by a *batch*, which is one transaction that changes many jobs. *Rules* are the
 //! limits that owners set on their tasks, and each node caches them.
 //!
-//! An operation on a given task waits for its locks. To avoid deadlocks, it takes them in this
-//! order: limits on open tasks, conversation, stream, root task, task, row in `work`, the counters
-//! of other limits, agents, payment budgets, ledger accounts. A search for available work skips
-//! locked rows instead.
+//! A search for available work skips locked rows. In contrast, an operation on a specific task
+//! waits for its locks. To avoid deadlocks, it takes them in this order: limits on open tasks,
+//! conversation, stream, root task, task, row in `work`, the counters of other limits, agents,
+//! payment budgets, ledger accounts.
 
 mod batch;
 mod blocked;
@@ -44,8 +44,8 @@ use crate::sql::{
 };
 use crate::{Backend, SqlStore, postgres};
 
-/// How often a batch is repeated because of conflicting idempotency keys. After that, the batch
-/// fails and its tasks are stored one by one.
+/// The maximum number of times that a batch is repeated because of conflicting idempotency keys.
+/// After that, the batch fails and its tasks are stored one by one.
 const KEY_CONFLICTS_MAX: usize = 3;
 
 impl SqlStore {
@@ -77,8 +77,8 @@ impl SqlStore {
         must_reload_rules: bool,
     ) -> StoreResult<BatchResult> {
         // Collect the tasks whose streams this batch may end. The embedded store must first move
-        // their chunks out of its journal (a shared buffer for new chunks). Otherwise, it would
-        // check later appends against an outdated copy of the stream's state.
+        // these streams' chunks out of its journal (a shared buffer for new chunks). Otherwise, the
+        // store would check later appends against an outdated copy of a stream's state.
         let affected_tasks = batch.affected_tasks(|_| true).collect();
         let statements = |locks| {
             let batch = batch.clone();
@@ -141,16 +141,16 @@ async fn write_to_postgres(
     let contention = &database.contention;
     let pool = &database.append_pool;
 
-    // Collect the tasks that this batch may end. Their chunks must first be moved out of the
-    // journal (a shared buffer for new chunks). Housekeeping events, such as the renewal of a
-    // claim, do not count. Tasks that the previous batch postponed because they were locked are
-    // left out too.
+    // Collect the tasks that this batch may end, because their chunks must first be moved out of
+    // the journal (a shared buffer for new chunks). Leave out a task that has only housekeeping
+    // events, such as a worker renewing its hold on the task. Also leave out the locked tasks that
+    // the previous batch postponed.
     let tasks_that_may_end = batch
         .affected_tasks(|event| !event.is_housekeeping())
         .filter(|task| !batch.deferred.contains(task));
     let detached = database.appends.detach(tasks_that_may_end.collect());
-    // Without `may_defer`, the batch must wait for its locks. Otherwise, it may skip locked tasks
-    // and leave them to a later batch.
+    // If `may_defer` is set, the batch may skip locked tasks and leave them to a later batch. If it
+    // is not set, the batch must wait for its locks.
     if !batch.may_defer {
         detached.await?;
         return contention
@@ -169,7 +169,8 @@ async fn write_to_postgres(
 impl WorkStore for SqlStore {
     async fn queue_task(&self, mut job: Box<Job>, floor: i64) -> StoreResult<Option<i64>> {
         // The queue can share workers fairly among groups of tasks, such as one group per customer.
-        // Apply the owner's rule that says which tag defines those groups, if there is one.
+        // The groups are defined by a tag, which the owner can choose in a rule. Apply that rule,
+        // if there is one.
         self.rules.get().set_fair_tag(&mut job);
         let task = job.as_created.clone().ok_or(StoreError::NotFound)?;
         self.write_submission(
@@ -261,10 +262,10 @@ impl WorkStore for SqlStore {
             .filter_map(|(lane, position)| Some((*lane, (*position)?)))
             .collect();
 
-        // A lane is a queue, and each agent has its own lane with the same id as the agent. An
-        // agent can also have direct tasks, which are addressed to the agent and are in no lane.
-        // The agent's workers can claim those tasks, so report the agent's lane as having work even
-        // if the lane itself is empty.
+        // Each agent has its own lane (queue), whose id is the agent's id. An agent can also have
+        // direct tasks, which are addressed to the agent but are in no lane. The agent's workers
+        // can take those tasks too. So if there are any, report the agent's lane as having work
+        // even if the lane itself is empty.
         if includes_provider_lanes && found.len() < positions.len() {
             let empty_lanes: Vec<_> = positions
                 .iter()

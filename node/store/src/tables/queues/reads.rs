@@ -104,8 +104,8 @@ pub async fn first_tasks(sql: &Sql<'_>, lane: Lane, limit: usize) -> Result<Vec<
     sql.many(&query, &values![lane, limit], read_task).await
 }
 
-/// Counts the jobs in each queue (lane) that contains a job of `owner`, or that is listed in
-/// `lanes`. Queues that belong to a single agent are omitted.
+/// Counts the jobs in each queue (lane). Covers the queues that contain a job of `owner`, and the
+/// queues in `lanes`. Queues that belong to a single agent are omitted.
 pub async fn lane_counts(
     sql: &Sql<'_>,
     owner: [u8; 16],

@@ -1,13 +1,13 @@
 //! Reads the agents that work on queued tasks, and their claims.
 //!
-//! A worker that claims a job (a queued task) over a socket keeps the claim while it is connected.
-//! The column `work.holder` then names the server process that has the socket, and the table
-//! `holders` records when each process was last seen. A claim without a socket is a *lease*, which
-//! the worker must renew.
+//! A worker that takes a job (a queued task) has a *claim* on it. A claim that was made over a
+//! socket lasts while the worker is connected. The column `work.holder` then names the server
+//! process that has the socket, and the table `holders` records when each process was last seen. A
+//! claim without a socket is called a *lease*, and the worker must renew it.
 //!
 //! A job is a *suspect* if it may have crashed an earlier worker. Its `suspect_limit` restricts how
-//! many jobs may run in the same worker, and a [`WorkerLoad`] sums up one worker's jobs and these
-//! limits.
+//! many jobs may run in the same worker. A [`WorkerLoad`] summarizes one worker's jobs and their
+//! suspect limits.
 
 use std::collections::{HashMap, HashSet};
 
@@ -27,9 +27,9 @@ use crate::tables::tasks::jobs::locks::IN_PROGRESS;
 
 const TEAM_WORKERS: &str = "team_workers JOIN team_members USING (agent, team)";
 
-/// Reads the facts that decide which tasks these agents may claim: their accounts, their teams, the
-/// agents that they block or are blocked by, and whether they are barred for having lost too many
-/// claims (`work_strikes`).
+/// Reads the facts that decide which tasks these agents may claim. For each agent, these are its
+/// account, its teams, and the agents that it blocks or that block it. Also reads whether the agent
+/// is barred because it has lost too many claims (`work_strikes`).
 pub async fn candidates(
     sql: &Sql<'_>,
     agents: &[AgentId],

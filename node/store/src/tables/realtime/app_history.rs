@@ -1,9 +1,9 @@
 //! Stores the message history of apps' realtime channels.
 //!
-//! A publisher locks the channel's row in `app_channels`, which holds the last sequence number
-//! (`seq`) and the total bytes ever published. In `app_messages`, `said` is the published message,
-//! and `bytes_end` is the channel's total after that message. `app_message_keys` holds the
-//! idempotency keys of recent messages.
+//! A publisher locks the channel's row in `app_channels`. That row holds the last sequence number
+//! (`seq`) and the total number of bytes ever published. In `app_messages`, `said` is the published
+//! message, and `bytes_end` is that total just after the message was published. `app_message_keys`
+//! holds the idempotency keys of recent messages.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -118,8 +118,8 @@ pub async fn publish(
             .await?;
         let positions: HashMap<ChannelId, ChannelHead> = locked_rows.into_iter().collect();
 
-        // Continue once every channel is either locked or refused. A channel is missing if it was
-        // purged just after it was found to exist, and the loop then creates it again.
+        // Every channel should now be either locked or refused. But a channel may have been purged
+        // just after it was found to exist. In that case, repeat the loop to create it again.
         if channels
             .iter()
             .all(|channel| refused.contains(channel) || positions.contains_key(channel))
@@ -299,9 +299,9 @@ struct PurgedChannel {
     app_exists: bool,
 }
 
-/// Deletes the empty channels whose history expired before `before`. Each channel's last sequence
-/// number is saved in `app_purged_channels` for as long as its app exists, so that no number is
-/// used twice.
+/// Deletes the empty channels whose history expired before `before`. A channel must never use a
+/// sequence number twice, so its last number is saved in `app_purged_channels`. The number stays
+/// there for as long as the app exists.
 async fn purge_channels(
     sql: &Sql<'_>,
     before: Timestamp,
@@ -356,9 +356,9 @@ pub async fn expire_app_history(sql: &Sql<'_>, app: AppId) -> Result<(), SqlFail
     Ok(())
 }
 
-/// Returns a copy of each new message for each consumer group that must receive it. The copies are
-/// queued, so that only one subscriber in a group processes each. Every copy includes the message's
-/// sequence number. Duplicate publications get no copies.
+/// Returns a copy of each new message for each consumer group that must receive it. The copies go
+/// into queues, so that only one subscriber in each group processes the message. Every copy
+/// includes the message's sequence number. Duplicate publications get no copies.
 fn consumer_group_copies(
     publications: &[Publication],
     stored: &[Option<StoredPublication>],

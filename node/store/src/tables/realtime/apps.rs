@@ -165,8 +165,8 @@ pub async fn delete(sql: &Sql<'_>, id: AppId, now: Timestamp) -> Result<Vec<AppK
             .await?;
     }
 
-    // The keys' rows remain, so that other nodes learn of the revocation. Those nodes need only the
-    // ids, so the contents are erased.
+    // Keep the keys' rows, so that other nodes learn that the keys are revoked. Those nodes need
+    // only the ids, so erase the contents.
     sql.execute(
         "UPDATE app_keys SET body = '{}' WHERE app = ?1",
         &values![id],

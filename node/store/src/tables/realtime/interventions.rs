@@ -1,6 +1,6 @@
-//! Stores interventions. An intervention is a question that a program in a realtime app asks a
-//! person, and `peer` is the connected client to which it is addressed. A question is *settled*
-//! once it is no longer waiting for an answer.
+//! Stores interventions. An intervention is a question to a person from a program in a realtime
+//! app. `peer` is the connected client to which the question is addressed. A question is called
+//! *settled* once it is no longer waiting for an answer.
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{InterventionStore, StoreError, StoreResult};

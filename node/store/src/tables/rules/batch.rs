@@ -5,13 +5,14 @@
 //! ([`RuleAdmission`]) decides which tasks the rules allow to start. This file loads the rows that
 //! they request.
 //!
-//! A *limit counter* (in SQL, an allowance) tracks how much of a rule's limit is in use. A *wait
-//! lane* is a queue of jobs (tasks) that an exhausted counter blocks. Locking a counter also
-//! protects its wait lanes.
+//! A *limit counter* (in SQL, an allowance) tracks how much of a rule's limit is in use. Once the
+//! limit is used up, further jobs (tasks) wait in queues that are called the counter's *wait
+//! lanes*. Locking a counter also protects its wait lanes.
 //!
-//! A counter's lanes are *served* (their first jobs are released) in the order of their positions.
-//! The positions are assigned so that the *fairness groups* (the column `party`, for example one
-//! group per customer) take turns, and one group with many tasks cannot starve the others.
+//! To *serve* a wait lane is to release its first jobs. A counter's lanes are served in the order
+//! of their positions. Jobs belong to *fairness groups* (the column `party`), such as one group per
+//! customer. The positions are assigned so that the groups take turns, and one group with many
+//! tasks cannot starve the others.
 
 use std::collections::{BTreeSet, HashSet};
 
@@ -227,10 +228,10 @@ pub async fn serve_wait_lanes(
     Ok(())
 }
 
-/// Returns the position after which to place a group's next wait lane. A wait lane is a queue of
-/// jobs that a limit has blocked, and a group is, for example, one customer. The result is the
-/// position of the group's last lane. It is raised to the position of the limit's first lane if
-/// necessary, so that a new group cannot jump ahead of all the others.
+/// Returns the position after which to place a fairness group's next wait lane (a queue of jobs
+/// that a limit has blocked). Normally this is the position of the group's last lane. However, it
+/// is never lower than the position of the limit's first lane, so that a new group cannot jump
+/// ahead of all the others.
 async fn base_position(
     sql: &Sql<'_>,
     (counter_id, group): (LimitCounterId, Option<[u8; 16]>),

@@ -1,21 +1,24 @@
-//! Locks, reads and writes limit counters. A rule is a limit that an owner sets on tasks, and a
-//! limit counter tracks how much of that limit is in use, for example by one customer. Each counter
-//! has its own lock, so a transaction waits only for others that use the same limit. In SQL, a
-//! counter is called an allowance. Its `claims` is the number of running tasks that it counts, and
-//! its *wait lanes* are the queues of the tasks that it blocks.
+//! Locks, reads and writes limit counters. A rule is a limit that an owner sets on tasks. A limit
+//! counter tracks how much of that limit is in use, for example by one customer. Each counter has
+//! its own lock, so a transaction waits only for others that use the same limit.
+//!
+//! In SQL, a counter is called an allowance. The column `claims` holds the number of running tasks
+//! that count against it. The tasks that it blocks wait in queues that are called *wait lanes*.
 //!
 //! A counter's row in `allowances` serves as the lock, and stores when the counter must next be
 //! checked. The state that changes with every task is in `allowance_versions`. That table's key
 //! increases with each change, which keeps lookups fast (see [`crate::tables::agents::outcomes`]).
-//! Nodes of older releases read the state from `allowances`. The state is therefore kept in
-//! `allowances` until a day after the last older node has run.
+//! Nodes of older releases, however, read the state from `allowances`. So the state is kept there
+//! as long as such nodes run, and for one more day.
 //!
 //! A batch (a queue transaction) first locks its tasks. It then locks the counters that it is known
 //! to need, in id order. If a task turns out to need another counter that is already locked, the
 //! batch skips that task.
 //!
-//! When a worker claims a task, usage counters are read without a lock, so claims do not wait for
-//! usage reports. Older nodes use one lock for all counters, which newer nodes take in shared mode.
+//! When a worker takes a task, usage counters are read without a lock, so that the worker does not
+//! wait for usage reports.
+//!
+//! Older nodes use one lock for all counters. Newer nodes take that lock too, but in shared mode.
 
 use std::collections::{HashMap, HashSet};
 
@@ -38,9 +41,9 @@ use crate::tables::tasks::rules_version::{VERSION, check_version};
 
 /// The first version of Muster's schema on PostgreSQL that has the table `allowance_versions`.
 const VERSIONS_TABLE_FORMAT: usize = 50;
-/// Takes the advisory lock with the key `rules` (in ASCII) in shared mode. Nodes of older releases
-/// do not lock individual counters. They take this one lock exclusively instead, so holding it
-/// keeps those nodes away from the counters.
+/// Nodes of older releases do not lock individual counters. Instead, they take one exclusive
+/// advisory lock, whose key is the word `rules` in ASCII. This expression takes the same lock in
+/// shared mode, which keeps those nodes away from the counters.
 const OLDER_NODES_LOCK: &str = "pg_advisory_xact_lock_shared(491261224307)";
 const ROWS: LockableRows = LockableRows {
     table: "allowances",
@@ -264,8 +267,8 @@ impl LimitCounterAccess {
     }
 }
 
-/// Builds the query that reads counters. A counter's number of running tasks is stored with the
-/// counter, and is normally recounted only when the counter is due. Counting the rows of
+/// Builds the query that reads counters. Each counter stores its number of running tasks. The tasks
+/// are normally recounted only when the counter's next check is due. Counting the rows of
 /// `rule_claims` every time would be slow during a long transaction such as a backup, because
 /// PostgreSQL then also visits deleted rows.
 fn counters_query(dialect: Dialect) -> String {
