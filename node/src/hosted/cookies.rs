@@ -1,5 +1,5 @@
-//! Restricts the paths and sizes of the cookies that a hosted agent sets. A browser must send such
-//! a cookie only to hosted agents that have the same owner.
+//! Restricts the paths and sizes of the cookies that a hosted agent sets. The restricted paths
+//! ensure that a browser sends such a cookie only to hosted agents that have the same owner.
 //!
 //! The hosted agents of all users share one web origin with the console. Without the path
 //! restriction, a cookie with the path `/` would be sent to other users' code. Without the size
@@ -16,16 +16,17 @@ use smol_str::SmolStr;
 
 use super::PREFIX;
 
-/// Replaces the prefix `__Host-` in the names of cookies that a hosted agent sets. Browsers accept
-/// a `__Host-` cookie only if its path is `/`, but hosted agents are not allowed to use that path.
-/// Without the new prefix, the browser would drop the cookie.
+/// Browsers accept a cookie whose name starts with `__Host-` only if its path is `/`. Hosted agents
+/// are not allowed to use that path, so browsers would drop their `__Host-` cookies. Such a cookie
+/// is therefore renamed to start with this prefix instead.
 const HOST_PREFIX_SUBSTITUTE: &str = "__Secure-Host-";
 const HOST_PREFIX: &str = "__Host-";
 
 /// Whether a `Cookie` or `Set-Cookie` entry has a name reserved for the server.
 pub fn is_reserved_cookie(cookie: &str) -> bool {
-    // Strip a leading `=`. The header `=muster_x=1` sets a cookie with an empty name. The browser
-    // sends only that cookie's value back, which is `muster_x=1` and looks like a reserved cookie.
+    // A leading `=` could disguise a reserved cookie, so strip it. For example, the header
+    // `=muster_x=1` sets a cookie with an empty name and the value `muster_x=1`. The browser sends
+    // back only the value, which then looks like a reserved cookie.
     let cookie = cookie
         .trim_start_matches([' ', '\t', '='])
         .to_ascii_lowercase();
@@ -149,8 +150,8 @@ fn is_removal(cookie: &str) -> bool {
     }
 }
 
-/// Splits the path off a `Set-Cookie` header. As in browsers, the last `Path` attribute wins, and
-/// only if it is absolute.
+/// Splits the path off a `Set-Cookie` header. As in browsers, only the last `Path` attribute
+/// counts. If that path is not absolute, the cookie has no path.
 fn split_off_path(header: &str) -> (String, Option<&str>) {
     let mut parts = header.split(';').map(str::trim);
     let pair = parts.next().unwrap_or_default();

@@ -1,9 +1,9 @@
-//! The WebSocket handshake of a host, which is a user's process that runs the code of hosted
-//! agents.
+//! The WebSocket handshake of a host. A host is a user's process that runs the code of hosted
+//! agents. A hosted agent is a long-lived object, such as a chat room, that a user writes as a
+//! class.
 //!
-//! A hosted agent is a long-lived object, such as a chat room, that a user writes as a class. The
-//! host signs in with the key of an ordinary agent (the account of a program). A `sink` is the
-//! socket's queue of outgoing frames.
+//! The host signs in with the key of an ordinary agent, which is a program's account. In this file,
+//! the socket's queue of outgoing frames is called the `sink`.
 
 use std::net::IpAddr;
 use std::sync::Arc;

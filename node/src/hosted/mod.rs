@@ -171,10 +171,10 @@ async fn check_access(
             if access == Access::Owner {
                 return Err(AccessDenial::NotOwner);
             }
-            // Limit how fast this address can create new instances, even though the caller is
-            // authenticated. On some servers, anyone can register an agent and get a valid key. The
-            // class's own code cannot reject such a caller in time, because that code runs only
-            // after the instance has been created.
+            // The caller is authenticated, but on some servers anyone can register an agent and get
+            // a valid key. So still limit how fast the caller's IP address can create instances.
+            // This check cannot be left to the class's own code, because that code runs only after
+            // the instance has been created.
             if app.is_limited(client_ip) && hosted.is_new(key).await {
                 app.may_create_instance(client_ip)?;
             }
@@ -240,9 +240,9 @@ async fn prepare_client(
     key: InstanceKey,
     client_ip: IpAddr,
 ) -> Result<HostedClientAdmission, AccessDenial> {
-    // A class is "raw" if its own code parses its clients' messages, and the server only passes the
-    // messages on. A client of a raw class may therefore ask for protocol features that the server
-    // does not implement.
+    // A class is called "raw" if its own code parses its clients' messages. The server only passes
+    // those messages on. So if the class is raw, a client may use protocol features that the server
+    // itself does not implement.
     let is_raw = || app.hosted.offers.is_raw(&key.class);
     if query_parameter(head, "__agents_transport").is_some_and(|transport| transport == "capnweb")
         && !is_raw()

@@ -1,7 +1,9 @@
-//! Forwards HTTP requests to a hosted agent and streams its responses back. A hosted agent is a
-//! long-lived object that a user writes as a class. An `InstanceKey` names one object of the class,
-//! whose code runs in a user's process, called a host. A tenant is the user or IP address whose
-//! memory quota a request uses.
+//! Forwards HTTP requests to a hosted agent and streams its responses back.
+//!
+//! A hosted agent is a long-lived object that a user writes as a class. An `InstanceKey` names one
+//! such object. The object's code runs in a user's process, called a host.
+//!
+//! Each request counts against the memory quota of a user or an IP address, called the tenant.
 
 use std::net::IpAddr;
 

@@ -128,10 +128,12 @@ impl ApiResponse {
         })
     }
 
-    /// Returns a 200 response with one page of a list that was sorted in memory. `all` is the list
-    /// from its first item on. The page starts after `skipped` items, and has at most `limit`
-    /// items. If more pages exist, `all` must include at least one item beyond this page, or the
-    /// response reports no next page.
+    /// Returns a 200 response with one page of a list that was sorted in memory. The page starts
+    /// after `skipped` items, and has at most `limit` items.
+    ///
+    /// `all` must start at the first item of the whole list. If the list continues after this page,
+    /// `all` must also include at least one of the later items. Otherwise the response would report
+    /// that there is no next page.
     pub fn ranked_page<T: Serialize>(mut all: Vec<T>, skipped: usize, limit: usize) -> ApiResult {
         let total = all.len();
         let end = skipped.saturating_add(limit);

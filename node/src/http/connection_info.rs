@@ -30,8 +30,8 @@ pub struct ConnectionInfo {
 /// Counts a connection in the metrics until it is dropped.
 pub struct OpenConnection {
     pub app: Arc<App>,
-    /// Each new connection takes one token from the rate limit of its IP address. This field is
-    /// that address, so that the token can be refunded. It is `None` after the refund.
+    /// Each new connection takes one token from the rate limit of its IP address. The address is
+    /// kept here so that the token can be refunded. The field is `None` after the refund.
     charged_address: Mutex<Option<IpAddr>>,
 }
 

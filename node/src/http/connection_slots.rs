@@ -1,6 +1,6 @@
-//! Limits how many connections a node accepts. The limit stays below the process's limit of open
-//! files, because the store, cluster links and webhooks must always be able to get a file
-//! descriptor.
+//! Limits how many connections a node accepts. Connections must not use up all the file descriptors
+//! that the process may open, because the store, cluster links and webhooks must always be able to
+//! get one.
 
 use std::net::IpAddr;
 

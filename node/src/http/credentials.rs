@@ -73,8 +73,8 @@ pub fn contains_credential(app: &App, text: &str) -> bool {
     // The operator's token has no fixed format, so no pattern can find it. Instead, compare the
     // token with the whole text, and with the part after the first space or `=`.
     //
-    // Skip a token that is short enough to guess. Wrong guesses are not counted here, so an
-    // attacker could otherwise use this check to try guesses without limit.
+    // Do not compare a value that is short enough to guess. This check does not count wrong
+    // guesses, so an attacker could otherwise use it to guess a short operator token without limit.
     let mut values = [
         Some(&*text),
         text.split_once([' ', '=']).map(|(_, value)| value),

@@ -115,8 +115,8 @@ impl EventStreamBody {
     }
 }
 
-/// How many bytes are passed to the connection at a time. The connection polls again after sending
-/// about this much.
+/// Roughly how many bytes are passed to the connection at a time. The connection asks for more
+/// after it has sent about this much.
 const CHUNK_BYTES: usize = 16 * 1024;
 
 /// Returns the length of the next piece of `text` to send. The piece is about `bytes` long, and
@@ -130,8 +130,8 @@ fn complete_events_len(text: &[u8], bytes: usize) -> usize {
         return text.len();
     }
     let last_end = memmem::rfind(&text[..bytes], END).map(|at| at + END.len());
-    // An event ends with two newlines, and the limit may fall between them. The search therefore
-    // starts one byte before the limit.
+    // The two newlines that end an event may lie on either side of the offset `bytes`. So start the
+    // forward search one byte before that offset.
     let from = bytes.saturating_sub(1);
     let next_end = || memmem::find(&text[from..], END).map(|at| from + at + END.len());
     last_end.or_else(next_end).unwrap_or(text.len())

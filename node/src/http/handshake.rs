@@ -60,9 +60,10 @@ const fn credential_parameters(mount: Mount) -> &'static [&'static str] {
 /// (`apiKey`, `X-API-Key`).
 const ALIAS_PARAMETERS: [&str; 4] = ["apikey", "xapikey", "sessiontoken", "token"];
 
-/// Finds the client's credential. It looks in the query parameters, then in `token`, and then in
-/// the headers. Parameters with an alternative name, such as `apiKey`, are only a fallback, because
-/// applications may use those names for their own values.
+/// Finds the client's credential. It looks in the query parameters, then in the `token` argument,
+/// and then in the headers. A query parameter with an alternative name, such as `apiKey`, is used
+/// only if that search finds nothing, because an application may use such a name for its own
+/// values.
 pub(crate) fn find_credential(
     mount: Mount,
     params: &ConnectionParams,
@@ -90,9 +91,9 @@ pub(crate) fn find_credential(
         .or_else(|| secret_from_fallback_headers(headers))
 }
 
-/// Works like [`find_credential`], but ignores alternative parameter names such as `apiKey`. An
-/// application may use those names for its own values. Without them, any secret that is found was
-/// certainly meant as a Muster credential.
+/// Finds only a secret that was certainly meant as a Muster credential. Unlike [`find_credential`],
+/// this function ignores alternative parameter names such as `apiKey`, because an application may
+/// use those names for its own values.
 pub(crate) fn find_explicit_credential(
     mount: Mount,
     params: &ConnectionParams,

@@ -1,6 +1,6 @@
 //! Tracks the query parameters and body fields that a handler did not use. The response lists them
 //! in `meta.ignored`. Each extractor records the names that it skipped. If a handler never extracts
-//! the query or the body, all names in that part count as ignored.
+//! the query, all query parameters count as ignored. The same goes for the body and its fields.
 
 use std::sync::Arc;
 
@@ -73,9 +73,9 @@ impl IgnoredFields {
         find_alias(&request.body, field)
     }
 
-    /// Returns the names of the parameters and fields that the handler ignored. If the request was
-    /// rejected, the handler may have stopped before it parsed the query or the body. The names in
-    /// an unparsed part are then not reported.
+    /// Returns the names of the parameters and fields that the handler ignored. A handler that
+    /// rejects a request may stop before it parses the query or the body. So for a rejected
+    /// request, names are reported only from what the handler did parse.
     #[must_use]
     pub fn names(&self, request: &RawRequest, succeeded: bool) -> Vec<String> {
         let state = self.0.lock();

@@ -1,6 +1,6 @@
-//! Reads a request body within limits of size, time and memory. Small bodies count against a budget
-//! of their connection. Large bodies need a memory permit from a pool that is divided fairly among
-//! tenants (a tenant is one user, or one IP address for anonymous clients).
+//! Reads a request body within limits of size, time and memory. Each connection has its own budget
+//! for small bodies. A large body needs a permit from a memory pool that is divided fairly among
+//! tenants. A tenant is one user or, for anonymous clients, one IP address.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -143,8 +143,8 @@ pub async fn read_as_sent(
 /// Accumulates a body as it arrives.
 struct BodyBuffer {
     bytes: Vec<u8>,
-    /// Set once a chat request exceeds the size limit. The trimmer then collects the body in place
-    /// of `bytes`, and drops the chat's oldest messages.
+    /// Set once a chat request exceeds the size limit. From then on, the body is collected in this
+    /// trimmer instead of in `bytes`. The trimmer drops the chat's oldest messages.
     trimmer: Option<HistoryTrimmer>,
     received_bytes: usize,
     has_lost_history: bool,

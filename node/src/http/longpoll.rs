@@ -53,9 +53,10 @@ struct PollRequest {
     /// The credential for a new session. It may come from any accepted parameter, including
     /// aliases.
     credential: Option<Secret>,
-    /// The credential that must match the one that opened the session. Clients send it only with
-    /// GET requests. Unlike `credential`, it never comes from an alternative parameter name such as
-    /// `apiKey`, because an application may use that name for an unrelated value.
+    /// For an existing session, this credential must match the one that opened the session. Clients
+    /// send it only with GET requests. Unlike `credential`, it never comes from an alternative
+    /// parameter name such as `apiKey`, because an application may use that name for an unrelated
+    /// value.
     explicit_credential: Option<Secret>,
 }
 
@@ -247,9 +248,9 @@ async fn open_session(
     Ok(app.longpolls.open(opening))
 }
 
-/// Builds the response to a rejected request. The response to a transient error has an empty body,
-/// so that the client retries. A long-poll client would not retry if it found a `status` field in
-/// the body.
+/// Builds the response to a rejected request. After a transient error, the client should retry. But
+/// a long-poll client does not retry if the body has a `status` field, so such an error is sent
+/// with an empty body.
 fn rejection_response(refusal: &Refusal) -> Response<Body> {
     match refusal.code {
         ErrorCode::RateLimited | ErrorCode::StoreUnavailable | ErrorCode::Overloaded => {

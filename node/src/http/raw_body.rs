@@ -1,5 +1,5 @@
-//! A binary request body that the handler reads unmodified as it arrives, because it may be too
-//! large to hold in memory.
+//! A binary request body that may be too large to hold in memory. The handler therefore reads the
+//! bytes as they arrive. They are not modified in any way.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -108,15 +108,15 @@ pub enum IdempotencyMode {
     StoredOrRunAgain(fn(&[u8]) -> bool),
 }
 
-/// How long a request is expected to take. This decides whether it needs a store permit, which
-/// limits how many requests of one tenant use the database at once.
+/// How long a request is expected to take. The duration decides whether the request needs a store
+/// permit. These permits limit how many requests of one tenant use the database at once.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum RequestDuration {
     /// The request holds one of its tenant's store permits.
     Short,
     /// The request is short, but takes no store permit. Use this if the request needs no permit, or
-    /// if it may wait for other requests. If a waiting request held a permit, the requests that it
-    /// waits for might get no permit, and none of them could finish.
+    /// if it may wait for other requests. Otherwise waiting requests could hold all the permits.
+    /// The requests that they wait for could then never run, which is a deadlock.
     ShortWithoutPermit,
     /// The request is meant to wait, as in long polling. It takes no store permit, and is left out
     /// of the latency metric.
@@ -129,8 +129,8 @@ pub enum RequestDuration {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum ErrorFormat {
     Envelope,
-    /// Like the envelope, except that a reader of server-sent events gets a transient error as an
-    /// event.
+    /// Like `Envelope`, with one exception. If the client reads server-sent events, a transient
+    /// error is sent as an event.
     EventStream,
     /// The error format of the realtime API at `/v1`.
     Realtime,
@@ -139,8 +139,8 @@ pub enum ErrorFormat {
 }
 
 /// Marks a route through which workers upload a task's output, and says how to find that task. If
-/// the router rejects an upload, the router records the error on the task. The worker may then give
-/// up on the task, and the recorded error tells the task's submitter why.
+/// the router rejects an upload, the worker may give up on the task. So the router records the
+/// error on the task, where the task's submitter can see what went wrong.
 #[derive(Clone, Copy)]
 pub enum OutputTarget {
     TaskInPath,

@@ -68,8 +68,8 @@ pub async fn handle(
         Err(refusal) => return mark_credential_rejected(rejection_response(&refusal)),
     };
 
-    // Reject only clients behind a proxy here. For a direct connection, the listener already
-    // checked the connection rate when it accepted the connection.
+    // Enforce the limit on new connections only if the client is behind a proxy. A direct
+    // connection was already checked when the listener accepted it.
     let is_proxied = address != peer.address.to_canonical();
     let rate_check = handshake::check_connection_rate(&app, address);
     if is_proxied && let Err(refusal) = rate_check {
@@ -274,8 +274,8 @@ pub(crate) fn check_upgrade_request<B>(
     Ok(address)
 }
 
-/// Completes the upgrade. `start_handler` creates the protocol handler, given the sink (the queue
-/// through which output is written to the connection).
+/// Completes the upgrade. `start_handler` receives the connection's output queue, called the sink,
+/// and creates the protocol handler.
 pub(crate) fn complete_upgrade<S: SocketHandler, F, B>(
     app: &Arc<App>,
     request: &mut Request<B>,

@@ -9,7 +9,7 @@ use muster_platform::error::RunError;
 
 use crate::app::App;
 
-/// Waits until the next deadline if this node is the first in the cluster's member list. On other
+/// On the first node in the cluster's member list, waits until the next deadline. On all other
 /// nodes, this function never returns.
 pub(super) async fn wait(app: &App) {
     if app.core.presence.runs_singleton_jobs() {

@@ -2,8 +2,8 @@
 //!
 //! Some jobs work on the database that all nodes share, so one node can do them for the whole
 //! cluster. The first node in the cluster's member list (the "first node") runs those jobs in every
-//! period. The other nodes skip most periods. `.skipping(...)` gives a job the function that
-//! decides how many periods this node skips between two runs.
+//! period. The other nodes skip most periods. The function passed to `.skipping(...)` decides how
+//! many periods this node skips between two runs of the job.
 //!
 //! Each job's name appears in the log.
 
@@ -194,9 +194,9 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
 }
 
 /// Returns how many periods this node skips between two runs of a job. The first node in the
-/// cluster's member list skips none. In a cluster of N nodes, every other node runs the job only
-/// once in N periods. The whole cluster therefore runs the job about twice per period, however
-/// large the cluster is.
+/// cluster's member list skips none. In a cluster of N nodes, each of the remaining nodes runs the
+/// job only once in N periods. The whole cluster therefore runs the job about twice per period,
+/// however large the cluster is.
 fn skips_to_share_load(app: &App) -> usize {
     if app.core.presence.runs_singleton_jobs() {
         0
@@ -225,9 +225,9 @@ fn skips_unless_first_node(app: &App) -> usize {
 }
 
 /// Works like [`skips_unless_first_node`], but returns 0 if this node's last run found a backlog of
-/// expired data to delete. Each node reports the backlog in a metric, and updates that metric only
-/// by running the job. A node that skipped runs would keep reporting a backlog that is already
-/// gone.
+/// expired data to delete. The reason is that each node reports the backlog in a metric, which is
+/// updated only when the node runs the job. If the node skipped periods, it could keep reporting a
+/// backlog that is already gone.
 fn skips_unless_first_node_or_behind(app: &App, kind: ExpiringData) -> usize {
     if app.core.expiry.is_behind(kind) {
         0

@@ -84,9 +84,9 @@ impl<S> PeriodicJob<S> {
         };
 
         let failures = FailureLog::new(self.name);
-        // Counts the periods that were skipped since the last run. The job runs when the count is
-        // high enough, so `usize::MAX` forces a run. The count is set to that value at startup, and
-        // whenever the future of `EveryMsOrOn` resolves.
+        // Counts the periods that were skipped since the last run. The job runs once this count
+        // reaches the result of `periods_skipped`. Setting the count to `usize::MAX` therefore
+        // forces a run. That is done at startup, and whenever the future of `EveryMsOrOn` resolves.
         let mut skipped = usize::MAX;
         while is_needed() {
             let tick = OptionFuture::from(timer.as_mut().map(Interval::tick));

@@ -1,7 +1,7 @@
-//! Forwards a long-poll request to the node that holds the request's session. A round-robin load
-//! balancer may send each request of a session to a different node. Forwarding makes that work, at
-//! the cost of one extra hop between nodes. The node that holds the session checks the session
-//! token and the credential.
+//! Forwards a long-poll request to the node that holds the request's session. This is needed
+//! because a round-robin load balancer may send each request of a session to a different node.
+//! Forwarding costs one extra hop between nodes. The session token and the credential are checked
+//! by the node that holds the session.
 //!
 //! The session token contains the node's name. The name is looked up among the cluster's members,
 //! so a forged token cannot direct a request to an arbitrary address. If the node is gone, the
@@ -59,9 +59,9 @@ impl Default for ForwardedRequests {
     }
 }
 
-/// Represents a request that another node is handling for this node. The guard may be dropped
-/// before the reply arrives, for example because the client disconnected. It then tells the other
-/// node to cancel the request.
+/// Represents a request that another node is handling for this node. If the guard is dropped before
+/// the reply arrives, it tells the other node to cancel the request. For example, that happens when
+/// the client disconnects.
 struct ForwardedRequestGuard<'a> {
     polls: &'a LongPollSessions,
     node: &'a NodeKey,

@@ -77,9 +77,9 @@ pub struct LongPollSessions {
     unknown_session_limiter: RateLimitBuckets<[u8; 32]>,
 }
 
-/// Limits how often one client gets an immediate "session gone" response. Beyond this rate, the
-/// responses are delayed. A client reconnects as soon as it gets that response. Without the delay,
-/// a client whose requests keep reaching the wrong node would reconnect in a tight loop.
+/// A client reconnects as soon as it gets a "session gone" response. If its requests kept reaching
+/// the wrong node, it would reconnect in a tight loop. So once a client gets these responses faster
+/// than this rate, they are delayed.
 const UNKNOWN_SESSION_RATE: Rate = Rate {
     tokens: 1,
     period_ms: 1_000,
@@ -405,9 +405,9 @@ impl PollSession {
         drop(lifetime);
         // The socket sends pings, and takes each pong as proof that the client has received all
         // output before that ping. Long-poll clients send no pongs, so the server simulates them.
-        // If no message of this response precedes the ping, the client already has all earlier
-        // output, and the pong is simulated now. Otherwise the pong is simulated when the next GET
-        // arrives.
+        // If the ping comes before all messages of this response, the client already has the
+        // earlier output, so the pong is simulated now. Otherwise the pong is simulated when the
+        // next GET arrives.
         if let Some(ping) = response.ping_before.take() {
             self.socket
                 .liveness()

@@ -1,7 +1,7 @@
 //! Long-poll POSTs: passes their messages to the socket in order, with backpressure.
 //!
-//! If the server cannot accept all messages of a POST, the client cannot tell which of them were
-//! accepted. The server therefore ends the session, with the status 408.
+//! If the server can accept only some of a POST's messages, it ends the session with the
+//! status 408. It does so because the client cannot tell which messages were accepted.
 //!
 //! The server processes every line of a POST. This differs from the Phoenix framework, which
 //! silently drops the lines after the first 100. A session handles one POST at a time.

@@ -72,8 +72,8 @@ pub enum JsonRpcKind {
     Initialize,
     /// The message calls a tool.
     Call,
-    /// The message calls an unsupported method, in a protocol version that has sessions. In the
-    /// stateless versions, such a message is rejected during validation.
+    /// The message calls an unsupported method. This kind occurs only in protocol versions that
+    /// have sessions. In the stateless versions, validation already rejects an unsupported method.
     Unknown,
     Other,
 }
@@ -128,9 +128,9 @@ pub struct RejectedMessage {
     pub message: &'static str,
 }
 
-/// The request body as the client sent it. `rmcp` rejects JSON that contains an unpaired UTF-16
-/// surrogate (half of a character), so such surrogates are removed from the body first. This copy
-/// is kept only in that case, for handlers that need the original text.
+/// The request body as the client sent it, for handlers that need the original text. This copy
+/// exists only if the body contained an unpaired UTF-16 surrogate (half of a character). `rmcp`
+/// rejects JSON with such surrogates, so they are removed from the body that `rmcp` sees.
 #[derive(Clone)]
 pub(super) struct OriginalBody(Bytes);
 
@@ -356,8 +356,8 @@ pub(super) fn unknown_session_response(refusal: &Refusal) -> Response<Body> {
     )
 }
 
-/// Builds a JSON-RPC error response with the HTTP status 200. Some clients end their session on any
-/// other status. Returns `None` if `body` is not a JSON-RPC request.
+/// Builds a JSON-RPC error response. Its HTTP status is 200, because some clients end their session
+/// on any other status. Returns `None` if `body` is not a JSON-RPC request.
 pub(super) fn in_session_error_response(body: &[u8], refusal: &Refusal) -> Option<Response<Body>> {
     let message: JsonRpcMessage<'_> = serde_json::from_slice(body).ok()?;
     let id = message

@@ -1,14 +1,14 @@
-//! MCP's older HTTP+SSE transport (2024-11-05). The client opens an event stream, whose first event
-//! gives the endpoint to which the client POSTs its messages. The responses arrive on the stream. A
-//! session lasts as long as its stream, but a client that opens a new stream can continue without
-//! initialising again.
+//! MCP's older HTTP+SSE transport (2024-11-05). The client opens an event stream. The first event
+//! names an endpoint, and the client POSTs its messages there. The responses arrive on the stream.
+//! When the stream ends, so does the session. A client that then opens a new stream gets a new
+//! session, but does not have to initialise again.
 //!
 //! The endpoint in that first event is an absolute path, because the client SDKs disagree on how to
 //! resolve a relative path. If a proxy serves the node under a path prefix, the proxy must send
 //! that prefix in `X-Forwarded-Prefix`.
 //!
-//! `rmcp` is the crate that implements MCP. The caller is an agent (the account of a program),
-//! which other agents see as online while its stream is open.
+//! `rmcp` is the crate that implements MCP. The caller is an agent (the account of a program).
+//! While the caller's stream is open, other agents see the caller as online.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -201,8 +201,8 @@ impl McpServer {
         response_format::convert_response(response, format).await
     }
 
-    /// Classifies a Streamable HTTP request and finds its session. The error is the response to
-    /// send.
+    /// Classifies a Streamable HTTP request and finds its session. On failure, returns the response
+    /// that the client should get.
     async fn classify_streamable_request(
         &self,
         request: &mut Request<Bytes>,
@@ -315,9 +315,9 @@ impl McpServer {
             response = response_format::convert_response(response, format).await;
         }
 
-        // A session with an open stream counts as connected. Only the event stream of a GET counts
-        // for this, because it stays open for as long as the client is there. The stream of a POST
-        // carries just one response.
+        // A session counts as connected while the event stream of a GET is open, because a client
+        // keeps that stream open for as long as it is there. The stream of a POST does not count,
+        // because it carries just one response.
         let stream_session = if method == Method::GET {
             session.as_ref()
         } else {

@@ -1,8 +1,9 @@
 //! The MCP tools for work queues: submitting, claiming, renewing and releasing tasks.
 //!
-//! Each *capability* (a named kind of work) has its own queue. A claim is a lease, which expires
-//! unless the agent renews it. A task that is released to wait for something is *parked*, and
-//! occupies no worker until the wait ends.
+//! Each *capability* (a named kind of work) has its own queue. An agent takes a task from a queue
+//! by *claiming* it. The claim expires unless the agent renews it. If the task has to wait for
+//! something, the agent can release it until the wait ends. Such a task is called *parked*, and
+//! occupies no worker.
 
 use muster_actors::services::requests::IdempotencyKeyParam;
 use muster_protocol::base::json::{Json, parse_object};
@@ -19,8 +20,8 @@ use crate::auth::Caller;
 use crate::rest::queues::{claim_tasks, release_task, renew_lease};
 use crate::rest::tasks::NewTask;
 
-/// The longest wait of a tool call. It stays well below one minute, after which MCP clients time
-/// out.
+/// The longest wait of a tool call. It is well below one minute, because MCP clients time out after
+/// a minute.
 pub(super) const WAIT_SECONDS_MAX: f64 = 25.0;
 /// How long a claim lasts after the agent's last call for the task.
 const LEASE_MS: i64 = 300_000;

@@ -1,5 +1,6 @@
-//! Negotiates the response format: JSON or an event stream. `rmcp` requires clients to accept both,
-//! so responses are converted here for those that accept only one.
+//! Negotiates the response format: JSON or an event stream. Some clients accept only one of the
+//! two, but `rmcp` requires every request to accept both. So this module tells `rmcp` that the
+//! client accepts both, and then converts the response.
 
 use axum::body::Body;
 use http::header::{ACCEPT, CONTENT_TYPE, HeaderMap, HeaderValue};
@@ -79,8 +80,8 @@ fn is_excluded(range: &str) -> bool {
     })
 }
 
-/// Picks the format and rewrites `Accept` for rmcp. A request that accepts neither is left for rmcp
-/// to reject.
+/// Picks the response format, and rewrites `Accept` to list both formats, as rmcp requires. If the
+/// client accepts neither format, the header is left unchanged, so that rmcp rejects the request.
 pub(super) fn negotiate(method: &Method, headers: &mut HeaderMap) -> McpResponseFormat {
     let preferred = preferred_format(method, headers);
     if preferred.is_some() {

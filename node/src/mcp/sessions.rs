@@ -5,8 +5,8 @@
 //! agent stays online after each request for the same time as the idle timeout of a WebSocket. The
 //! session itself remains usable for longer (`limits.mcp_session_idle_ms`).
 //!
-//! A session whose node has exited can be adopted, which means that this node recreates the session
-//! under its old id.
+//! If the server process that created a session has exited, this node can recreate the session
+//! under its old id. This is called adopting the session.
 //!
 //! `rmcp` is the crate that implements MCP. It has its own session ids, which differ from the ids
 //! that clients see.
@@ -319,8 +319,8 @@ impl McpSessions {
 
     pub async fn close(&self, id: &str) {
         if !self.ids.is_issued_here(id) {
-            // The id is recorded before the removal, because a concurrent request could otherwise
-            // adopt the session again.
+            // Mark the id as ended before removing the session from `live`. Otherwise a concurrent
+            // request could adopt the session again in between.
             self.ended_adopted_ids.insert(id.to_owned(), ());
         }
         self.live.lock().remove(id);
@@ -332,9 +332,9 @@ impl McpSessions {
         }
     }
 
-    /// Closes the sessions that have been idle for too long, or whose credential is no longer
-    /// valid. This method also marks agents as offline. If a session has been idle for longer than
-    /// the WebSocket idle timeout, the session stays open but no longer keeps its agent online.
+    /// Applies two idle timeouts. After the idle timeout of a WebSocket, a session stops keeping
+    /// its agent online. After `limits.mcp_session_idle_ms`, the session is closed. A session is
+    /// also closed if its credential is no longer valid.
     async fn expire_idle(&self) {
         let limits = &self.app.config.limits;
         let now_ms = self.app.core.environment.monotonic_ms();

@@ -38,8 +38,8 @@ use crate::protocol_endpoints::task_stream::TaskStreamReader;
 /// How long a call waits for its task if the client supports the Tasks extension. After this time,
 /// the call returns a task handle, which the client has to poll.
 const WAIT_BEFORE_TASK_HANDLE: Duration = Duration::from_millis(500);
-/// How long a call waits for its task if the client does not support the Tasks extension. MCP
-/// clients give up after a minute.
+/// How long a call waits for its task if the client does not support the Tasks extension. This is
+/// less than a minute, because MCP clients give up after a minute.
 const WAIT_MAX: Duration = Duration::from_secs(50);
 const TOOLS_TTL_MS: u64 = 60_000;
 
@@ -222,9 +222,9 @@ async fn call_target(
             .is_none_or(|ending| ending.status != TaskStatus::Completed)
     {
         let task = client.get_task(task_id).await?;
-        // Return a task handle, which the client polls with `tasks/get`, if the task is still
-        // running. Also return a handle if the task failed because it ran out of attempts or time.
-        // A tool result cannot express that kind of failure, but `tasks/get` can.
+        // If the task is still running, return a task handle, which the client polls with
+        // `tasks/get`. Do the same if the task failed because it ran out of attempts or time. A
+        // tool result cannot express that kind of failure, but `tasks/get` can.
         if output.ending().is_none()
             || task
                 .queue

@@ -41,9 +41,9 @@ use crate::rest::realtime::response::SkipEnvelope;
 type Service = StreamableHttpService<TargetTools, NeverSessionManager>;
 
 pub(super) fn routes(routes: Routes, mcp: &Arc<McpServer>) -> Routes {
-    // `rmcp` cuts off its responses when its cancellation token is cancelled, so it gets a token
-    // that is never cancelled. A shutdown does not need that token. Each running call notices the
-    // shutdown, ends, and tells its client how to continue.
+    // Give `rmcp` a token that is never cancelled, because cancelling the token would cut off the
+    // responses in progress. Running calls still end at shutdown: each call notices the shutdown
+    // itself, and tells its client how to continue.
     let config = service_config(&mcp.app)
         .with_legacy_session_mode(false)
         .with_cancellation_token(CancellationToken::new());

@@ -5,8 +5,10 @@
 //! A hiring is a task that a buyer (the hirer) created with `POST /agents/<did>/hire`.
 //!
 //! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
-//! A *chunk* is one piece of a task's streamed output. A store permit limits how many requests of
-//! one *tenant* (a user with all of their agents) use the database at once.
+//! A *chunk* is one piece of a task's streamed output.
+//!
+//! A *tenant* is a user together with all of their agents. Store permits limit how many requests of
+//! one tenant use the database at once.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -363,7 +365,8 @@ impl AgentTools {
         if let (Ok(json), Some(response_permit)) = (&outcome, response_permit) {
             // Reserve memory for twice the result's size, because the response contains the result
             // twice: as text and as structured content. The call keeps its database permit while it
-            // waits for the memory. That limits how many finished results can pile up here.
+            // waits for the memory, so that only a limited number of finished results can pile up
+            // here.
             let bytes = 2 * json.as_bytes().len();
             admission
                 .reserve_response_memory(tenant, bytes, response_permit)

@@ -37,8 +37,8 @@ const RETRIES: RetryConfig = RetryConfig {
 pub struct S3Bucket {
     client: AmazonS3,
     /// The text that is put in front of each object's name. It is the part of the setting
-    /// `files.prefix` after the last slash. For the prefix `a/b/c-`, this is `c-`, while `a/b` is
-    /// part of the S3 client's URL.
+    /// `files.prefix` after the last slash. For example, if the setting is `a/b/c-`, this field is
+    /// `c-`. The rest, `a/b`, goes into the S3 client's URL.
     name_prefix: String,
 }
 
@@ -102,9 +102,9 @@ impl S3Bucket {
     /// Checks every permission that a node needs, by writing, reading and deleting a small object.
     pub async fn probe(&self) -> StoreResult<()> {
         let path = self.path("muster-doctor")?;
-        // Try to read the object before it exists. This tests the permission to list the bucket.
-        // With that permission, S3 answers 404 for a missing object. Without it, S3 answers 403,
-        // and the probe fails.
+        // Test the permission to list the bucket by reading an object that does not exist yet. This
+        // works because S3 answers 404 for a missing object only if the caller has that permission.
+        // Otherwise S3 answers 403, and the probe fails.
         none_if_missing(self.client.get(&path).await)?;
         self.client
             .put(&path, Bytes::from_static(b"probe").into())

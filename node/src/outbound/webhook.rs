@@ -1,10 +1,12 @@
 //! Sends requests to URLs that users provide. It delivers webhooks, and fetches the public keys of
 //! identity providers.
 //!
-//! Private addresses are forbidden unless the operator allows them. The host name is resolved once
-//! and the connection goes to an address that was checked, so DNS rebinding cannot bypass the
-//! check. Redirects and proxy variables are ignored. A webhook's outcome depends only on the
-//! response's status and headers. Its body is read briefly and discarded.
+//! Private addresses are forbidden unless the operator allows them. DNS rebinding cannot bypass
+//! this check, because the host name is resolved only once, and the connection goes to one of the
+//! checked addresses. Redirects and proxy variables are ignored.
+//!
+//! A webhook's outcome depends only on the response's status and headers. The response's body is
+//! read briefly and discarded.
 
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
@@ -200,8 +202,9 @@ impl WebhookClient {
         let request = request(&target, webhook, delivery, at)?;
         let mut addresses = self.resolve(&target).await?;
 
-        // Each delivery attempt starts with a different IP address of the host. One address may
-        // accept connections but never respond, and would otherwise make every attempt fail.
+        // One of the host's IP addresses may accept connections but never respond. If that address
+        // were always tried first, every attempt to deliver the webhook would fail. So each attempt
+        // starts with a different address.
         let first = delivery.attempts as usize % addresses.len();
         addresses.rotate_left(first);
         addresses.truncate(ADDRESSES_MAX);
@@ -233,8 +236,8 @@ impl WebhookUrl {
             .method(method)
             .uri(path)
             .header(HOST, host)
-            // Ask the receiver to close the connection, which is never reused. If the response has
-            // no `Content-Length`, the close then marks its end.
+            // The connection is never reused, so ask the receiver to close it. If a response has no
+            // `Content-Length`, the closed connection shows that the response is complete.
             .header(CONNECTION, "close")
             .header(USER_AGENT, concat!("muster/", env!("CARGO_PKG_VERSION")))
     }
@@ -385,7 +388,8 @@ async fn exchange(
     })
 }
 
-/// The `Retry-After` of an overloaded or unavailable receiver, which may be seconds or a date.
+/// Returns the `Retry-After` delay of a receiver that is overloaded or unavailable. The header may
+/// hold a number of seconds or a date.
 fn retry_after_ms(status: StatusCode, headers: &HeaderMap, now: Timestamp) -> Option<u64> {
     if ![
         StatusCode::TOO_MANY_REQUESTS,

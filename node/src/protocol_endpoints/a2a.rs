@@ -335,8 +335,8 @@ async fn list_tasks(client: &EndpointClient, call: &ListCall) -> Result<Object, 
         .map(|name| client.conversation_id(name, "contextId"))
         .transpose()?;
     let filter = TaskFilter {
-        // A conversation belongs to exactly one client. If the filter has a conversation id, it
-        // therefore does not need the client too, and the query is faster without it.
+        // A conversation belongs to exactly one client. So when filtering by conversation,
+        // filtering by client as well is unnecessary, and would only slow the query down.
         client: conversation.is_none().then_some(client.owner.client),
         external_client: client.owner.external_client.clone(),
         status: call.state.and_then(A2aTaskState::status),

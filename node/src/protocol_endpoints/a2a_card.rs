@@ -1,5 +1,6 @@
-//! Serves the A2A agent card of a target (a capability or an agent). The card needs no credential.
-//! If the request has one, the card also includes the input schema of a private target.
+//! Serves the A2A agent card of a target (a capability or an agent). Anyone can read the card
+//! without a credential. But the input schema of a private target is included only if the request
+//! has a credential.
 //!
 //! A capability is a named kind of work. The `party` is the authenticated caller, which is an
 //! agent, a user or an app's end user.
@@ -130,8 +131,9 @@ async fn public_agent(app: &App, id: AgentId) -> StoreResult<Option<Agent>> {
     }
 }
 
-/// Returns an error that explains a common mistake. If the URL given to the JavaScript A2A client
-/// has no trailing slash, the client drops the target from the path when it requests the card.
+/// Rejects a request for a card whose path names no target. The error points out a common cause:
+/// the JavaScript A2A client drops the target from the path if it was given a URL without a
+/// trailing slash.
 pub async fn without_target() -> ApiRejection {
     Refusal::with_message(
         ErrorCode::NotFound,

@@ -100,9 +100,10 @@ async fn start_run(
     }
 
     let mut new_message = run.new_message()?;
-    // If a client sends a message that is already stored, the client normally wants a new answer to
-    // it, so a new turn is created. But a request that answers a paused turn's questions also
-    // repeats the stored message. Such a request must not create a turn.
+    // A client may send a message that is already stored. Normally this means that the client wants
+    // a new response to that message, so a new turn is created. But a client also sends the stored
+    // message again when it answers the questions of a paused turn. Such a request must not create
+    // a turn.
     if run.is_resuming()
         && conversations
             .find_turn(conversation_id, run.last_turn())

@@ -122,10 +122,10 @@ impl FromRequestParts<Arc<App>> for EndpointClient {
 }
 
 impl EndpointClient {
-    /// Returns the identity that determines what this client may see and answer. An app's backend
-    /// can act for one of its end users, by naming that user in `external_client`. This method
-    /// takes that into account. `party.requester()` does not, so do not use it for access checks
-    /// here.
+    /// Returns the identity that determines what this client may see and answer. If an app's
+    /// backend acts for an end user by naming that user in `external_client`, the identity includes
+    /// that end user. Do not use `party.requester()` for access checks here, because it ignores
+    /// `external_client`.
     #[must_use]
     pub fn requester(&self) -> TaskRequester<'_> {
         match (self.party.requester(), &self.owner.external_client) {
@@ -168,8 +168,8 @@ impl EndpointClient {
             .map_err(|refusal| refusal.for_field(field))
     }
 
-    /// Checks that the client may open another stream. Call this before creating a task, so that no
-    /// task is created for a response that is then rejected.
+    /// Checks that the client may open another stream. Call this before creating a task. Otherwise
+    /// the task would be created even if the stream for its response is then refused.
     pub fn admit_stream(&self) -> Result<(), Refusal> {
         events::admit(&self.app, self.party.principal())
     }
@@ -228,8 +228,8 @@ impl EndpointClient {
     }
 
     /// Submits a turn (a task that answers one message) to the conversation with this name. Returns
-    /// the point in the turn's output at which the response starts. The second value is the new
-    /// turn, or `None` if this request repeats an earlier request.
+    /// the point in the turn's output at which the response starts, together with the new turn. If
+    /// this request repeats an earlier one, there is no new turn, and `None` takes its place.
     pub async fn send_turn(
         &self,
         target: &TaskTarget,
@@ -245,8 +245,8 @@ impl EndpointClient {
         }
     }
 
-    /// Submits the last message of a client that posts its whole history. Also returns whether the
-    /// turn is new.
+    /// Some clients post their whole chat history with each request. This method submits the last
+    /// message of such a history as a turn. The returned flag is true if the turn is new.
     pub async fn send_last_message(
         &self,
         target: &TaskTarget,

@@ -84,9 +84,9 @@ impl SinkTransport for SocketIo {
     }
 }
 
-/// The TLS state of a connection. This module calls rustls directly, and does not wrap the socket
-/// in an async TLS stream. Only the owner of such a stream could write to it, but any tokio task
-/// must be able to write a frame to a connection.
+/// The TLS state of a connection. Any tokio task must be able to write a frame to the connection.
+/// An async TLS stream would not allow that, because only its owner can write to it. So this module
+/// calls rustls directly.
 struct TlsSession {
     session: Mutex<ServerConnection>,
     /// Whether the session holds bytes that the kernel did not take.

@@ -1,6 +1,6 @@
-//! Reserves memory for a large incoming message from the quota of its tenant (the user or address
-//! that sent it). Until the memory is granted, the connection is not read, so the rest of the
-//! message stays in the kernel.
+//! Reserves memory for a large incoming message. The memory counts against the quota of the
+//! sender's user or IP address, called the tenant. The connection is not read until the memory is
+//! granted, so the rest of the message waits in the kernel.
 
 use std::task::{Context, Poll, ready};
 

@@ -129,8 +129,8 @@ impl<S: SocketHandler> PolledConnection for WebSocketConnection<S> {
             }
         }
 
-        // Corking makes the sink (the output queue) collect frames without sending them. All output
-        // that the following read causes is then sent in a single write.
+        // The read below may produce several frames of output. Cork the sink (the output queue), so
+        // that it holds those frames back and they can be sent in a single write.
         self.socket.sink().cork();
         // `inline::scope` runs the actors that receive the incoming messages directly on this
         // thread, right after the read. Their replies are therefore in the output queue before

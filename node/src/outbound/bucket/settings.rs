@@ -116,9 +116,9 @@ fn bucket_url(name: &str, files: &FilesConfig, region: &str, environment: &EnvVa
         .or_else(|| get("AWS_ENDPOINT_URL_S3"))
         .or_else(|| get("AWS_ENDPOINT_URL"));
 
-    // By default, Amazon S3 gets the bucket's name as part of the host name. That fails TLS
-    // verification if the name contains a dot, because Amazon's wildcard certificate covers only
-    // one label. Such a name goes in the URL's path instead.
+    // For Amazon S3, the bucket's name goes in the host name by default. But if the bucket's name
+    // contains a dot, TLS verification would fail, because Amazon's wildcard certificate covers
+    // only one level of subdomain. Such a name goes in the URL's path instead.
     let is_virtual_hosted = files
         .virtual_hosted
         .unwrap_or(custom.is_none() && !name.contains('.'));
