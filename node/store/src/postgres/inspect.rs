@@ -42,8 +42,8 @@ pub struct Inspection {
 /// Connects as a node would and reads the server's settings.
 ///
 /// # Errors
-/// Fails if it finds a problem that would prevent a node from starting. The problems that
-/// `Inspection` has a field for, such as a read-only server, are reported in that field instead.
+/// Fails if it finds a problem that would prevent a node from starting. Some problems, such as a
+/// read-only server, have their own field in `Inspection`. They are reported in that field instead.
 pub async fn inspect(
     settings: &PostgresSettings<'_>,
     limits: &Limits,

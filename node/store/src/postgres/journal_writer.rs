@@ -1,9 +1,10 @@
 //! Opens, writes and deletes this node's journals. A journal temporarily stores the new chunks of
-//! many streams, with one row for each commit. Another node can stop a stream's writes by adding
-//! the stream to the journal's *fence*. [`crate::logs::journals`] has the details.
+//! many streams, and each write adds one row to it. Each journal has a list of streams that may no
+//! longer be written to it, called its *fence*. Another node can stop a stream's writes by adding
+//! the stream to that list. [`crate::logs::journals`] has the details.
 //!
-//! A write is a single statement. It is safe to retry, because the row's number reveals whether an
-//! earlier attempt succeeded.
+//! A write is a single statement, and is safe to retry. The rows of a journal are numbered, so a
+//! retry can see whether its row has already been inserted.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,20 +25,21 @@ use crate::sql::{Sql, SqlFailure, Value, values};
 /// used after a failover, because the promoted standby may have missed some of its changes.
 const SERVER_START_TIME: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
 
-/// No journal is opened while a node of an older release is running. Once such a node has been
-/// seen, it must be absent in this many consecutive checks. One check is not enough, because an
-/// older node may only be reconnecting after an outage.
+/// How many checks in a row must confirm that a node of an older release is gone. No journal may be
+/// opened while such a node is running. One check is not enough, because the older node may only be
+/// reconnecting after an outage.
 const CHECKS_AFTER_OLDER_NODE: u8 = 3;
 
 pub struct JournalWriter {
     pub pool: Arc<PostgresPool>,
     pub tails: Mutex<TailCache>,
-    /// Locked while a journal is being opened. The value is a countdown. A journal must not be
-    /// opened while a node of an older release is running, so after such a node has been seen, this
-    /// many more checks must confirm that it is gone. See [`CHECKS_AFTER_OLDER_NODE`].
+    /// Locked while a journal is being opened. The value is the number of checks that must still
+    /// find no node of an older release before a journal may be opened. See
+    /// [`CHECKS_AFTER_OLDER_NODE`].
     opening: tokio::sync::Mutex<u8>,
-    /// If set, the node does not check again for nodes of older releases until the next rotation,
-    /// which is the periodic replacement of the journal.
+    /// Set when a journal could not be opened because a node of an older release may be running.
+    /// The next check for such nodes then waits until `rotate` is called, which happens
+    /// periodically.
     is_postponed: AtomicBool,
 }
 
@@ -96,8 +98,8 @@ impl JournalWriter {
         Ok(Some(journal))
     }
 
-    /// Commits a row of new chunks to the journal. If a stream may no longer be written to the
-    /// journal (it is fenced), its chunks are removed from `row`, and the rest is still written.
+    /// Writes a row of new chunks to the journal. If the journal no longer accepts one of the row's
+    /// streams, that stream's chunks are removed from `row`, and the rest is still written.
     pub async fn write(&self, row: &mut JournalRow) -> StoreResult<()> {
         while !row.tasks.is_empty() {
             let pending_row = &*row;

@@ -54,7 +54,7 @@ use crate::sql::postgres::tickets::{NEXT_ID, first_writer_id_of_format};
 use crate::sql::{Dialect, ErasedTransaction, Execution, Sql, SqlFailure, values};
 
 /// Marks a store that has been copied to another database. The mark is a table comment, so it
-/// changes no data and later copies do not include it.
+/// changes no data, and is left behind if the store is copied again.
 pub(crate) const MARK_COPIED: &str = "COMMENT ON TABLE muster_schema IS 'copied'";
 pub const UNMARK_COPIED: &str = "COMMENT ON TABLE muster_schema IS NULL";
 
@@ -80,8 +80,8 @@ pub struct PostgresDatabase {
 struct PoolSizes {
     calls: usize,
     appends: usize,
-    /// How many of the `appends` connections are used for chunks. Task queues and usage reports use
-    /// the remaining connections, and run only one transaction each at a time.
+    /// How many of the `appends` connections are used for chunks. The remaining ones serve task
+    /// queues and usage reports. Each of these two runs only one transaction at a time.
     appenders: usize,
     analytics: usize,
 }
@@ -148,9 +148,9 @@ impl PostgresDatabase {
             PlanningMode::ByStatistics,
         )?);
 
-        // Open the first connection with a read query, because the pool retries failed reads. A
-        // retry may be needed: the server may still count the connections of the earlier startup
-        // probe against its connection limit, and reject a new connection.
+        // The server may reject the first connection, because it may still count the connections of
+        // the probe above against its limit. So open that connection with a read query, which the
+        // pool retries if it fails.
         let connectivity = pool
             .read(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await;
@@ -174,9 +174,9 @@ impl PostgresDatabase {
             );
         }
 
-        // Choose this process's writer id. Each write transaction also stores a ticket, which
-        // consists of this id and a serial number. After a lost connection, the node looks for the
-        // ticket to learn whether the write was committed.
+        // Choose this process's writer id. After a lost connection, the node must find out whether
+        // a write was committed. Each write transaction therefore stores a ticket that the node can
+        // look for, which consists of the writer id and a serial number.
         let writer_id_query = &format!(
             "SELECT {} | ({NEXT_ID})",
             first_writer_id_of_format(migrations::newest_version(Dialect::Postgres))

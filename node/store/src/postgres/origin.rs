@@ -2,7 +2,7 @@
 //! notify Muster.
 //!
 //! Nodes keep rewriting the row `origin` in `meta` with facts that a restore does not preserve:
-//! * The transaction and the database that wrote the row. `pg_restore` writes it again, so its
+//! * The transaction and the database that wrote the row. After `pg_restore`, the row's
 //!   `xmin` no longer matches.
 //! * The WAL timeline, which changes in a point-in-time recovery.
 //!
@@ -116,8 +116,9 @@ pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<(), SqlFailur
     Ok(())
 }
 
-/// Renews the row `origin` unless the database was restored. Returns `true` after a restore. The
-/// row then stays unchanged, so that the next node to start also detects the restore.
+/// Rewrites the row `origin` with the current facts, and returns `false`. If the database was
+/// restored, returns `true` instead and leaves the row unchanged, so that the next node to start
+/// also detects the restore.
 async fn renew_unless_restored(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, SqlFailure> {
     let is_restored = check(sql, timeline).await?;
     if !is_restored {

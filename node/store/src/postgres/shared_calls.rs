@@ -109,8 +109,8 @@ async fn run(pool: Arc<PostgresPool>, kind: CallKind, mut batches: BatchReceiver
 }
 
 /// If a group of calls takes longer than this, the next group starts without waiting for it.
-/// Otherwise, a call could wait for two timeouts during an outage: the previous group's, and then
-/// its own.
+/// Otherwise, during an outage, a call could first wait for the previous group to time out, and
+/// then wait for its own timeout as well.
 const SLOW_GROUP_THRESHOLD: Duration = Duration::from_millis(250);
 
 /// Runs the calls and returns the result of each. Fails as a whole after a transient failure of the

@@ -1,9 +1,10 @@
-//! A node's cache of its own journals and of the streams that are attached to them. Any entry may
-//! be dropped at any time, because the same data can be read from the database.
+//! A node's cache of its own journals and of the streams that write to them. Any entry may be
+//! dropped at any time, because the same data can be read from the database.
 //!
-//! A journal is a staging table for the new chunks of many streams, and a stream's chunks in it
-//! are the stream's *tail*. Compaction moves a tail to permanent storage. Another node can stop a
-//! stream's writes by adding the stream to the journal's *fence*.
+//! A journal temporarily stores the new chunks of many streams. A stream that writes to a journal
+//! is said to be *attached* to it. The chunks that the stream has in the journal are called its
+//! *tail*, and compaction moves them to permanent storage. Another node can stop a stream's writes
+//! by adding the stream to a list called the journal's *fence*.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -16,8 +17,8 @@ use smol_str::SmolStr;
 use crate::logs::journals::{AttachedStream, COMPACTION_BATCH_MAX, RecordCodec, TAIL_BYTES_MAX};
 use crate::logs::segments::{self, KeyHash};
 
-/// Streams are added to a compaction until their chunks reach this size. Compactions are kept
-/// small, because appends to these streams must wait until the compaction is done.
+/// A compaction takes on more streams until their chunks reach this total size. The size is small,
+/// because appends to those streams must wait until the compaction is done.
 const COMPACTION_BYTES: usize = 512 * 1024;
 
 pub type KeyHashes = HashSet<KeyHash, RandomState>;
@@ -48,8 +49,8 @@ impl CachedTail {
         }
     }
 
-    /// Adds an append to the tail, and returns whether it may be written to the journal. If not,
-    /// the tail must be compacted before it is used again.
+    /// Adds an append to the tail, and returns whether the append may be written to the journal.
+    /// After a result of `false`, the tail must be compacted before it is used again.
     fn stage(&mut self, append: &StreamAppend) -> bool {
         let expected_seqs = self.attachment.last_seq + self.chunks.len() as u64 + 1..;
         self.bytes += append.weight();
@@ -97,9 +98,9 @@ pub struct JournalRow {
     pub journal: i64,
     pub number: i64,
     pub server: String,
-    /// The number of streams that are blocked from writing to this journal, as far as this node
-    /// knows. If the database has a different number, another stream has been blocked in the
-    /// meantime, and inserting the row fails.
+    /// The number of streams in the journal's fence, as far as this node knows. The database
+    /// inserts this row only if it has the same number. A different number means that another
+    /// stream has been blocked in the meantime.
     pub fenced_count: usize,
     pub tasks: Vec<TaskId>,
     pub records: Vec<Vec<u8>>,

@@ -1,6 +1,6 @@
-//! Checks whether a node may start, and finalizes upgrades, on a database that nodes of several
-//! releases share. Until an upgrade is finalized, the cluster can be rolled back to the previous
-//! release.
+//! During an upgrade, nodes of several releases share the database. This module checks whether a
+//! node may start on that database, and finalizes the upgrade. Until an upgrade is finalized, the
+//! cluster can be rolled back to the previous release.
 
 use std::time::Duration;
 
@@ -26,8 +26,8 @@ pub(super) async fn admit_node(pool: &PostgresPool) -> StoreResult<bool> {
         // write adds a row to the table `writes`, where the other nodes look for older nodes.
         //
         // The write must come before the check below, because an operator may be finalizing the
-        // upgrade right now. If the write comes first, the other nodes see this node and leave new
-        // features off. If the finalization comes first, the check stops this node from starting.
+        // upgrade right now. With this order, either the other nodes see the write and leave new
+        // features off, or the check sees the finalized upgrade and stops this node from starting.
         pool.write(|connection| async move { connection.count("SELECT 1::bigint", &[]).await })
             .await?;
     }

@@ -98,8 +98,8 @@ impl SqlFailure {
                         // Behind a connection pooler, another process has left a prepared statement
                         // with the same name.
                         SqlState::DUPLICATE_PSTATEMENT,
-                        // An earlier statement in the same round trip failed, but this error was
-                        // read before that statement's error.
+                        // This error only says that an earlier statement in the same round trip
+                        // failed. The earlier statement's own error has not been read yet.
                         SqlState::IN_FAILED_SQL_TRANSACTION,
                     ]
                     .contains(code)

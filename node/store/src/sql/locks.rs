@@ -44,9 +44,9 @@ impl LockableRows {
     }
 }
 
-/// Describes rows that many tasks share, such as the counter of a concurrency limit. Unlike other
-/// rows, these cannot simply be skipped whenever they are locked. Under load they are locked nearly
-/// all the time, so a node would never get to update them.
+/// Describes rows that many tasks share, such as the counter of a concurrency limit. Under load,
+/// these rows are locked nearly all the time. A node that skipped them whenever they are locked, as
+/// it does with other rows, would never get to update them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedRows {
     pub table: &'static str,
@@ -56,17 +56,18 @@ pub struct SharedRows {
 }
 
 /// Selects this database role's recent transactions, whose locks are still worth waiting for. A
-/// transaction is recent if its age is below 1/25 of the statement timeout, which is slightly less
-/// than the lock timeout.
+/// transaction counts as recent until it has run for slightly less than the lock timeout. That age
+/// is calculated as 1/25 of the statement timeout.
 const RECENT_TRANSACTIONS: &str =
     "SELECT backend_xid FROM pg_stat_activity WHERE backend_xid IS NOT NULL
     AND xact_start > clock_timestamp() - current_setting('statement_timeout')::interval / 25";
 
 impl SharedRows {
-    /// Returns the ids of the rows that a long-running transaction has locked. The check briefly
-    /// locks the other rows, and releases them by rolling back to a savepoint. The caller can
-    /// therefore still take its locks in the usual order. No other statement may run on the
-    /// connection meanwhile, because the rollback would undo it.
+    /// Returns the ids of the rows that a long-running transaction has locked.
+    ///
+    /// The check itself locks rows, but releases them again by rolling back to a savepoint, so that
+    /// the caller can still take its locks in the usual order. No other statement may run on the
+    /// connection during the check, because the rollback would undo that statement too.
     pub async fn locked_by_long_transactions(
         self,
         sql: &Sql<'_>,

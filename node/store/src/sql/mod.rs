@@ -109,9 +109,9 @@ impl Sql<'_> {
         }
     }
 
-    /// Prepares a query in advance, so that pipelined queries reach the server in order. A prepared
-    /// query is sent as soon as its future is polled. An unprepared query first needs a round trip
-    /// to prepare it, during which a later query could be sent ahead of it.
+    /// Prepares a query in advance, so that queries that are sent together reach the server in
+    /// order. A prepared query is sent as soon as its future is polled. An unprepared query first
+    /// needs a round trip to prepare it, so a later query could overtake it.
     pub async fn prepare(&self, sql: &str) -> Result<(), SqlFailure> {
         match self {
             Self::Sqlite(_) => Ok(()),
@@ -249,8 +249,8 @@ impl Sql<'_> {
     }
 
     /// Reads rows until their total size, measured by `row_bytes`, would exceed `bytes_max`. The
-    /// first row is always included. PostgreSQL sends the complete result at once, so there the
-    /// statement itself must enforce the limit.
+    /// first row is always included. On PostgreSQL, the statement itself must enforce the limit,
+    /// because the server sends the complete result at once.
     pub async fn many_within_bytes<T: Send>(
         &self,
         sql: &str,
@@ -362,8 +362,8 @@ impl Sql<'_> {
     }
 
     /// Runs an `INSERT … ON CONFLICT … DO NOTHING` for each row, and returns whether each row was
-    /// inserted. The first value of a row must be its id. On SQLite, this checks the number of
-    /// changed rows, because `RETURNING` takes 50% longer there.
+    /// inserted. The first value of a row must be its id. On SQLite, `RETURNING` takes 50% longer,
+    /// so the answer comes from the number of changed rows instead.
     pub async fn insert_each_if_new(
         &self,
         insert: &str,
@@ -449,8 +449,8 @@ fn visit_postgres(rows: &[tokio_postgres::Row], visit: RowVisitor<'_>) -> Result
     Ok(())
 }
 
-/// Rewrites a single-row statement for many rows and transposes the values into columns. The column
-/// types come from the single-row statement.
+/// Rewrites a single-row statement so that it handles many rows. Also regroups the values of `rows`
+/// into one list for each column. The column types come from the single-row statement.
 async fn to_multi_row_statement<'a>(
     connection: &ConnectionLease,
     sql: &str,

@@ -63,8 +63,8 @@ impl<'r> Cell<'r> {
     }
 
     /// Deserializes the cell as JSON. If the cell is not valid JSON, this reports `damage` and
-    /// returns `None`. Valid JSON with an unexpected structure is an error instead, because a newer
-    /// node may have written it.
+    /// returns `None`. Valid JSON with an unexpected structure does not count as damage, because a
+    /// newer node may have written it. In that case, this returns an error.
     pub(crate) fn document_or_report<T: DeserializeOwned>(
         self,
         damage: Damage,

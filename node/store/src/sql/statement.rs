@@ -45,9 +45,9 @@ pub fn for_postgres(sql: &str) -> Arc<str> {
 /// parameter becomes an array of the corresponding type in `types`.
 ///
 /// In the single-row statement, write `key IN (?1)` rather than `key = ?1`. With `=`, PostgreSQL
-/// may scan the entire index if its statistics say that the table is empty. The `IN` form is
-/// rewritten to rule out hash joins and merge joins. On a connection with `PlanningMode::ByKey`,
-/// PostgreSQL must then look up each row by its key.
+/// may scan the entire index if its statistics say that the table is empty. This function turns
+/// `IN` into a condition that cannot be evaluated with a hash join or a merge join. On a connection
+/// with `PlanningMode::ByKey`, PostgreSQL then has to look up each row by its key.
 pub fn for_many_rows(sql: &str, types: &[Type]) -> Arc<str> {
     translate_cached(&MULTI_ROW, sql, |sql| translate_to_multi_row(sql, types))
 }

@@ -1,8 +1,9 @@
-//! Erases the type of a transaction's code and of its result.
+//! Wraps transactions so that they all have the same type, whatever code they run and whatever they
+//! return.
 //!
 //! Each database backend runs all transactions through the same code for retries, timeouts and
-//! group commits. Because the types are erased, that code is compiled once instead of once for each
-//! transaction.
+//! group commits. With the concrete types erased, that code is compiled once instead of once for
+//! each transaction.
 
 use std::any::Any;
 use std::future::Future;

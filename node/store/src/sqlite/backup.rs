@@ -1,11 +1,12 @@
-//! Backs up and restores the embedded store. A backup is one SQLite file rather than an archive, so
-//! standard tools can open and check it, and the data is written only once. An extra table contains
-//! the analytics database, split into pieces.
+//! Backs up and restores the embedded store. A backup is one SQLite file rather than an archive.
+//! Standard tools can therefore open and check it, and the data does not have to be written a
+//! second time to pack it. The analytics database is stored in an extra table of that file, split
+//! into pieces.
 //!
-//! `VACUUM INTO` reads in one transaction, so the node can continue to run, and the backup includes
-//! every write that was acknowledged before it began. SQLite's incremental backup API is not used,
-//! because it restarts whenever another process writes and would never finish on a busy node. The
-//! backup is renamed to its final name once it is complete and synced to disk.
+//! The copy is made with `VACUUM INTO`, which reads in one transaction. So the node can continue to
+//! run, and the backup includes every write that was acknowledged before the backup began. SQLite's
+//! incremental backup API would never finish on a busy node, because it restarts whenever another
+//! process writes. The backup gets its final name only once it is complete and synced to disk.
 
 use std::fs::File;
 use std::io::{Error, Seek, SeekFrom, Write};
@@ -234,7 +235,8 @@ fn check_integrity(path: &Path) -> StoreResult<()> {
 }
 
 /// Restores a backup into a folder. Fails if the backup is incomplete or too new, or if the folder
-/// is in use, is not writable, or holds a store and `replace` is not set.
+/// is in use or not writable. Unless `replace` is set, it also fails if the folder already holds a
+/// store.
 pub fn restore(folder: &Path, file: &Path, replace: bool, now: Timestamp) -> StoreResult<()> {
     if !file.exists() {
         return Err(unavailable(format!("there is no file {}", file.display())));
@@ -291,7 +293,7 @@ pub(crate) fn install(
     let analytics = folder.join(ANALYTICS_FILE);
 
     // `protect` sets the files' permissions, but also creates empty database files if they are
-    // missing. It is called only now, so that a restore that fails earlier leaves no empty store
+    // missing. So it must not be called earlier, or a failed restore could leave an empty store
     // behind.
     folder::protect(folder, true)?;
     for old in [&store, &analytics] {

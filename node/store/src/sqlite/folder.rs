@@ -15,8 +15,9 @@ pub const LOCK_FILE: &str = "muster.lock";
 /// A marker file, which exists if the store has been copied to another database and is probably out
 /// of date.
 pub const COPIED_MARKER: &str = "copied";
-/// The suffixes of a database file and of its sidecar files, such as the write-ahead log. SQLite
-/// creates a sidecar file with the permissions of the database file.
+/// The suffixes of a database file and of the files that SQLite keeps beside it, such as the
+/// write-ahead log. These are called sidecar files. SQLite creates them with the permissions of the
+/// database file.
 const FILE_SUFFIXES: &[&str] = &["", "-wal", "-shm", "-journal"];
 
 /// Creates the folder if needed, and locks it against other processes. Fails if the folder is not

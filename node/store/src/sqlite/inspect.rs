@@ -38,8 +38,8 @@ pub fn inspect(file: &Path, read_pages: bool) -> StoreResult<()> {
     }
 }
 
-/// Returns the damaged rows of a store or a backup. Unless `read_all` is set, only the chunk
-/// journal is checked, which is the table that temporarily holds tasks' newest output.
+/// Returns the damaged rows of a store or a backup. Unless `read_all` is set, this checks only the
+/// chunk journal, the table that temporarily holds the newest output of tasks.
 ///
 /// # Errors
 /// Fails if the file cannot be read.

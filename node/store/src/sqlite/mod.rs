@@ -46,8 +46,8 @@ pub struct SqliteDatabase {
     /// tables.
     pub(crate) memtable: Arc<Mutex<Memtable>>,
     pub(crate) has_filter_indexes: bool,
-    /// Whether the upgrade to this release was already finalized when the store was opened. After
-    /// that, older releases can no longer run on the store.
+    /// Whether the upgrade to this release was already finalized when the store was opened. Once an
+    /// upgrade is finalized, older releases can no longer run on the store.
     pub(crate) was_finalized: bool,
     /// Whether the write-ahead log still has to be truncated, because a reader blocked the last
     /// attempt.
@@ -64,8 +64,9 @@ const BUSY_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
 const WAL_PAGES: i64 = 2_048;
 
 impl SqliteDatabase {
-    /// Opens the database in a folder, and creates both if necessary. `allow_readable` tolerates
-    /// files that other users can read, if their permissions cannot be changed.
+    /// Opens the database in a folder, and creates both if necessary. The files are made private.
+    /// If that is not possible, `allow_readable` lets the store open even though other users can
+    /// read them.
     ///
     /// # Errors
     /// Fails if the folder is not writable, is in use by another process or contains a newer
@@ -101,8 +102,9 @@ impl SqliteDatabase {
             .pragma_update(None, "synchronous", "FULL")
             .map_err(sql_error)?;
 
-        // Checkpoint the write-ahead log less often than by default. Concurrent streams change the
-        // same pages repeatedly, and a checkpoint copies each changed page only once.
+        // Checkpoint the write-ahead log less often than by default, which saves work. Concurrent
+        // streams change the same pages again and again, and a checkpoint copies each page only
+        // once, however often it has changed.
         connection
             .pragma_update(None, "wal_autocheckpoint", WAL_PAGES)
             .map_err(sql_error)?;
@@ -131,7 +133,7 @@ impl SqliteDatabase {
 
         // Keep temporary data in memory. SQLite's undo logs for single statements would otherwise
         // spill to disk at 64 KiB. This is set only after the migrations, because a migration may
-        // sort an entire table.
+        // sort an entire table, which might not fit into memory.
         connection
             .lock()
             .pragma_update(None, "temp_store", "MEMORY")
@@ -169,8 +171,8 @@ impl SqliteDatabase {
             .await;
     }
 
-    /// Runs a write and returns its result once it is durable. Beforehand, all chunks of
-    /// `tasks_to_flush` are moved from the journal to their permanent tables.
+    /// Moves all chunks of `tasks_to_flush` from the journal to their permanent tables, and then
+    /// runs a write. Returns the write's result once it is durable.
     pub(crate) fn write(
         &self,
         tasks_to_flush: Vec<TaskId>,
@@ -376,7 +378,8 @@ pub(crate) fn configure(connection: &Connection) -> StoreResult<()> {
         .map_err(sql_error)?;
     connection.busy_timeout(BUSY_TIMEOUT).map_err(sql_error)?;
 
-    // On macOS, a plain fsync leaves the data in the drive's cache. Other systems ignore this.
+    // On macOS, a plain fsync leaves the data in the drive's cache, so ask for a full one. Other
+    // systems ignore this setting.
     connection
         .pragma_update(None, "fullfsync", true)
         .map_err(sql_error)?;

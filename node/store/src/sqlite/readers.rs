@@ -70,9 +70,9 @@ impl ReaderPool {
     }
 }
 
-/// A borrowed connection. Dropping it returns the connection and then releases the permit. The
-/// blocking thread owns this value, because the caller may be cancelled long before the read
-/// finishes.
+/// A borrowed connection. Dropping it returns the connection and then releases the permit. A read
+/// keeps running on its blocking thread even if the caller is cancelled, so that thread owns this
+/// value.
 struct ReaderLease {
     pool: Arc<ReaderPool>,
     connection: Option<SqliteConnection>,

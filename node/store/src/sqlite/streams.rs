@@ -1,9 +1,9 @@
 //! The SQLite statements that move stream chunks from the temporary journal into their permanent
 //! tables. The PostgreSQL counterpart is `postgres::append_transaction`.
 //!
-//! A stream's *head* is its last sequence number and its *epoch*, a number that increases whenever
-//! the stream gets a new owner. A *segment* is a run of small chunks that is compressed into one
-//! row.
+//! A stream's *head* consists of two numbers: the stream's last sequence number, and its *epoch*,
+//! which increases whenever the stream gets a new owner. Consecutive small chunks are compressed
+//! together into one row, called a *segment*.
 
 use muster_actors::ports::store::{StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;

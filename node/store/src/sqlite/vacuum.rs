@@ -13,8 +13,8 @@ use crate::sql::{Sql, SqlFailure};
 
 /// `auto_vacuum = INCREMENTAL`, as SQLite reports it.
 const INCREMENTAL: i64 = 2;
-/// Some free pages are retained for new rows. Their number is the larger of this minimum (256 KiB)
-/// and the file's page count divided by `FREE_PAGES_DIVISOR`.
+/// Some free pages are kept for new rows: the file's page count divided by `FREE_PAGES_DIVISOR`,
+/// but at least this many (256 KiB).
 const FREE_PAGES_MIN: u64 = 64;
 const FREE_PAGES_DIVISOR: u64 = 16;
 /// How long to wait for readers before giving up on truncating the write-ahead log. All writes are
@@ -75,8 +75,8 @@ pub async fn shrink_step(sql: &Sql<'_>) -> Result<(), SqlFailure> {
         .map(drop)
 }
 
-/// Empties the write-ahead log into the database. Returns `false` if a long reader, such as a
-/// backup, prevents it.
+/// Empties the write-ahead log into the database. Returns `false` if a long-running read, such as a
+/// backup, still needs the log.
 pub fn truncate_log(connection: &Connection) -> StoreResult<bool> {
     connection
         .busy_timeout(READERS_TIMEOUT)

@@ -186,9 +186,9 @@ impl SqliteWriter {
 
 /// Interval between compactions while the journal is below its size limit.
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(60);
-/// Sets the pace at which an idle writer moves chunks out of the journal. Normally, each
-/// transaction moves an amount in proportion to the bytes that it appends. An idle transaction
-/// appends nothing, so this number is used instead.
+/// Sets the pace at which an idle writer moves chunks out of the journal. Normally, the more bytes
+/// a transaction appends, the more it moves. An idle writer appends nothing, so each of its
+/// transactions is treated as if it had appended this many bytes.
 const IDLE_SLICE_BYTES: usize = 256 * 1024;
 
 /// The writer thread's state.

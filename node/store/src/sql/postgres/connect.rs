@@ -108,9 +108,9 @@ impl ConnectionTarget {
             config.connect_timeout(statement_timeout);
         }
 
-        // The TCP timeouts detect a dead server, while the statement timeout handles slow
-        // statements. The kernel takes some of these values in seconds, so the minimum is one
-        // second.
+        // The statement timeout handles slow statements, and the TCP timeouts detect a dead server.
+        // The TCP timeouts are at least one second, because the kernel takes some of them in whole
+        // seconds.
         let tcp_timeout = statement_timeout.max(Duration::from_secs(1));
         if config.get_tcp_user_timeout().is_none() {
             config.tcp_user_timeout(tcp_timeout);

@@ -23,8 +23,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The connect timeout of a pool that already has connections. It is short because waiting for an
 /// existing connection is probably faster.
 const CONNECT_ANOTHER_TIMEOUT: Duration = Duration::from_millis(1_500);
-/// After the server has rejected a connection, the pool lowers its limit, and then raises it by one
-/// at this interval. The limit grows slowly, so that few further connections are rejected.
+/// When the server rejects a connection, the pool lowers its limit. The limit then grows back by
+/// one connection per interval. It grows this slowly so that few further connections are rejected.
 const GROWTH_INTERVAL: Duration = Duration::from_secs(10);
 /// A connection that has been idle for this long is closed, so that another node can use its slot
 /// on the server.
@@ -36,8 +36,8 @@ pub struct PoolRegistry(Mutex<Vec<Weak<PoolConnections>>>);
 
 pub(super) struct PoolConnections {
     pool: deadpool_postgres::Pool,
-    /// Limits the number of borrowed connections. Deadpool's own `resize` does not prevent it from
-    /// opening more.
+    /// Limits the number of borrowed connections. Deadpool's own `resize` is not enough, because
+    /// Deadpool can still open more connections than the new size.
     permits: Arc<ResizableSemaphore>,
     wait_timeout: Duration,
     all_pools: Arc<PoolRegistry>,
@@ -146,8 +146,8 @@ impl PoolConnections {
             )
             .into(),
             PoolError::Closed => StoreError::Unavailable("closed".into()).into(),
-            // Treat a timeout like a rejected connection. A pooler that has run out of connections
-            // makes the client wait instead of returning an error.
+            // When a pooler such as PgBouncer runs out of connections, it makes the client wait
+            // instead of returning an error. So treat a timeout like a rejected connection.
             PoolError::Timeout(TimeoutType::Create) => {
                 self.limit_to_open_connections();
                 SqlFailure::NoConnection(error.to_string())

@@ -41,9 +41,9 @@ impl ServerGeneration {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Records that the server of `generation` has failed, by advancing the counter. Nothing
-    /// happens if the counter has already moved past `generation`, so many connections can report
-    /// the same failure.
+    /// Advances the counter, because a connection that belongs to `generation` has seen the server
+    /// fail. Many connections may report the same failure, so nothing happens if the counter has
+    /// already moved past `generation`.
     fn end(&self, generation: u64) {
         let ended = self.0.compare_exchange(
             generation,
@@ -108,8 +108,8 @@ impl ConnectionLease {
             .ok_or_else(|| SqlFailure::NoConnection("closed".into()))
     }
 
-    /// Waits for one reply. The server enforces a shorter timeout on every statement, so reaching
-    /// the reply timeout means that the server hangs.
+    /// Waits for one reply. The server's own statement timeout is shorter than the reply timeout,
+    /// so a server that lets the reply timeout expire must be hanging.
     async fn wait_for_reply<T>(
         &self,
         mut request: Pin<&mut (dyn Future<Output = Result<T, tokio_postgres::Error>> + Send)>,

@@ -1,17 +1,17 @@
 //! The connection pool, and retries that never apply a write twice.
 //!
 //! A write transaction is retried after a lost connection, a serialisation failure or a deadlock.
-//! If the reply to COMMIT is lost, the outcome is unknown. Each write therefore first inserts a
-//! unique id, called its ticket, into the table `writes`, and a retry inserts the same ticket. The
-//! retry's insert waits for the earlier attempt, and fails if that attempt committed. In that case,
-//! the earlier result is returned. A ticket is committed together with its write, so this also
-//! works after a failover.
+//! But if only the reply to COMMIT was lost, the write may already have taken effect. To detect
+//! this, each write first inserts a unique id, called its ticket, into the table `writes`. A retry
+//! inserts the same ticket, and has to wait until the earlier transaction has ended. If that
+//! transaction committed, the insert fails, and the earlier result is returned. A ticket is
+//! committed together with its write, so this also works after a failover.
 //!
-//! Each connection belongs to a [`ServerGeneration`]. The generation ends for all pools when a
-//! connection finds that the server is down or read-only, or when a statement has no reply long
-//! after the server's own timeout. The connections of that generation are never reused. The timeout
-//! of a complete store call does not end the generation, because it does not prove that the server
-//! has failed.
+//! Each connection belongs to a [`ServerGeneration`]. When the server fails, the generation ends,
+//! and no pool reuses its connections. The server counts as failed if a connection finds it down or
+//! read-only, or if a statement still has no reply long after the server's own timeout. A store
+//! call that times out as a whole does not end the generation, because that does not prove that the
+//! server has failed.
 
 use std::future::Future;
 use std::pin::pin;

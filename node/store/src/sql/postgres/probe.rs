@@ -106,8 +106,9 @@ async fn query_text_row<const N: usize>(
     }))
 }
 
-/// Detects a transaction-mode pooler by comparing the server process ids of two connections.
-/// Without a pooler, each connection always has the same server process, and does not share it.
+/// Detects a transaction-mode pooler by asking two connections several times for their server
+/// process id. Without a pooler, the two connections have different ids, and neither id ever
+/// changes.
 async fn detect_transaction_pooler(first: &Client, second: &Client) -> Result<bool, SqlFailure> {
     let mut processes = [BTreeSet::new(), BTreeSet::new()];
     for client in [0, 0, 1, 1, 0, 1] {
@@ -160,9 +161,10 @@ async fn choose_schema(client: &Client) -> Result<Option<String>, SqlFailure> {
         return Ok(Some(first_schema));
     }
 
-    // In this case, Muster's role created its tables first, and a schema named after the role was
-    // added later. Migrations since then may have created tables in the new schema. Leave the
-    // search path unchanged, so that both schemas are searched.
+    // The first schema is named after Muster's role, but the role owns tables in a later schema. So
+    // the first schema was added after those tables were created, and migrations since then may
+    // have created more tables in it. Leave the search path unchanged, so that both schemas are
+    // searched.
     if is_user_schema && is_owner == "t" {
         return Ok(None);
     }

@@ -25,9 +25,8 @@ pub(super) async fn prepare_retry(
     let SqlFailure::RetryAfter(statements) = failure else {
         return Ok(());
     };
-    // Mark the connection as not reusable while the repair statements run. `set_reusable` returns
-    // the previous value. If that was already `false`, the connection is in an unknown state, so
-    // skip the repairs.
+    // Mark the connection as not reusable while the repair statements run. If the connection
+    // already had that mark, it is in an unknown state, so skip the repairs.
     if !connection.set_reusable(false) {
         return Ok(());
     }

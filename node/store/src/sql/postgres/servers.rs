@@ -1,9 +1,9 @@
 //! Finds the writable server among the hosts in the database URL. Host names are resolved for every
 //! connection, because their addresses may change after a failover.
 //!
-//! Connection attempts start half a second apart and run concurrently, beginning with the last
-//! known primary. A server that accepts connections and then hangs therefore cannot use up the
-//! connect timeout.
+//! The last known primary is tried first. The other servers follow half a second apart, without
+//! waiting for the earlier attempts to finish. Otherwise, one server that accepts connections and
+//! then hangs could use up the whole connect timeout.
 //!
 //! Pooled connections are not checked before use, because that would add a round trip to every
 //! call. Instead, when one connection finds that the server is down, hung or read-only, all pools

@@ -12,8 +12,9 @@ pub enum PlanningMode {
     /// PostgreSQL's default planning, which relies on table statistics.
     ByStatistics,
     /// Each statement is planned once, and always uses an index. This suits statements that look up
-    /// keys or key ranges. Otherwise, the planner would choose a full scan while a table is empty,
-    /// and would reuse that plan while the table grows by thousands of rows a second.
+    /// keys or key ranges. The index is forced because the planner would choose a full scan while a
+    /// table is empty. That plan would then be reused while the table grows by thousands of rows a
+    /// second.
     ByKey,
 }
 

@@ -2,9 +2,10 @@
 //! an unacknowledged COMMIT took effect. A ticket consists of the process's writer id and a
 //! sequence number, and is inserted into the table `writes`.
 //!
-//! `pg_xact_status` cannot answer that question. A transaction id that was not yet on disk is
-//! reused after a crash, and a promoted standby may not know the id. A ticket is a row in the same
-//! transaction, so it survives a failover exactly if the write does.
+//! PostgreSQL's `pg_xact_status` cannot replace tickets, because it relies on transaction ids.
+//! After a crash, an id that was not yet on disk is reused. After a failover, the promoted standby
+//! may not know the id. A ticket, by contrast, is part of the write's transaction, so it survives
+//! if and only if the write does.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -14,14 +15,16 @@ use parking_lot::Mutex;
 
 use crate::sql::pages::saturating_i64;
 
-/// An SQL expression that generates an increasing id. The low bits are random, because a promoted
-/// standby may have missed the sequence's last value and would issue it again.
+/// An SQL expression that generates an increasing id from a sequence. After a failover, the
+/// promoted standby may issue the sequence's last value a second time. The low bits are therefore
+/// random, so that the two ids still differ.
 pub const NEXT_ID: &str = "nextval('writers') << 20 | floor(random() * 1048576)::bigint";
 
-/// Returns the lowest writer id that a process with the given `format` can have. A writer id
-/// identifies a process, and the format is the number of PostgreSQL migrations in the process's
-/// release. The format is stored in the high bits of the id, so older releases have lower ids.
-/// Releases before format 38 left those bits zero.
+/// Returns the lowest writer id that a process with the given `format` can have.
+///
+/// A writer id identifies a process. Its high bits hold the number of PostgreSQL migrations in the
+/// process's release, which is called the format. Older releases therefore have lower ids. Releases
+/// before format 38 left those bits zero.
 #[must_use]
 pub const fn first_writer_id_of_format(format: usize) -> u64 {
     (format as u64) << 54

@@ -36,8 +36,8 @@ pub(super) enum VerifyMode {
 #[derive(Debug, Default)]
 pub(super) struct PostgresTls {
     pub verify: VerifyMode,
-    /// The name of the setting that specifies the trusted certificates, and the path of their file.
-    /// The default is the system's certificates.
+    /// The file of trusted certificates: the name of the setting that specified the file, and its
+    /// path. If `None`, the system's certificates are trusted.
     pub roots: Option<(&'static str, PathBuf)>,
     /// The file with the certificate revocation lists.
     pub revoked: Option<PathBuf>,

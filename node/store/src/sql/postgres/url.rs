@@ -13,8 +13,8 @@ use tokio_postgres::config::{Host, SslMode, SslNegotiation, TargetSessionAttrs};
 
 use super::tls::{PostgresTls, VerifyMode};
 
-/// Parameters that are accepted but ignored. Text is always UTF-8, and GSSAPI and compression are
-/// not supported.
+/// Parameters that are accepted but ignored, because text is always UTF-8 and because GSSAPI and
+/// compression are not supported.
 const IGNORED_PARAMETERS: [&str; 9] = [
     "client_encoding",
     "fallback_application_name",

@@ -1,9 +1,10 @@
 //! The binary format of a row in the chunk journal, which temporarily stores the new chunks of many
 //! streams. A row has a version byte, followed by one record for each append.
 //!
-//! A record contains the 16-byte task id, the writer's epoch, the first sequence number, the chunks
-//! (encoded by [`crate::logs::codec`]) and a checksum. Each record has its own checksum, so that
-//! damage to one record does not affect other streams.
+//! A record contains the 16-byte task id, the epoch (a number that increases with each new owner of
+//! the stream), the first sequence number, the chunks (encoded by [`crate::logs::codec`]) and a
+//! checksum. Each record has its own checksum, so that damage to one record does not affect other
+//! streams.
 
 use std::collections::HashMap;
 
@@ -80,9 +81,9 @@ fn read_record(rest: &mut &[u8], version: u8) -> Result<JournalRecord, DamagedCh
     })
 }
 
-/// The ids of the tasks with open streams, which are searched for in a damaged row. An id in that
-/// row may itself be partly damaged. Each id is therefore indexed twice, by its first half and by
-/// its second half, so that one intact half is enough to look it up.
+/// The ids to search for in a damaged row, namely those of the tasks with open streams. An id in
+/// that row may itself be partly damaged. Each id is therefore indexed twice, by its first half and
+/// by its second half, so that one intact half is enough to look it up.
 pub struct OpenStreams(HashMap<Vec<u8>, Vec<TaskId>>);
 
 impl OpenStreams {
@@ -96,8 +97,8 @@ impl OpenStreams {
         Self(halves)
     }
 
-    /// Returns the task whose id, possibly damaged, is at the start of `bytes`. Finding only the
-    /// second half of an id counts as a match. Finding only the first half does not, because all
+    /// Returns the task whose id is at the start of `bytes`. The id may be damaged, so it is enough
+    /// if `bytes` starts with the id's second half. The first half alone is not enough, because all
     /// tasks created in the same millisecond have the same first half.
     fn find(&self, bytes: &[u8]) -> Option<TaskId> {
         let is_match = |task: &TaskId| {

@@ -1,9 +1,10 @@
 //! An in-memory copy of the chunk journal, indexed by task. It contains the stream chunks that are
 //! committed, but that have not been moved to their permanent tables yet.
 //!
-//! Only the writer changes the memtable, and only after a commit. Readers look at the memtable
-//! first and at the permanent tables second, so they cannot miss a chunk that is being moved. A
-//! reader may find a chunk in both places, and recognises the duplicate by its sequence number.
+//! Only the writer changes the memtable, and only after a commit. A chunk therefore leaves the
+//! memtable only once it is in the permanent tables. Readers look at the memtable before the
+//! permanent tables, so they cannot miss a chunk that is being moved. A reader may find a chunk in
+//! both places, and recognises the duplicate by its sequence number.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 

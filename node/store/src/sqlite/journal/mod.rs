@@ -1,24 +1,25 @@
 //! The embedded store's journal for stream chunks. Each chunk is written twice. First, all new
 //! chunks of a transaction go into one row of the journal table. Later, they are moved to their
-//! permanent tables, grouped by task. Inserting each chunk directly would dirty a page or two,
-//! because the chunks belong to many different streams.
+//! permanent tables, grouped by task. Writing twice is cheaper than inserting the chunks directly,
+//! because they belong to many different streams. Each direct insert would dirty a page or two,
+//! about 8 KiB for a 150-byte chunk. Moving many chunks together writes each page only once.
 //!
-//! The writer thread owns the [`ChunkJournal`]. During a transaction, the journal only stages its
-//! changes. After the commit, [`ChunkJournal::apply_committed`] applies them to the [`Memtable`],
-//! an in-memory copy of the journal that readers use too. After a failed transaction, the memtable
-//! is rebuilt from the journal table, as it is at startup ([`ChunkJournal::load`]).
+//! The writer thread owns the [`ChunkJournal`]. Readers use the [`Memtable`], an in-memory copy of
+//! the journal. During a transaction, the journal only collects its changes, which is called
+//! *staging*. After the commit, [`ChunkJournal::apply_committed`] applies the staged changes to the
+//! memtable. After a failed transaction, the memtable is rebuilt from the journal table, as it is
+//! at startup ([`ChunkJournal::load`]).
 //!
-//! **Compaction** moves chunks to the permanent tables. It goes through the memtable's tasks in
-//! table order, and moves one slice in each transaction. A slice is at least twice as large as the
-//! transaction's new chunks. The memtable therefore shrinks under any load, and exceeds its limit
-//! by only a few transactions. Finally, the old journal rows are deleted, a few in each
-//! transaction.
+//! Moving the chunks to the permanent tables is called *compaction*. A compaction goes through the
+//! memtable's tasks in the order of the tables' key, and is spread over many transactions. Each
+//! transaction moves at least twice as many bytes as it appends. The memtable therefore shrinks
+//! under any load, and exceeds its limit by only a few transactions' worth of chunks. Once all
+//! chunks have been moved, the old journal rows are deleted, a few in each transaction.
 //!
-//! Writing twice is cheaper overall. A direct insert dirties about 8 KiB for a 150-byte chunk,
-//! while a compaction writes each page once. A compaction starts when the memtable reaches
-//! `limits.store_journal_bytes_max`, or after a minute if the writer is idle. An operation that
-//! needs all of a task's chunks in the permanent tables, such as opening a stream or ending a task,
-//! first has the writer *flush* that task.
+//! A compaction starts when the memtable reaches `limits.store_journal_bytes_max`, or after a
+//! minute if the writer is idle. Some operations, such as opening a stream or ending a task, need
+//! all of a task's chunks in the permanent tables. They first have the writer move that task's
+//! chunks, which is called a *flush*.
 
 mod codec;
 mod memtable;
@@ -53,8 +54,8 @@ const ROW_BUFFER_RETAINED_BYTES: usize = 1024 * 1024;
 /// The number of journal rows that one transaction deletes. A compaction uses larger batches if it
 /// would otherwise need more than [`DELETE_TRANSACTIONS_MAX`] transactions.
 const DELETE_BATCH_ROWS: i64 = 64;
-/// The maximum number of transactions for deleting a compaction's journal rows. The next compaction
-/// has to wait for them.
+/// A compaction spreads the deletion of its journal rows over no more than about this many
+/// transactions, because the next compaction cannot start until the rows are gone.
 const DELETE_TRANSACTIONS_MAX: i64 = 16;
 /// An append of at least this size ([`StreamAppend::weight`]) fills entire table pages, so it
 /// bypasses the journal.
@@ -98,8 +99,8 @@ struct StagedChanges {
 struct Compaction {
     /// The tasks whose chunks still have to be moved. The next task is at the end.
     tasks: Vec<TaskId>,
-    /// The journal rows with ids below this value can be deleted once the compaction has moved all
-    /// their chunks.
+    /// Once the compaction has moved all its chunks, it deletes the journal rows with ids below
+    /// this value.
     rows_end: i64,
     /// The number of journal rows that each transaction deletes.
     delete_batch_rows: i64,
@@ -241,8 +242,8 @@ impl ChunkJournal {
         streams::read_head(connection, task)
     }
 
-    /// Rejects an append that reuses an idempotency key, because a duplicate means that another
-    /// writer has taken over the stream.
+    /// Rejects an append that reuses one of the stream's idempotency keys. Such a duplicate means
+    /// that another writer has taken over the stream.
     fn check_keys(&self, database: &SqliteConnection, append: &StreamAppend) -> StoreResult<()> {
         let mut keys = HashSet::new();
         for key in append
@@ -310,12 +311,12 @@ impl ChunkJournal {
         streams::store_chunks(database, task, head, &chunks)
     }
 
-    /// Starts a compaction in any of these cases:
+    /// Starts a compaction if the memtable exceeds its limit, or if the journal table exceeds twice
+    /// that limit. With `is_due`, any journal that is not empty is compacted.
     ///
-    /// * The memtable exceeds its limit.
-    /// * The journal table exceeds twice that limit. The table can outgrow the memtable, because an
-    ///   ended task leaves the memtable at once, while its rows stay until the next compaction.
-    /// * `is_due` is set, and the journal is not empty.
+    /// The table needs its own check, because it can outgrow the memtable. When a task ends, its
+    /// chunks are removed from the memtable at once, but they stay in the table until the next
+    /// compaction.
     pub fn begin_compaction(&mut self, is_due: bool) {
         if self.compaction.is_some() {
             return;

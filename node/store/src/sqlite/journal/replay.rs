@@ -1,8 +1,8 @@
 //! Rebuilds the memtable from the rows of the chunk journal, for example after a crash. The journal
 //! temporarily stores new stream chunks, and the memtable is its in-memory copy.
 //!
-//! A row has one *record* for each append. A stream's *head* is its last sequence number, and its
-//! *tail* is the chunks that are only in the journal.
+//! A row has one *record* for each append. A stream's last sequence number is called its *head*.
+//! The chunks that exist only in the journal are called its *tail*.
 //!
 //! A damaged record does not stop the replay. Its chunks are replaced by placeholders for lost
 //! chunks, which are later moved to the permanent tables like any other chunks.
@@ -42,9 +42,9 @@ struct ReplayedStream {
     /// The last sequence number in the permanent tables.
     stored_seq: u64,
     tail: MemtableTail,
-    /// The estimated sequence number of the last chunk that was lost in a damaged record. The
-    /// estimate is used only if the stream has no intact record after the damaged one. Such a
-    /// record would show exactly where the lost chunks end.
+    /// An estimate of the sequence number at which the chunks of a damaged record end. If the
+    /// stream has an intact record after the damaged one, that record shows the exact end, and the
+    /// estimate is not used.
     lost_upto: u64,
     is_damaged: bool,
 }
@@ -82,9 +82,9 @@ impl ReplayedStream {
         }
     }
 
-    /// Accounts for a damaged record. `claimed_seq` is the record's last sequence number, if its
-    /// header was readable. Nothing is lost if the record's chunks are already in the permanent
-    /// tables.
+    /// Counts the chunks of a damaged record as lost, unless they are already in the permanent
+    /// tables. `claimed_seq` is the last sequence number according to the record's header, if the
+    /// header was readable.
     fn add_damaged(&mut self, claimed_seq: Option<u64>) {
         let last_seq = self.tail.head().last_seq.max(self.lost_upto);
         let is_in_table =

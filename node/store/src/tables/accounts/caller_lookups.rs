@@ -43,7 +43,8 @@ impl SqlStore {
                 }))
                 .await;
 
-            // The read may have failed before it started, in which case its entry is still there.
+            // The transaction above removes the entry when it starts. After an error, it may never
+            // have started, so remove the entry here.
             if result.is_err() {
                 self.caller_lookups.0.remove(hash.as_bytes());
             }

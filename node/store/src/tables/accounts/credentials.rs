@@ -1,9 +1,10 @@
-//! Issues, finds, rotates and revokes credentials. A credential's *owner* is an agent or a user,
-//! and the owner's limits are checked under a lock on the owner's row.
+//! Issues, finds, rotates and revokes credentials. Each credential belongs to an agent or a user,
+//! called its *owner*. A transaction locks the owner's row before it checks the owner's limits.
 //!
 //! A *session* is a short-lived credential that was obtained with another credential, its `parent`.
-//! A credential's *issuer* (the column `made_by`) is the credential with which it was created. An
-//! *app key* is the credential of an app, which holds the settings for one product's end users.
+//! When one credential is used to create another, the first is called the *issuer* of the second
+//! (the column `made_by`). An *app key* is the credential of an app. An app holds the settings for
+//! one product's end users.
 
 use muster_actors::ports::store::StoreError;
 use muster_protocol::agents::account::{
@@ -201,9 +202,9 @@ pub async fn revoke_credential(
     let mut revoked = vec![id];
 
     // Revoke the credentials that this credential issued, then the credentials that those issued,
-    // and so on, with one statement for each level. This also catches a credential that is being
-    // issued concurrently. The statement for its issuer waits until that transaction commits, so
-    // the next statement sees the new credential.
+    // and so on, with one statement for each level. This also catches a credential that another
+    // transaction is creating right now. The statement that revokes its issuer has to wait until
+    // that transaction commits, so the statement for the next level sees the new credential.
     let mut generation = vec![id];
     while !generation.is_empty() {
         let issuer_ids = Value::ids(generation.iter().copied());
@@ -252,10 +253,10 @@ pub async fn rotate_credential(
     successor: StoredCredential,
     hash: SecretHash,
 ) -> Result<(StoredCredential, Vec<CredentialId>), SqlFailure> {
-    // Lock the issuer first, which is the credential that created the one being rotated. Otherwise,
-    // a concurrent rotation of the issuer would miss the successor that is added here. The issuer
-    // may also be replaced between reading its id and locking it, so repeat until the locked
-    // credential is still the issuer.
+    // First lock the old credential's issuer. Otherwise, a concurrent rotation of the issuer would
+    // miss the successor that is added here. Such a rotation may also replace the issuer after its
+    // id has been read but before it is locked. So repeat until the locked credential is still the
+    // issuer.
     let mut made_by = issuer_of(sql, old_id).await?;
     let mut locked_issuer = None;
     while made_by != locked_issuer {

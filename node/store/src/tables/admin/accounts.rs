@@ -34,8 +34,8 @@ pub async fn agents(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
     match (filter.status.as_deref(), sql.dialect()) {
         (Some("online"), Dialect::Sqlite) => select.and_if_some("a.id = ANY(?)", online_ids()),
         (Some("offline"), Dialect::Sqlite) => select.and_if_some("a.id <> ALL(?)", online_ids()),
-        // Use a subquery on PostgreSQL, which puts a subquery's ids into a hash table. With a plain
-        // array, it may search the array again for every row.
+        // On PostgreSQL, pass the ids through a subquery, because the server then puts them into a
+        // hash table. With a plain array, the server may search the array again for every row.
         (Some("online"), Dialect::Postgres) => {
             select.and_if_some("a.id IN (SELECT unnest(?::uuid[]))", online_ids())
         }

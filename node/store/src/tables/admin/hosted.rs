@@ -12,8 +12,8 @@ use super::AdminPageResult;
 use super::select::AdminSelect;
 use crate::sql::{Row, Sql, SqlFailure};
 
-/// The columns of an [`InstanceRow`]. `epoch` serves as the start time, because a node that takes
-/// ownership of an instance sets the epoch to the current time.
+/// The columns of an [`InstanceRow`]. The start time is read from the column `epoch`, which a node
+/// sets to the current time when it takes ownership of the instance.
 const COLUMNS: &str = "i.class, i.name, CAST(coalesce(length(i.state), 0) AS bigint), i.pages,
     (SELECT count(*) FROM hosted_timers t WHERE t.class = i.class AND t.name = i.name), i.epoch";
 

@@ -1,8 +1,8 @@
 //! Queries for the lists and statistics of the web console.
 //!
-//! No index over an entire table exists just for the console, because each index slows down the
-//! writes of all agents. Open tasks are found through partial indexes. Ended tasks are found in the
-//! same way as in the API's lists. A text search in other kinds of records may scan their table.
+//! Every index slows down the writes of all agents, so the console gets no index of its own over an
+//! entire table. Open tasks are found through partial indexes. Ended tasks are found in the same
+//! way as in the API's lists. A text search in other kinds of records may scan their table.
 
 mod accounts;
 mod failures;

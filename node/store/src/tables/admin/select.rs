@@ -32,12 +32,12 @@ pub struct AdminSelect {
     /// The number of leading `values` that the conditions use. Later values belong to other parts
     /// of the query.
     condition_value_count: usize,
-    /// The parts of the `OR` condition that selects one user's or one agent's rows, such as "is the
-    /// client" and "is the provider". They are stored separately so that each part can be queried
-    /// through its own index.
+    /// One condition for each way in which a row can belong to the filter's user or agent, such as
+    /// "is the client" and "is the provider". The query joins them with `OR`. They are also stored
+    /// separately here, so that each can be queried through its own index.
     ///
-    /// If the query filters by both a user and an agent, this holds only the agent's parts, which
-    /// match fewer rows.
+    /// If the query filters by both a user and an agent, this holds only the agent's conditions,
+    /// which match fewer rows.
     owner_branches: Vec<String>,
 }
 
@@ -163,7 +163,7 @@ impl AdminSelect {
     }
 
     /// Adds a case-insensitive comparison with `text`. `condition` must compare `lower(...)` with
-    /// `?`. It is repeated for each spelling that `lower` may produce from the text.
+    /// `?`. The condition is repeated for each spelling of the text that `lower` may produce.
     pub fn and_ignoring_case(&mut self, condition: &str, text: &str) {
         let condition = join_with_or(
             case_variants(text)
@@ -257,8 +257,8 @@ impl AdminSelect {
     }
 }
 
-/// Paginates a list that is in memory. Returns the items on the requested page, and an empty
-/// [`ResultPage`] with the total and the cursor, which the caller fills.
+/// Paginates a list that is in memory. Returns the items on the requested page, and a
+/// [`ResultPage`] that has the total and the cursor but no items yet. The caller adds them.
 pub fn paginate_in_memory<T>(
     all: Vec<T>,
     request: &PageRequest,

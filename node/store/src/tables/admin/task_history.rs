@@ -2,8 +2,8 @@
 //! way as the API's lists.
 //!
 //! A task's `client` is the agent that submitted it, its `provider` is the agent that does the
-//! work, and `external_client` is the end user's name. A *hiring* is a request to hire an agent,
-//! and the user can search for a task by its hiring's id.
+//! work, and `external_client` is the end user's name. A request to hire an agent is called a
+//! *hiring*. A search for a hiring's id finds its task.
 
 use muster_actors::ports::store::{PageRequest, ResultPage};
 use muster_protocol::admin::ListFilter;
@@ -79,13 +79,13 @@ pub(super) async fn read_id_page(
     crate::tables::lists::read_page(sql, list, request, 0, read, |id| *id).await
 }
 
-/// Reads the ids of a page of top-level tasks, which are normally the tasks without a parent. A
-/// user's list also includes a child task that another user submitted to one of this user's agents,
-/// because this user cannot see that task's parent.
+/// Reads the ids of a page of top-level tasks, which are normally the tasks without a parent. There
+/// is one exception. If someone else submits a child task to one of `user`'s agents, `user` cannot
+/// see the parent, so the child counts as top-level too.
 ///
-/// No index contains only top-level tasks, so this searches a limited window of tasks and filters
-/// out the children. A page can therefore be short or empty and still have a next page. Its `total`
-/// counts only the page itself.
+/// No index contains only top-level tasks. So this looks at a limited number of tasks, called the
+/// window, and filters out the children. A page can therefore be short or empty and still have a
+/// next page. The page's `total` counts only the page itself.
 pub(super) async fn top_level_ids(
     sql: &Sql<'_>,
     user: Option<UserId>,

@@ -39,8 +39,9 @@ const IS_QUEUED: &str = "w.phase = 'queued'";
 const IS_LIMITED_BY_RULE: &str = "w.phase = 'limited'";
 const IS_RUNNING: &str = "w.phase = 'claimed'";
 const IS_PARKED: &str = "w.phase = 'parked'";
-/// The SQL condition that an open task is stuck. That is so if the table `stalls` records that the
-/// task's agent is gone, or if the task has been ready to run since before the time `?`.
+/// The SQL condition that an open task is stuck. A task is stuck if its agent is gone, according to
+/// the table `stalls`. It is also stuck if it became ready to run before the time `?` and is still
+/// waiting.
 const IS_STUCK: &str = "EXISTS (SELECT 1 FROM stalls s WHERE s.task = t.id AND s.provider = t.provider)
     OR t.status = 'pending' AND t.updated_at < ? AND NOT EXISTS (
         SELECT 1 FROM work w WHERE w.id = t.id AND (w.phase IN ('parked', 'held', 'limited') OR w.available_at >= ?))";
@@ -367,8 +368,8 @@ pub async fn messages(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
         ..
     } = &query.filter;
 
-    // Use the list builder only if the filter has nothing but a user or an agent. The builder finds
-    // their messages through the indexes by sender and by recipient.
+    // If the filter has only a user or an agent, use the list builder, which finds the messages
+    // through the indexes by sender and by recipient. Any other filter gets a plain query.
     let is_filtered_only_by_party =
         status.is_none() && text.is_none() && (user.is_some() || agent.is_some());
     if !is_filtered_only_by_party {

@@ -1,6 +1,6 @@
-//! Converts between a credential and its row. This code is here because an agent is created
-//! together with its first key. The rest of the code for credentials is in
-//! [`crate::tables::accounts`], which depends on this module.
+//! Converts between a credential and its row. The rest of the code for credentials is in
+//! [`crate::tables::accounts`], which depends on this module. The conversion is kept with the
+//! agents, because an agent is created together with its first key.
 
 use muster_protocol::agents::account::{CredentialKind, Scopes, SecretHash, StoredCredential};
 

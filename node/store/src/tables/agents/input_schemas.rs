@@ -21,8 +21,9 @@ async fn save_schemas(
 ) -> Result<(), SqlFailure> {
     agents::lock(sql, agent).await?;
 
-    // When an agent removes a schema, store `null` instead of deleting the row. The newest row for
-    // a capability wins, so deleting it would bring back another agent's older schema.
+    // When an agent removes a schema, store `null` instead of deleting the row. Of all agents' rows
+    // for a capability, the newest one applies. Deleting the row would therefore bring back another
+    // agent's older schema.
     let upsert = "INSERT INTO input_schemas (agent, folded, updated_at, document) VALUES (?1, ?2, ?3, ?4)
         ON CONFLICT (agent, folded) DO UPDATE SET updated_at = excluded.updated_at, document = excluded.document";
     let row = |(capability, schema): (&String, _)| {
@@ -40,8 +41,8 @@ async fn save_schemas(
 }
 
 /// Returns the most recently set input schema of each capability, among the schemas of active
-/// agents. By default, only agents that may claim the searching client's tasks are considered.
-/// `ignore_audience` lifts that restriction.
+/// agents. Unless `ignore_audience` is set, only agents that may work on the searching client's
+/// tasks are considered.
 async fn newest_schemas(
     sql: &Sql<'_>,
     search: &CapabilitySearch,

@@ -418,8 +418,8 @@ const fn order_by(sort: SortBy) -> &'static str {
     }
 }
 
-/// Builds the query that searches for agents. Older nodes do not write the normalized name of a
-/// capability, so the query also compares the original name.
+/// Builds the query that searches for agents. It matches a capability by its normalized name, and
+/// also by its original name, because older nodes do not store the normalized one.
 pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
     let has_capability = if by_capability {
         "id IN (SELECT agent FROM agent_capabilities WHERE folded = ?10 OR capability = ?1)"
@@ -427,8 +427,8 @@ pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
         "?1::text IS NULL AND ?10::text IS NULL"
     };
 
-    // `visible_to` is a JSON list of who may see the agent. This condition searches its text for
-    // the id of the viewer, who is running the query.
+    // `visible_to` is a JSON list of who may see the agent. This condition searches the list's text
+    // for the id of the viewer, that is, of whoever made the search.
     let may_list_viewer = json_markers::preselect("visible_to", "?9");
     let order = order_by(sort);
     format!(
@@ -500,7 +500,7 @@ pub(super) fn audience_condition(search: &CapabilitySearch) -> (&'static str, Va
     }
 }
 
-/// Returns the capabilities of the active agents that may claim the searching client's tasks. The
+/// Returns the capabilities of the active agents that may work on the searching client's tasks. The
 /// client's own capabilities are left out.
 pub async fn served_capabilities(
     sql: &Sql<'_>,

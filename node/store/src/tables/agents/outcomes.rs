@@ -4,18 +4,18 @@
 //! transaction is open, PostgreSQL keeps every version of a row, and a lookup by key visits all
 //! versions.
 //!
-//! New outcomes are therefore counted in the table `pending_outcomes`. That table's key includes a
-//! version number that rises with each change, so a backward index scan finds the current row
-//! first. Readers add the pending counts to the counts in the agent's row, which gives exact
-//! totals.
+//! New outcomes are therefore counted in the table `pending_outcomes`. Its rows change just as
+//! often, but their key includes a version number that rises with each change. A backward index
+//! scan thus finds the current version first, and can stop there. To get exact totals, readers add
+//! the pending counts to the counts in the agent's row.
 //!
-//! The pending counts are *flushed* into the agent's row when the reputation changes, because
-//! discovery sorts by reputation. They are also flushed while the cluster has nodes of an older
-//! release, which read only the agent's row.
+//! Moving the pending counts into the agent's row is called a *flush*. A flush is due when the
+//! agent's reputation changes, because discovery sorts by reputation. It is also due while the
+//! cluster has nodes of an older release, because they read only the agent's row.
 //!
 //! A transaction that ends tasks reads the counts without a lock. Unless a flush is due, it only
-//! sends an increment together with its `COMMIT`. Nodes whose workers share an agent therefore do
-//! not wait for each other.
+//! increments the pending counts, with a statement that is sent together with its `COMMIT`. Several
+//! nodes can therefore end tasks of the same agent without waiting for each other.
 
 use std::collections::BTreeMap;
 
@@ -29,9 +29,8 @@ use crate::sql::{CombinedWrites, Dialect, Row, Sql, SqlFailure, Value, values};
 
 /// The first version of Muster's schema on PostgreSQL that has the table `pending_outcomes`.
 const PENDING_OUTCOMES_FORMAT: usize = 32;
-/// Decides when an agent's pending counts (in `pending_outcomes`) are added to the counts in the
-/// agent's own row. With the value 4, this happens once the pending counts exceed a quarter of the
-/// row's counts.
+/// Limits how far the counts in an agent's row may fall behind. With the value 4, the pending
+/// counts are moved into that row once they exceed a quarter of the row's counts.
 ///
 /// The agent's row must stay roughly up to date, because nodes of Muster's first release read only
 /// that row. Such nodes cannot be detected, so one might always be running.
@@ -87,8 +86,8 @@ const fn sum(one: OutcomeCounts, other: OutcomeCounts) -> OutcomeCounts {
 }
 
 impl AgentOutcomeCounts {
-    /// Returns whether it is time to move the agent's pending counts into the agent's own row, once
-    /// the outcomes in `added` are included.
+    /// Returns whether it is time to move the agent's pending counts into the agent's own row. The
+    /// outcomes in `added` count as pending too.
     fn is_flush_due(&self, added: OutcomeCounts) -> bool {
         let flushed = self.flushed;
         let pending = sum(self.pending, added);
@@ -181,8 +180,9 @@ pub async fn record_outcomes(
 
     let tables = match sql.dialect() {
         Dialect::Sqlite => "agents CROSS JOIN pending_outcomes WHERE id = ANY(?1) AND agent = id",
-        // Lock both the agent's row and its row in `pending_outcomes`. With only one lock, a
-        // statement that had waited for that lock would read an outdated version of the other row.
+        // Lock both the agent's row and its row in `pending_outcomes`. If the statement locked only
+        // one of them and had to wait for that lock, it would then read an outdated version of the
+        // other row.
         Dialect::Postgres => {
             "(SELECT id, tasks_completed, tasks_failed FROM agents WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE) a,
             LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1 FOR UPDATE) p"

@@ -45,10 +45,11 @@ const fn length_in_minutes(interval: AnalyticsInterval) -> i64 {
     interval.ms() / 60_000
 }
 
-/// Adds up the entries into one increment for each row. An agent may have rows for at most
-/// [`CAPABILITIES_MAX`] capabilities on one day, and further capabilities are counted as
-/// [`OTHER_CAPABILITY`]. `known_capabilities` has the capabilities that already have rows, by agent
-/// and day.
+/// Sums the entries that belong to the same row of counters, so that each row is updated once.
+///
+/// An agent may have rows for at most [`CAPABILITIES_MAX`] capabilities on one day. Further
+/// capabilities are counted as [`OTHER_CAPABILITY`]. `known_capabilities` has the capabilities that
+/// already have rows, by agent and day.
 fn aggregate_by_row(
     entries: &[AnalyticsEntry],
     mut known_capabilities: HashMap<(AgentId, Timestamp), BTreeSet<String>>,
