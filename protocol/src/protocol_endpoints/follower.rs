@@ -67,8 +67,8 @@ pub trait Encoder {
     /// Writes a part that is new or has grown.
     fn write_part(&mut self, part: &StreamPart, events: &mut Vec<Object>);
 
-    /// Handles a restart of the stream, in which a new attempt discards the unfinished parts of the
-    /// previous attempt.
+    /// Handles a restart of the stream. A restart happens when the task is run again, and it
+    /// discards the parts that the previous run left unfinished.
     fn restart(
         &mut self,
         kept: &[StreamPart],
@@ -174,8 +174,8 @@ pub struct StreamFollower<E> {
     pub encoder: E,
     pub output: TaskOutput,
     /// The ids of the questions that this client has just answered. The answers take a moment to
-    /// appear in the stream. Until then, the task is not reported as waiting, or the client would
-    /// be asked the same questions again.
+    /// appear in the stream. Until they do, the task is not reported as waiting, because the client
+    /// would otherwise be asked the same questions again.
     answered_question_ids: Vec<String>,
     /// The index of a part whose latest change has not been passed to the encoder yet. The delay
     /// lets tokens that arrive together be sent as one event.
@@ -252,8 +252,8 @@ impl<E: Encoder> StreamFollower<E> {
             Some(FoldedChunk::At(index)) => {
                 prepare_part(&mut fold.parts_mut()[index]);
                 let kind = fold.parts()[index].kind;
-                // Questions and answers are among the parts that the server writes. Such a part may
-                // therefore change which questions are open.
+                // Questions and answers are written by the server, so the open questions are
+                // checked again after any part that the server writes.
                 self.should_check_questions |= kind.is_written_by_server() && !E::IS_REPEATABLE;
                 if self.pending_part_index != Some(index) {
                     self.flush_pending_part();

@@ -2,8 +2,8 @@
 //! use.
 //!
 //! A turn is one task: a user's message together with the assistant's output. The first turn can
-//! also have a *context*, which is a list of earlier messages that the client supplied. This module
-//! also maps the message ids that clients send back to turns.
+//! also have a *context*, which is a list of earlier messages that the client supplied. When a
+//! client sends a message id, this module also finds the turn that the id refers to.
 //!
 //! A *part* is one item of a task's output or of a message, such as a text or a tool call. A part's
 //! sequence number (`seq`) is its position in the task's output stream. A part's `extra` field
@@ -116,8 +116,8 @@ pub struct Turn {
     pub parts: Vec<StreamPart>,
 }
 
-/// Omits the turn's message if the backend sent it as an instruction for the model. A chat client
-/// would display the instruction to the user. It is therefore omitted for every client, even one
+/// The backend can send a turn's message as an instruction for the model. Such a message is omitted
+/// here, because a chat client would display it to the user. This applies to every client, even one
 /// that uses the backend's key.
 impl From<TurnView> for Turn {
     fn from(view: TurnView) -> Self {
@@ -219,8 +219,8 @@ pub(super) fn seq_of(part: &StreamPart) -> u64 {
     part.seq.unwrap_or_default()
 }
 
-/// Returns the text of a text part, or the JSON of a data part, for protocols that have no data
-/// parts.
+/// Returns the text of a text part. A data part is returned as JSON text, because some protocols
+/// have no data parts.
 pub(super) fn text_or_data(part: &StreamPart) -> Option<String> {
     match part.kind {
         PartKind::Text => part.text.clone(),

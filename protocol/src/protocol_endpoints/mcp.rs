@@ -40,7 +40,7 @@ const NAME_CHARS_MAX: usize = 64;
 /// Checks whether a JSON Schema is allowed in an elicitation form. MCP allows only flat objects.
 pub type FormSchemaCheck = fn(&Json) -> bool;
 
-/// Replaces each character with `_` unless it is an ASCII letter, a digit or in `allowed_symbols`.
+/// Keeps ASCII letters, digits and `allowed_symbols`, and replaces every other character with `_`.
 fn sanitize_name(target: &str, allowed_symbols: &str) -> String {
     let sanitize = |letter: char| {
         if letter.is_ascii_alphanumeric() || allowed_symbols.contains(letter) {
@@ -419,8 +419,9 @@ pub fn task_state(
 ) -> Object {
     let state = match output.ending() {
         Some(ending) if ending.status == TaskStatus::Cancelled => object! { "status": "cancelled" },
-        // A dead letter is a task that failed because it ran out of attempts or passed its
-        // deadline. Other failures are reported below, as a tool result with `isError`.
+        // A task that ran out of attempts or passed its deadline is called a dead letter. Only such
+        // a task is reported as `failed`. Any other failed task is reported as `completed`, with
+        // `isError` in its tool result.
         Some(ending)
             if task
                 .queue

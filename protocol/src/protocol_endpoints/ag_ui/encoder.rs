@@ -36,9 +36,9 @@ use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::questions::{QuestionKind, Respondent, TaskQuestion};
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
-/// Returns whether the client's copy of the task's output is accurate. The client sends that copy
-/// when it answers a question. The copy is inaccurate if it lacks some output, or contains a tool
-/// result that the task does not have. The client must then be sent a snapshot of the messages.
+/// When a client answers a question, it also sends its copy of the task's output. This function
+/// returns whether that copy is accurate. If the copy lacks some output, or has a tool result that
+/// the task does not have, the client needs a snapshot of the messages.
 #[must_use]
 pub fn is_up_to_date(run: &RunInput, task_id: TaskId, parts: &[StreamPart]) -> bool {
     let open = open_questions(parts);
@@ -81,8 +81,8 @@ pub fn is_up_to_date(run: &RunInput, task_id: TaskId, parts: &[StreamPart]) -> b
 pub struct RunEncoder {
     /// The `threadId` and `runId` fields.
     ids: Object,
-    /// Whether the client may already have some of the output. Such a client gets a snapshot,
-    /// because events would duplicate its text.
+    /// Whether the client may already have some of the output. If so, it gets the earlier output as
+    /// a snapshot, because events would add the same text a second time.
     needs_snapshot: bool,
     respondent: Respondent,
     task_id: String,
@@ -181,9 +181,9 @@ impl RunEncoder {
         let mut starts = Vec::new();
 
         for start in spans.into_starts() {
-            // The call's start event is about to be sent again. After a start event, the client
-            // replaces the call's arguments with the next piece that it receives, instead of
-            // appending. So that piece must contain all the arguments so far.
+            // The start event of an open tool call is sent again here. It makes the client
+            // overwrite the call's arguments with the next piece that arrives. So the start event
+            // is followed by one piece that contains all the arguments so far.
             let complete_arguments = arguments.get(&start.string("toolCallId")).copied().cloned();
             starts.extend(
                 self.spans
@@ -230,8 +230,9 @@ impl RunEncoder {
             SnapshotReason::JoinsWaitingTask if self.replays_calls => {
                 starts = replay_newest(&mut list, starts, &self.client_message_ids, true)
             }
-            // The start events are dropped, because no content would follow them. assistant-ui
-            // empties a message when it receives another start event for that message.
+            // A repeated start event makes assistant-ui empty the message. The task has ended, so
+            // no content would follow to fill the message again. The start events are therefore
+            // dropped.
             SnapshotReason::JoinsEndedTask if self.replays_calls => {
                 starts = Vec::new();
                 self.spans = SpanTracker::default();
@@ -269,10 +270,11 @@ impl RunEncoder {
         messages
     }
 
-    /// Removes discarded parts from the client by sending a snapshot. `is_restart` is true if the
-    /// parts are the unfinished output of a crashed worker. The client may ignore the snapshot for
-    /// a message that it thinks is still being written. So after a restart, a second snapshot is
-    /// sent later.
+    /// Removes discarded parts from the client by sending a snapshot.
+    ///
+    /// `is_restart` is true if the parts are the unfinished output of a crashed worker. In that
+    /// case, the client may think that the message is still being written, and refuse to change it.
+    /// A second snapshot is therefore sent later.
     fn retract(
         &mut self,
         kept: &[StreamPart],
@@ -367,9 +369,9 @@ impl RunEncoder {
 /// AG-UI server behind `muster connect` is always visible.
 fn is_result_visible(parts: &[StreamPart], result: &Json) -> bool {
     let has_result = |event: Object| event.kind() == "RUN_FINISHED" && event.has("result");
-    // A result that equals the streamed text reveals nothing new, so it is visible. This happens
-    // when a handler only returns a string, because Muster then adds that string to the stream as
-    // text.
+    // A result that equals the streamed text reveals nothing new, so it is visible. The two are
+    // equal when a handler streams nothing and returns a string, because Muster then adds that
+    // string to the stream as text.
     let text: String = parts
         .iter()
         .filter(|part| part.is_answer_text())

@@ -24,9 +24,8 @@ struct MessageEntry {
     calls: Vec<Object>,
     /// The indexes of the tool results that are listed directly after this message.
     result_indexes: Vec<usize>,
-    /// Whether this message is a tool result that has been attached to the message containing its
-    /// call. The result is output directly after that message, so it must not be output again at
-    /// its own position.
+    /// Whether this message is the result of a known tool call. Such a result is listed directly
+    /// after the message that contains the call, so it must be skipped at its own position.
     is_result: bool,
     /// The `ACTIVITY_DELTA` events since the message's last `ACTIVITY_SNAPSHOT`. Muster does not
     /// apply these patches, but sends them to the client.
@@ -83,8 +82,8 @@ impl MessageList {
     fn add_answer(&mut self, answer: &ChatMessage, earlier_calls: &mut HashSet<String>) {
         let mut writer = EventWriter::new(answer.id(), std::mem::take(earlier_calls));
         let events = match &answer.parts[..] {
-            // When an end user supplies earlier messages as context, only their text is stored in
-            // the parts. The message's id is added back here.
+            // This is an earlier message that an end user supplied as context. Its part holds only
+            // the text, so the message's id is copied into the part here.
             [only]
                 if answer.task.is_none()
                     && only.kind == PartKind::Text
@@ -278,8 +277,9 @@ impl MessageList {
     }
 
     fn add_result(&mut self, result: Object) {
-        // An end user can choose the id of a result, and could use the id of any other message. A
-        // result therefore replaces an existing message only if both refer to the same call.
+        // A result replaces an existing message with the same id only if both refer to the same
+        // call. Otherwise, an end user could overwrite any message, because end users can choose
+        // the id of a result.
         if let Some(earlier) = self
             .entry_mut(&result.text("id"))
             .filter(|earlier| earlier.message.get("toolCallId") == result.get("toolCallId"))

@@ -12,8 +12,8 @@ use crate::protocol_endpoints::object::{Object, object};
 /// Returns events that stream the newest assistant message again, together with its reasoning. The
 /// replayed text is removed from `snapshot`, so that the client does not get it twice.
 ///
-/// `starts` has the start event of every text or call that is still open. If the replay does not
-/// include one of those texts or calls, its start event is returned first.
+/// `starts` has the start event of every text or call that is still open. Some of these texts and
+/// calls may not be replayed. Their start events are returned ahead of the replayed events.
 ///
 /// The messages in `client_message_ids` are not replayed. The client already has them, and
 /// assistant-ui would ignore their events.

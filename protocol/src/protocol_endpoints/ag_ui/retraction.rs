@@ -1,9 +1,10 @@
-//! Removes a crashed worker's unfinished output from an AG-UI client, by sending a second snapshot.
+//! Removes a crashed worker's unfinished output from an AG-UI client. This takes two snapshots, and
+//! this module sends the second.
 //!
-//! The assistant-ui library does not let a snapshot change the message that a run is currently
-//! writing. The library finishes that message only when a text with a different id starts. Muster
-//! therefore sends one snapshot at the restart, and a second snapshot after the next message has
-//! started.
+//! The first snapshot is sent when a new worker takes over. It is not enough, because the
+//! assistant-ui library does not let a snapshot change the message that is currently being written.
+//! The library treats that message as finished only when a text with a different id starts. So the
+//! second snapshot is sent after the next message has started.
 
 use std::collections::HashSet;
 
@@ -40,7 +41,8 @@ impl PendingRetraction {
         };
 
         // A server behind `muster connect` may reuse the id of the discarded answer for its new
-        // answer.
+        // answer. The client would not see that as a new message, so the old one has to be removed
+        // first.
         if self.discarded_ids.contains(&id) {
             self.force_snapshot(events);
         }

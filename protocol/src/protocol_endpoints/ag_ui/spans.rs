@@ -114,8 +114,8 @@ impl SpanTracker {
             .flat_map(|span| std::iter::repeat_n(span.start, span.depth))
     }
 
-    /// Ends all spans except sub-agents. A sub-agent can start only once in a run, so it stays open
-    /// for the next attempt.
+    /// Ends all spans except those of sub-agents. A sub-agent can start only once in a run, so its
+    /// span stays open for the worker that takes over the task.
     pub fn close_for_restart(&mut self) -> Vec<Object> {
         self.close(|end| end.kind() != SUB_AGENT_END)
     }

@@ -20,9 +20,9 @@ const STATE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// Returns the events that rebuild a turn's state on a client.
 pub(super) fn events_for_turn(options: Option<&Json>, parts: &[StreamPart]) -> Vec<Object> {
-    // When an AG-UI client answers a question, its request replaces the turn's options. The state
-    // in the new options already includes the changes before that answer, so only later events are
-    // needed.
+    // When an AG-UI client answers a question, it sends new options, which replace those of the
+    // turn. The state in the new options already includes all changes up to that answer, so only
+    // the events after the answer are needed.
     let last_answer_index = parts
         .iter()
         .rposition(|part| part.kind == PartKind::Answer && !AG_UI.extra_fields(part).is_empty());
@@ -40,8 +40,9 @@ pub(super) fn events_for_turn(options: Option<&Json>, parts: &[StreamPart]) -> V
         .collect()
 }
 
-/// Returns the events that rebuild the state as it was after these turns. A turn from a client of
-/// another protocol has no state of its own, so it keeps the state of the turn before it.
+/// Returns the events that rebuild the state as it was after these turns. If a turn was started
+/// through another protocol, it has no state of its own, so it keeps the state of the previous
+/// turn.
 pub(super) fn events_for_turns<'a>(turns: impl Iterator<Item = &'a Turn>) -> Vec<Object> {
     from_last_snapshot(
         turns

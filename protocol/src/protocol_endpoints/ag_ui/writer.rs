@@ -214,8 +214,8 @@ impl EventWriter {
                 None => self.earlier_call_ids.contains(&id),
             };
 
-            // A call that came from an AG-UI server keeps its id, because the server expects the
-            // same id in the call's result.
+            // A reused id gets a suffix, unless the call came from an AG-UI server. That server
+            // expects its original id in the call's result.
             if is_reused && AG_UI.extra_fields(part).is_empty() {
                 self.calls.remove(&id);
                 client_call_id = format!(

@@ -142,8 +142,8 @@ impl StreamedCall {
     }
 
     /// Marks the call as `providerExecuted`, which tells the client not to wait for the call's
-    /// result. This matters when the task asks a question. The client does not send the user's
-    /// answer while it is still waiting for any tool result.
+    /// result. This is needed when the task asks a question, because the client holds back the
+    /// user's answer as long as it is waiting for any tool result.
     pub fn mark_provider_executed(&mut self, events: &mut Vec<Object>) {
         self.fields = std::mem::take(&mut self.fields).with("providerExecuted", &true);
         self.is_complete = false;

@@ -131,8 +131,10 @@ impl ClientCopy {
     }
 
     /// Returns how many bytes of a part the client already has, or `None` if the client lacks the
-    /// part. `length` is 0 for a part that is not text. Parts are matched in order, so this
-    /// consumes the client's next unmatched parts of the type `kind`.
+    /// part. Parts are matched in order, so each call uses up the client's next unmatched parts of
+    /// the type `kind`.
+    ///
+    /// `length` is the length of the part's text in bytes, or 0 if the part is not a text.
     pub fn match_text(&mut self, kind: &str, seq: u64, length: usize) -> Option<usize> {
         let mut client_bytes = None;
         // The client splits a text into several parts if the task asked a question in the middle of

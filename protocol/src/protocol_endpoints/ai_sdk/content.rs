@@ -40,8 +40,8 @@ impl OpenText {
     }
 }
 
-/// Formats a file, data, a sub-agent's status or a steering message. These parts have the same
-/// format in a stream and in a stored message.
+/// Formats a part that is sent as a single event: a file, a data part, a sub-agent's status or a
+/// steering message. These parts have the same format in a stream and in a stored message.
 pub(super) fn single_event_part(part: &StreamPart) -> Object {
     let data = |name: &str| object! { "type": format!("data-{name}"), "id": part.get("id") };
     let event = match part.kind {

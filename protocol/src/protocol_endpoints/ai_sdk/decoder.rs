@@ -84,7 +84,8 @@ fn prepare_user_message(message: &mut ChatMessage, is_from_end_user: bool) {
         }
 
         // Some providers copy `providerMetadata` into the model's message, which would let an end
-        // user change the message's role. Only `providerReference` is therefore kept.
+        // user change the message's role. So an end user's part loses all of its extra fields
+        // except `providerReference`.
         if is_from_end_user && part.get("extra").is_some() {
             *part = part.clone().with(
                 "extra",
@@ -145,10 +146,10 @@ impl UiStreamDecoder {
             part.kind,
             PartKind::Text | PartKind::Reasoning | PartKind::ToolCall
         );
-        // A `step` part was already written when the tools finished, so none was written for the
-        // server's `start-step` event. The client starts its new step at the next text, reasoning
-        // or tool call. Any other kind of part would be shown in the previous step, so write a
-        // second `step` part before it.
+        // After an early `step` part, the client starts its new step only at the next text,
+        // reasoning or tool call. If the server's step begins with any other kind of part, the
+        // client would show that part in the previous step. In that case, a second `step` part is
+        // needed after all.
         if std::mem::take(&mut self.early_step) == EarlyStep::Started && !begins_step {
             parts.push(StreamPart::new(PartKind::Step));
         }
@@ -422,8 +423,8 @@ impl ResponseDecoder for UiStreamDecoder {
                 self.write_early_step(parts);
             }
             // The server wants to discard its current step, but the relay has already written that
-            // output. Only a new attempt can discard written output, so this attempt fails and is
-            // retried at once.
+            // step's output. Written output can be discarded only by running the task again. So the
+            // relay reports a failure, and asks for an immediate retry.
             ("reset", "step") if self.has_unfinished_output => {
                 return failed(RelayFailure {
                     retry_in_ms: Some(0),
@@ -468,8 +469,8 @@ impl ResponseDecoder for UiStreamDecoder {
             return Some(RelayOutcome::Failed(RelayFailure::ended_early(&reason)));
         }
 
-        // A token limit or a content filter can truncate a call. A retry would end the same way, so
-        // those cases are not failures.
+        // A tool call with incomplete input is a failure, unless a token limit or a content filter
+        // cut the call off. In those two cases, a retry would end the same way.
         if !self.streaming_inputs.is_empty() && !matches!(&*reason, "length" | "content-filter") {
             return Some(RelayOutcome::Failed(RelayFailure::incomplete_tool_call()));
         }

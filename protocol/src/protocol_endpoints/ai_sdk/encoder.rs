@@ -1,8 +1,8 @@
 //! Streams a task's output to an AI SDK client, as the events of one assistant message.
 //!
-//! The client divides a message into steps, and can update tool calls or discard output only in the
-//! last step. The encoder therefore starts a step only when the step has content, and only when all
-//! earlier calls have their results.
+//! The client divides a message into steps. Once a new step has started, the client can no longer
+//! update the tool calls of earlier steps, or discard their output. The encoder therefore delays a
+//! new step until it has content for that step and all earlier calls have their results.
 //!
 //! Terms used here:
 //! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
@@ -66,9 +66,9 @@ enum StepTrigger {
 pub struct MessageEncoder {
     message_id: String,
     respondent: Respondent,
-    /// True if the events are only used to build the chat history, and are not sent to a client.
-    /// For a live client, the encoder leaves out events that would make the page run a tool, or
-    /// that version 6 of the client rejects. The history can include those events.
+    /// True if the events are only used to build the chat history, and are not sent to a client. A
+    /// live client must not get an event if the event would make the page run a tool, or if version
+    /// 6 of the client would reject it. The history has no such restrictions.
     is_history: bool,
     /// The client's copy of the message, if this response continues one.
     continued: Option<ContinuedMessage>,
@@ -204,8 +204,9 @@ impl MessageEncoder {
         self.has_step = true;
         self.step_start_seq = None;
 
-        // Complete the calls of the previous step. If more input were sent for one of them, the
-        // client would treat that input as a second call in the new step.
+        // Mark the input of the previous step's calls as complete. Otherwise, more input could
+        // follow for one of these calls, and the client would treat it as a second call in the new
+        // step.
         for id in std::mem::take(&mut self.step_call_ids) {
             if let Some(call) = self.calls.get_mut(&id) {
                 call.complete(events);

@@ -1,7 +1,8 @@
 //! Prepares the messages that `muster connect` posts to an AI SDK server.
 //!
-//! The server converts each step of an assistant message into a separate model message. Models
-//! require alternating roles, so the steps are adjusted too.
+//! The server converts each step of an assistant message into a separate message for the model. Two
+//! steps in a row could thus become two assistant messages in a row, but models require alternating
+//! roles. This module therefore merges such steps.
 //!
 //! `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
 

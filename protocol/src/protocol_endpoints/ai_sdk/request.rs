@@ -26,8 +26,8 @@ use crate::tasks::record::questions::{QuestionKind, TaskAnswer, TaskQuestion};
 pub struct UiChatRequest {
     pub conversation_name: String,
     pub action: ChatAction,
-    /// The assistant message before a new user message, if it has tool calls. The page may not have
-    /// posted the results of those calls yet.
+    /// The assistant message that precedes the new user message. It is kept only if it has tool
+    /// calls, because it may then contain results that the page has not posted before.
     pub previous_answer: Option<ContinuedMessage>,
 }
 

@@ -109,10 +109,12 @@ pub(in crate::protocol_endpoints) fn normalized_content(part: &StreamPart) -> St
     }
 }
 
-/// Converts the messages that started a task into pairs of a role and normalized content, one pair
-/// per part, so that two requests can be compared. Content that the task would not store is left
-/// out. If an end user sent the messages (`is_trusted` is false), the task stores the last message
-/// in full. Of the earlier messages, it stores only the user's and the assistant's text.
+/// Converts the messages that started a task into a form in which two requests can be compared.
+/// Each part becomes a pair of its role and its normalized content.
+///
+/// Content that the task would not store is left out. This affects messages from an end user
+/// (`is_trusted` is false): the task stores the last message in full, but keeps only the text of
+/// earlier user and assistant messages.
 pub(super) fn comparable_content(
     messages: &[ChatMessage],
     is_trusted: bool,
@@ -139,8 +141,9 @@ pub(super) fn comparable_content(
     stored
 }
 
-/// Returns a hash of the messages' `comparable_content`. Later requests are compared with this hash
-/// when the task does not store the messages exactly as the client sent them.
+/// Returns a hash of the messages' `comparable_content`. A task does not always store its messages
+/// exactly as the client sent them. In that case, later requests are compared with this hash
+/// instead.
 pub(in crate::protocol_endpoints) fn digest_of(
     messages: &[ChatMessage],
     is_trusted: bool,

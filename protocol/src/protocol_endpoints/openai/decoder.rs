@@ -89,8 +89,9 @@ pub(in crate::protocol_endpoints) fn chat_options(relayed: &RelayedTask) -> Obje
     client_options(relayed).with_defaults(ag_ui_tools(relayed))
 }
 
-/// Returns the client's options. An end user may declare only tools that the client runs. Other
-/// tools, such as a search or an MCP server, would run on the server.
+/// Returns the client's options. For an end user, only the tools that run in the client are kept.
+/// An end user must not declare tools that would run on the server, such as a search or an MCP
+/// server.
 fn client_options(relayed: &RelayedTask) -> Object {
     let options = relayed.allowed_options(OPENAI, REQUEST_FIELDS);
     if !relayed.is_from_end_user {
@@ -127,8 +128,8 @@ struct PartialToolCall {
     index: Option<usize>,
     /// The id that the server sent.
     server_id: Option<String>,
-    /// An id that is unique in the history. Some servers send no id, or the same id in every
-    /// response.
+    /// An id that is unique in the history. `server_id` is not always unique, because some servers
+    /// send no id, or the same id in every response.
     id: String,
     arguments: String,
 }

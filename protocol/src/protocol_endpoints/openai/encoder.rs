@@ -65,8 +65,8 @@ pub struct CompletionEncoder {
     summary: Object,
 }
 
-/// The `choices` entry of a chunk that carries a token. Most chunks carry a token, so this is a
-/// Rust type, which serializes faster than an `Object`.
+/// The `choices` entry of a chunk that carries a token. These chunks are by far the most common, so
+/// the entry has its own struct, which serializes faster than an `Object`.
 #[derive(Serialize)]
 struct TokenChoice<'a> {
     index: u8,
@@ -241,9 +241,9 @@ impl CompletionEncoder {
 impl Encoder for CompletionEncoder {
     const ENDS_WITH_DONE: bool = true;
 
-    /// Returns true if the client wants the token usage, and the output does not contain it. The
-    /// usage is then taken from the task's meters. Only output from a model server behind
-    /// `muster connect` contains its own usage.
+    /// Returns whether the token usage must be taken from the task's meters. That is the case if
+    /// the client wants the usage, and no part reports it. A part reports the usage only if the
+    /// task was relayed to a model server.
     fn needs_usage(&self, parts: &[StreamPart]) -> bool {
         self.wants_usage
             && !parts.iter().any(|part| {

@@ -192,10 +192,10 @@ fn write_item(part: &StreamPart, trusts_caller: bool) -> Option<Object> {
 
 /// Formats a user or system message.
 fn write_input_message(message: &ChatMessage, relayed: &RelayedTask) -> Object {
-    // Normally, only file types that model servers are known to accept are sent. In a conversation,
-    // a rejected file would be repeated in every later request, and all of those would fail too.
-    // Outside a conversation, only this one task would fail. So a backend that submits such a task
-    // may send any file type.
+    // In a conversation, a file that the server rejects would be repeated in every later request,
+    // and make all of them fail. So only file types that model servers are known to accept are
+    // sent. The exception is a task that a backend submits outside a conversation. It may contain
+    // any file type, because a rejection would fail only that one task.
     let trusts_caller =
         !relayed.is_from_end_user && relayed.thread_id == relayed.turn.id.to_string();
 
@@ -327,7 +327,7 @@ fn reasoning_in(part: &StreamPart) -> Option<Object> {
 }
 
 /// Splits a task's output into assistant messages. A message ends after tool results, and at a
-/// steering message.
+/// steering message (a correction that a user sent to the running task).
 fn split_into_replies(parts: &[StreamPart]) -> Vec<AssistantReply<'_>> {
     let mut replies = Vec::new();
     let mut reply = AssistantReply::default();

@@ -26,9 +26,9 @@ use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::Task;
 use crate::tasks::record::questions::{QuestionKind, TaskAnswer};
 
-/// The key in a message's `extra` that holds a digest of the original request. The digest is set
-/// only if the request has files. The task stores references instead of the files, so a later
-/// request is compared with the digest instead of with the stored messages.
+/// The key in a message's `extra` that holds a digest of the original request. It is set only if
+/// the request has files. The task replaces the files with references, so its stored messages would
+/// not match a later request. That request is compared with the digest instead.
 const ORIGINAL_REQUEST_KEY: &str = "sent";
 
 pub(in crate::protocol_endpoints) const INVALID_LAST_MESSAGE: &str =
@@ -194,7 +194,8 @@ pub(in crate::protocol_endpoints) fn is_target_of(model: &str, task: &Task) -> b
 }
 
 /// Splits messages into a new task's message and its context. Returns `None` if an end user's
-/// messages do not end with a user message, because an end user's context is not trusted.
+/// messages do not end with a user message. The task would then consist only of context, and an end
+/// user's context is not trusted.
 pub(in crate::protocol_endpoints) fn split_message_and_context(
     messages: &[ChatMessage],
     is_trusted: bool,

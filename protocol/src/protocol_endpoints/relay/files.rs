@@ -81,9 +81,9 @@ impl AttachedFile {
         STANDARD_NO_PAD.decode(digits.collect::<Vec<u8>>()).ok()
     }
 
-    /// Returns the content of a text file between a header and a footer, or `None` for a binary
-    /// file. The bytes are inspected to detect text, because browsers report the right media type
-    /// for only a few text formats.
+    /// Returns the file's text, wrapped in a header and a footer, or `None` for a binary file. The
+    /// bytes decide whether a file is text, because browsers report the right media type for only a
+    /// few text formats.
     #[must_use]
     pub fn as_labelled_text(&self) -> Option<String> {
         if self.media_type == PDF {

@@ -79,9 +79,9 @@ impl RelayedTask {
 /// later request repeats the history, so the same content would make all later turns fail too.
 ///
 /// No protocol reports which content a model accepts, so the cause has to be guessed. In each
-/// failed turn, files are replaced with text, and long texts are shortened. Cancelled turns just
-/// before a failed turn are treated in the same way, back to the last completed turn, because the
-/// bad content may have come from one of them.
+/// failed turn, files are replaced with text, and long texts are shortened. The bad content may
+/// also have come from an earlier turn that was cancelled. So the same is done to the cancelled
+/// turns between the failed turn and the last completed turn before it.
 fn drop_suspect_content(turns: &mut [Turn]) {
     let mut has_failed = false;
     for turn in turns.iter_mut().rev() {
@@ -150,8 +150,8 @@ fn shorten_long_text(part: &mut StreamPart) {
             cut(part.text()).map(|text| part.clone().with_text(text))
         }
         PartKind::Data => cut_field("data").map(|text| part.clone().with("data", &text)),
-        // A shortened result is sent as an error. It may no longer match the tool's output schema,
-        // so a server could reject it as a normal result.
+        // A shortened result may no longer match the tool's output schema, which could make a
+        // server reject it. It is therefore sent as an error.
         PartKind::ToolResult | PartKind::Answer => {
             let field = if part.kind == PartKind::Answer {
                 "value"
@@ -189,8 +189,8 @@ pub fn with_alternating_roles(
     let mut last_role = String::new();
     for message in messages {
         let role = message.text("role").into_owned();
-        // AG-UI also lists reasoning and the output of sub-agents as messages. They are skipped
-        // here.
+        // AG-UI also lists reasoning and the output of sub-agents as messages. These are kept, but
+        // do not count when checking that the roles alternate.
         if matches!(role.as_str(), "user" | "assistant" | "tool") && !message.has("subagentRunId") {
             let id = || format!("before-{}", message.text("id"));
             match (last_role.as_str(), role.as_str()) {

@@ -44,7 +44,7 @@ const INSTRUCTION_OPTIONS: &[&str] = &[
     "messages",
     "history",
 ];
-/// The options that an end user may not set by default. They determine the maximum cost of an
+/// By default, an end user may not set these options, because they determine the maximum cost of an
 /// answer, the model's address and who is billed.
 const OPERATOR_ONLY_OPTIONS: &[&str] = &[
     "maxTokens",
@@ -54,8 +54,8 @@ const OPERATOR_ONLY_OPTIONS: &[&str] = &[
     "baseUrl",
     "user",
 ];
-/// The options that an end user may send to a model server by default. All other options are
-/// blocked, because a model server applies every option that it receives.
+/// By default, these are the only options that an end user may send to a model server. The others
+/// are blocked, because a model server applies every option that it receives.
 const END_USER_MODEL_OPTIONS: &[&str] = &[
     "tools",
     "tool_choice",
@@ -351,8 +351,8 @@ pub trait ResponseDecoder: Send {
     /// Returns `None` if the response is incomplete.
     fn end(&mut self, is_done: bool, parts: &mut Vec<StreamPart>) -> Option<RelayOutcome>;
 
-    /// Returns the token usage that has not been written to a part yet. Providers also bill for
-    /// responses that fail.
+    /// Returns the token usage that has not been written to a part yet. This is needed because
+    /// providers also bill for responses that fail.
     fn take_usage(&mut self) -> Option<StreamPart> {
         None
     }

@@ -107,8 +107,9 @@ impl<'a> QuestionLog<'a> {
         })
     }
 
-    /// Removes the answers that the task has already received. A conflicting answer is an error,
-    /// because ignoring it would return the output for the wrong answer.
+    /// Removes the answers that the task has already received. It is an error if the request
+    /// changes one of those answers. If the change were silently ignored, the client would get
+    /// output that is based on its earlier answer.
     fn only_new_answers(
         &self,
         request_answers: AnswersByIndex,
@@ -350,8 +351,8 @@ impl ResponsesRequest {
         let is_same_target = is_target_of(&self.model, task);
 
         // While the task is running, a text message can answer one of its questions. Once the task
-        // has completed, a message counts as an answer only if the question was already answered.
-        // The client is then probably sending the same answer again.
+        // has completed, a message counts as an answer only if the question was already answered,
+        // because the client is then probably sending the same answer again.
         let accepts_text = |asked: &&RoundQuestion<'_>| {
             asked.format == QuestionFormat::Prompt
                 && is_same_target

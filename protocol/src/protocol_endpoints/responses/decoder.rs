@@ -32,8 +32,8 @@ use crate::tasks::record::questions::{QuestionKind, TaskQuestion};
 /// The `include` value that asks the server to return its reasoning in encrypted form. The server
 /// stores nothing, so it can reuse its reasoning only if the relay sends the reasoning back.
 const ENCRYPTED_REASONING: &str = "reasoning.encrypted_content";
-/// The types of output items that ask the client to run a tool, and that Muster does not support.
-/// Muster cannot pass them on to the task's client.
+/// Output items of these types ask the client to run a tool. They are unsupported, because Muster
+/// cannot pass them on to the task's client.
 const UNSUPPORTED_CLIENT_ITEMS: &[&str] = &[
     "custom_tool_call",
     "computer_call",
@@ -388,8 +388,8 @@ impl ResponseDecoder for ResponsesDecoder {
             }
             status @ ("completed" | "incomplete" | "failed" | "cancelled") => {
                 let response: Object = event.required("response")?;
-                // Some servers end every response with `response.completed`, so the response's own
-                // status takes precedence.
+                // Some servers send `response.completed` even for a response that did not complete.
+                // The status inside the response therefore takes precedence over this event type.
                 let response_status = response.string("status").filter(|response_status| {
                     status == "completed" && response_status != "in_progress"
                 });

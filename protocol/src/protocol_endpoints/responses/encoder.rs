@@ -6,8 +6,10 @@
 //! events have the same numbers every time it is read.
 //!
 //! Consecutive text with the same `phase` (such as `commentary` or `final_answer`) goes into one
-//! message, because OpenAI's Agents SDK treats only the last message as the answer. The tool calls
-//! that the worker runs itself are omitted, because the client would try to run them.
+//! message, because OpenAI's Agents SDK treats only the last message as the answer.
+//!
+//! The tool calls that the worker runs itself are omitted, because the client would try to run
+//! them.
 //!
 //! Terms used here:
 //! * A *part* is one item of a task's output or of a message, such as a text or a tool call.
@@ -434,8 +436,8 @@ impl Encoder for ResponseEncoder {
     }
 
     /// Removes a draft that the worker has replaced with a final text. Some clients cannot remove
-    /// text that they have received, and so end up with both texts. Failing the response instead
-    /// would be worse, because every request to a worker that writes drafts would then fail.
+    /// text that they have received, so they end up with both texts. That is better than sending
+    /// them an error, which would fail every request to a worker that writes drafts.
     fn retract_replaced(
         &mut self,
         kept: &[StreamPart],
@@ -461,9 +463,9 @@ impl Encoder for ResponseEncoder {
         ResponseFlow::End
     }
 
-    /// Usage is reported only here, in a task's last response. Muster knows only the total for the
-    /// whole task. Clients add up the usage of all responses, so reporting the total more than once
-    /// would count it twice.
+    /// Usage is reported only here, in a task's last response, because Muster knows only the total
+    /// for the whole task. Clients add up the usage of all responses, so they would count too much
+    /// if earlier responses reported the total too.
     fn end(&mut self, parts: &[StreamPart], ending: &TaskOutcome, events: &mut Vec<Object>) {
         let is_completed = ending.status == TaskStatus::Completed;
         let is_output = |part: &&StreamPart| {
