@@ -3,10 +3,11 @@
 //! *follower*. A follower forwards its clients' requests to the owner, and receives the new chunks
 //! from it.
 //!
-//! A follower numbers its attempts to follow, so that it can recognise messages from an earlier
-//! attempt. Responses are matched by request number. If the owner changes, requests without a
-//! response are resent in order to the new owner. This is safe because all requests are idempotent:
-//! chunks have idempotency keys, and the other requests check the task's current state.
+//! A follower may try to follow a stream several times. It numbers these attempts, so that it can
+//! recognise late messages from an earlier one. Requests are numbered too, and a response carries
+//! the number of its request. If the owner changes, the follower resends its unanswered requests to
+//! the new owner, in order. Resending is safe because all requests are idempotent: chunks have
+//! idempotency keys, and the other requests check the task's current state.
 //!
 //! `#[serde(rename)]` keeps the names that earlier releases send, so those names cannot change.
 //!
@@ -27,9 +28,8 @@ use crate::tasks::record::{TaskOutcome, TaskStatus};
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct StreamMessage {
     pub task: TaskId,
-    /// The follower numbers its attempts to follow the stream, and this is the number of the
-    /// attempt that the message belongs to. It lets the follower recognise late messages from an
-    /// earlier attempt.
+    /// Identifies the follower's attempt to follow the stream. Each attempt has a new number, so
+    /// the follower can recognise late messages from an earlier attempt.
     #[serde(rename = "follow")]
     pub follow_attempt: u64,
     #[serde(rename = "what")]
@@ -68,10 +68,9 @@ pub enum StreamPeerMessage {
         epoch: u64,
         /// The oldest sequence number that is still available.
         first_seq: u64,
-        /// The owner will send the chunks after this sequence number. The number is normally the
-        /// one that the follower requested. If the owner no longer has the earliest requested
-        /// chunks in memory, the number is higher. The skipped chunks are then available only from
-        /// the store.
+        /// The owner will send the chunks after this sequence number. Normally, `from` equals the
+        /// `after` of the `Follow` request. It is higher if the owner no longer has the earliest
+        /// requested chunks in memory. The skipped chunks are then available only from the store.
         from: u64,
         /// The sequence number of the newest chunk. The follower is behind until that chunk
         /// arrives. Older versions omit this field.

@@ -1,9 +1,10 @@
-//! Enforces cluster-wide limits without a round trip to other nodes. The limits are on the sockets
-//! and requests of a credential, and on the chunks of an agent.
+//! Enforces cluster-wide limits without a round trip to other nodes. Sockets and requests are
+//! limited per credential, and chunks are limited per agent. The credential or agent that a limit
+//! applies to is called a *key*.
 //!
-//! Every second, each node reports its usage to the others. A node adds the reported sockets to its
-//! own count. It subtracts the reported requests and chunks from its own token buckets, whose
-//! balance can become negative by at most one burst.
+//! Every second, each node reports its usage to the others. A node that receives a report adds the
+//! reported sockets to its own count. It subtracts the reported requests and chunks from its own
+//! token buckets. That can make a bucket's balance negative, but by at most one burst.
 //!
 //! The alternative is to divide each limit by the number of nodes. That would be exact, but a
 //! client with a single connection could then use only a fraction of its limit.

@@ -32,9 +32,9 @@ const NAME_CHARS_MAX: usize = 128;
 /// How many instructions from tasks and schedules may be waiting in one conversation. The limit is
 /// needed because the conversation's row lists all open turns, and is rewritten for each new turn.
 const OPEN_INSTRUCTIONS_MAX: usize = 1_000;
-/// Restoring the store from a backup raises every conversation's version to a higher multiple of
-/// this number. Dividing a client's version by this number therefore shows whether the client got
-/// that version before the restore.
+/// When the store is restored from a backup, every conversation's version jumps to a higher
+/// multiple of this number. To tell whether a client got its version before the restore, divide
+/// that version by this number.
 const VERSIONS_PER_RESTORE: u64 = 1 << 24;
 
 /// The owner of conversations, which is either a client agent or one of that agent's end users.
@@ -120,16 +120,16 @@ pub struct Conversation {
     /// The turns that have not ended, oldest first. Only the first may run.
     pub open_turns: Vec<TaskId>,
     pub version: u64,
-    /// The version at which this conversation started. A deleted conversation's name can be used
-    /// again. A client whose version is `base_version` or lower may still have a copy of the
-    /// deleted conversation.
+    /// The version at which this conversation started. It matters because a new conversation can
+    /// reuse the name of a deleted one. If a client's version is `base_version` or lower, the
+    /// client's copy may be of the deleted conversation.
     pub base_version: u64,
     /// The version after the last `PATCH` request.
     pub patched_version: u64,
     /// Whether the conversation is being deleted. It is then hidden from clients while its turns
     /// are erased.
     pub is_deleted: bool,
-    /// The worker that most recently claimed one of the conversation's turns.
+    /// The last worker that took one of the conversation's turns from the queue.
     pub last_worker: Option<Box<LastWorker>>,
     pub created_at: Timestamp,
     pub updated_at: Timestamp,
@@ -166,10 +166,10 @@ pub fn hash_turn_key(conversation: ConversationId, key: &str) -> [u8; 16] {
     derive_id(&[conversation.as_bytes(), key.as_bytes()])
 }
 
-/// The turns that came after a failed turn that is being retried. A retry normally starts a new
-/// branch of the conversation, so these turns would disappear from the history. That must not
-/// happen to an instruction from the backend, such as a reminder. If these turns include one, they
-/// are all moved so that they follow the retry.
+/// The turns that follow a failed turn, when that turn is being retried. A retry normally starts a
+/// new branch of the conversation, so these turns would disappear from the history. But an
+/// instruction from the backend, such as a reminder, must not disappear. So if any of these turns
+/// is such an instruction, they are all moved to follow the retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FollowingTurns {
     pub first: TaskId,
@@ -360,9 +360,9 @@ impl Conversation {
         self.open_turns.len() >= limits.open_turns_max - limits.open_turns_max / 4
     }
 
-    /// Checks whether a new turn may be added after `previous`. Returns the signals that cancel the
-    /// open turns that the new turn replaces. `open_instructions` is the number of open turns that
-    /// are instructions.
+    /// Checks whether a new turn may be added after `previous`. The new turn may replace some open
+    /// turns, so this returns the signals that cancel them. `open_instructions` says how many of
+    /// the conversation's open turns are instructions.
     pub fn check_new_turn(
         &self,
         turn: &NewTurn,

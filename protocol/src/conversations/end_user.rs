@@ -39,7 +39,7 @@ const TURNS_PER_MINUTE_DEFAULT: u32 = 20;
 const REQUESTS_MAX_DEFAULT: u32 = 500;
 const TASK_BYTES_MAX: usize = 16 * 1024;
 const JWKS_FIELD_BYTES_MAX: usize = 2_048;
-/// In the list of capabilities and agents that end users may use (`targets`), this entry allows
+/// A wildcard for `targets`, the list of capabilities and agents that end users may use. It allows
 /// every capability.
 const ANY_CAPABILITY: &str = "*";
 /// The capability that a turn gets if it is sent to an agent that declares no capabilities.
@@ -340,8 +340,8 @@ impl EndUser {
     /// Builds the request for a turn's task from the app's settings and the target that the user
     /// chose, if any.
     pub fn task_request(&self, turn: &TurnRequest) -> Result<TaskRequest, Refusal> {
-        // `first_term` names the first task option, such as a price or a budget, that the request
-        // sets.
+        // An end user may not set task options, such as a price or a budget. If the request sets
+        // any, `first_term` names the first one.
         if let Some(field) = turn.first_term() {
             return Err(Refusal::field(
                 ErrorCode::Forbidden,
@@ -374,8 +374,9 @@ impl EndUser {
         })
     }
 
-    /// Returns the tags, token claims and budget for a turn that this user causes indirectly. For
-    /// example, a message to a running turn becomes a new turn if the worker does not read it.
+    /// Returns the tags, token claims and budget to use if a turn is later created on this user's
+    /// behalf. For example, the user may send a message to a running turn. If the worker never
+    /// reads that message, it becomes a new turn.
     pub fn sender_settings(&self) -> Result<SenderSettings, Refusal> {
         let request = self.settings.task_defaults()?;
         let budget = Budget::from_request(&request)?;
@@ -386,8 +387,9 @@ impl EndUser {
         })
     }
 
-    /// Checks the capability that the user specifies together with an agent's id. If any name were
-    /// allowed, the user could evade the owner's rules, which match tasks by capability.
+    /// Checks the capability of a request that also names a specific agent. The check is needed
+    /// because the owner's rules match tasks by capability. A user who could make up a capability
+    /// name could evade those rules.
     pub fn check_capability(&self, capability: &str, offered: &[String]) -> Result<(), Refusal> {
         let is_default = offered.is_empty() && capability == DEFAULT_CAPABILITY;
         let is_named_by_app = offered.is_empty() && has(&self.settings.targets, capability);
@@ -492,10 +494,10 @@ pub fn without_backend_fields(mut task: Task) -> Task {
     }
 }
 
-/// Called when an end user edits or regenerates a turn. Copies the system messages and options that
-/// the application's backend set on the `replaced` turn into the new turn's input. The user's page
-/// never received those fields, so it cannot send them itself. Returns whether the backend's
-/// options were copied.
+/// When an end user edits or regenerates a turn, a new turn replaces it. The application's backend
+/// may have set system messages and options on the `replaced` turn. The user's page never received
+/// those fields, so it cannot send them again. This function therefore copies them into the new
+/// turn's input. Returns whether the backend's options were copied.
 pub fn inherit_backend_fields(input: &mut TurnInput, replaced: &Task, is_forwarded: bool) -> bool {
     let earlier = TurnInput::from_task(replaced);
     inherit_system_messages(input, &earlier);

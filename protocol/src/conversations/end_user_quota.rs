@@ -11,8 +11,8 @@ const STORED_BYTES_DEFAULT: u64 = 1 << 30;
 const OPEN_TURNS_DEFAULT: u64 = 1_000;
 /// By default, one end user may use one eighth of each quota of the app's owner.
 const USERS_PER_QUOTA: u64 = 8;
-/// How long a usage total that was counted in the store stays valid. The total must be counted
-/// again regularly, because this node does not see what workers and other nodes add.
+/// After the node has counted a user's usage in the store, it trusts the result for this long. It
+/// must count again regularly, because it does not see what workers and other nodes add.
 const COUNT_TTL_MS: u64 = 600_000;
 /// The assumed size of a turn's answer. The estimate uses this size until the real usage is next
 /// counted in the store.

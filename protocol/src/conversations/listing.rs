@@ -35,15 +35,15 @@ impl TitleSearch {
     }
 }
 
-/// Prepares a text for a case-insensitive comparison. Upper case is used for two reasons: the lower
-/// case of a Greek sigma depends on its position in the word, and `ß` matches `ss` only in upper
-/// case.
+/// Prepares a text for a case-insensitive comparison. It converts to upper case rather than lower
+/// case, for two reasons. The Greek sigma has two lower-case forms, depending on its position in
+/// the word. Also, `ß` and `ss` become equal only in upper case.
 fn fold_case(text: &str) -> String {
     text.to_uppercase()
 }
 
-/// Returns a hash of the list. It changes when a listed conversation gets a turn or is patched, and
-/// when a conversation is added or deleted.
+/// Returns a hash of the list. The hash changes when a conversation is added or deleted. It also
+/// changes when a listed conversation is edited or gets a new turn.
 #[must_use]
 pub fn revision(listed: &[Conversation], total: u64) -> String {
     let mut hash = Sha256::new().chain_update(total.to_le_bytes());

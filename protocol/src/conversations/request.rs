@@ -238,9 +238,9 @@ impl TurnMessage<StreamPart> {
         })
     }
 
-    /// Reduces a context message from an end user to its text. Any other part could forge a tool's
-    /// result or an approval. Returns `None` if nothing remains, or if the role is not `user` or
-    /// `assistant`.
+    /// Keeps only the text parts of a context message that an end user sent. With other kinds of
+    /// part, the user could forge a tool's result or an approval. Returns `None` if nothing
+    /// remains, or if the role is not `user` or `assistant`.
     fn into_text_only(self) -> Option<Self> {
         let role = self
             .role
@@ -430,9 +430,9 @@ impl TurnInput {
         Self::from_message(&TurnMessage::from_parts(vec![StreamPart::from_text(text)]))
     }
 
-    /// Returns whether the message is only a copy of the context's last message. The OpenAI
-    /// endpoint marks these copies. The original may be a system message, which the end user must
-    /// not see.
+    /// Returns whether the OpenAI endpoint marked the message as a mere copy of the context's last
+    /// message. This matters because the copied message may be a system message, which the end user
+    /// must not see.
     pub(super) fn repeats_context(&self) -> bool {
         let message = self
             .message

@@ -4,14 +4,15 @@
 //! quadratic in the conversation's length. Instead, a state is stored as its difference from an
 //! earlier state, called its *base*.
 //!
-//! States are numbered from the last state that was stored in full. Most states use the previous
-//! state as their base. Every 32nd state uses the state 32 before it, and every 1,024th uses the
-//! state 1,024 before it. A read therefore needs few rows, and each byte is stored at most three
-//! times.
+//! A state that is stored in full has the number 0, and the states after it count up from there.
+//! Most states use the previous state as their base. But every 32nd state goes back 32 states for
+//! its base, and every 1,024th goes back 1,024. A read therefore needs few rows, and each byte is
+//! stored at most three times.
 //!
-//! A state must take effect only if the attempt that wrote it goes on to complete the turn. The
-//! state is written earlier, in its own transaction. So readers use only the rows of completed
-//! turns, and a new attempt deletes the rows that earlier attempts wrote.
+//! A turn may be run several times, and each run is called an *attempt*. An attempt writes its
+//! state in a separate transaction, before the turn is complete. That state must take effect only
+//! if the same attempt then completes the turn. So readers use only the rows of completed turns,
+//! and a new attempt deletes the rows that earlier attempts wrote.
 
 mod delta;
 #[cfg(test)]

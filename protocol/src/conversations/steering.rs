@@ -1,8 +1,9 @@
 //! Handles unread steering messages. A steering message is an extra instruction that the client
 //! sends to a running turn (the task that answers one chat message).
 //!
-//! If the turn ends before its worker has read these messages, they are not lost. They are combined
-//! into one new turn. If the turn was cancelled, they stay in its history instead.
+//! A turn may end before its worker has read all steering messages. The unread messages are then
+//! combined into one new turn, so that they are not lost. The exception is a cancelled turn, which
+//! keeps the unread messages in its own history.
 //!
 //! The *client* is the agent that submitted the turn. A *part* is one typed item of a task's
 //! output, and a `PartFolder` combines the output's chunks into complete parts. A *job* is a task
@@ -44,8 +45,8 @@ pub fn is_steering(task: &Task, message: &TaskMessage) -> bool {
     is_from_client && !is_answer
 }
 
-/// Returns whether the steering messages that this task did not read stay in the task's history.
-/// That is the case for a cancelled turn. For other turns, the unread messages start a new turn.
+/// Returns whether this task keeps unread steering messages in its own history. Only a cancelled
+/// turn does. For other turns, the unread messages start a new turn.
 #[must_use]
 pub fn keeps_unread_messages(task: &Task) -> bool {
     task.status == TaskStatus::Cancelled && task.conversation_if_turn().is_some()

@@ -178,8 +178,8 @@ impl TurnView {
     }
 }
 
-/// A change to a turn that nodes announce to each other. The turn was created, started, began to
-/// wait, got an answer or ended.
+/// Tells other nodes that a turn has changed: it was created, started, began to wait, got an answer
+/// or ended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TurnChange {
     pub conversation: ConversationId,

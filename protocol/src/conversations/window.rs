@@ -17,9 +17,10 @@ pub struct HistoryWindow {
 }
 
 impl HistoryWindow {
-    /// Returns whether to copy the first turn's system messages to the oldest turn that is
-    /// returned, so that a shortened history still has them. A caller that specifies `after` has
-    /// already seen those messages.
+    /// Returns whether to copy the first turn's system messages into the oldest returned turn. The
+    /// copy is needed when `last` shortens the history, because the system messages could otherwise
+    /// be cut off. It is not needed if the caller specifies `after`, because that caller has
+    /// already seen them.
     #[must_use]
     pub const fn repeats_system_messages(self) -> bool {
         self.last.is_some() && self.after.is_none()

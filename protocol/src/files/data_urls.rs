@@ -36,8 +36,8 @@ pub fn header_for(media_type: &str) -> Option<String> {
 
 impl DataUrl {
     /// Decodes a URL whose file should be stored separately. Returns `None` if the URL should stay
-    /// inline. The decoder accepts only canonical base64, so encoding the content again gives the
-    /// same URL.
+    /// inline. The exact URL can later be rebuilt from the decoded content, because the decoder
+    /// accepts only canonical base64.
     #[must_use]
     pub fn parse_for_storage(url: &str) -> Option<Self> {
         let (header, base64) = url

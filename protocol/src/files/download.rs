@@ -39,8 +39,8 @@ fn parse_offset(digits: &str) -> Option<u64> {
 }
 
 impl RequestedRange {
-    /// Parses a `Range` header. HTTP allows a server to send the complete file if the header is
-    /// malformed or has several ranges.
+    /// Parses a `Range` header. If the header is malformed or has several ranges, the result is the
+    /// complete file, as HTTP allows.
     #[must_use]
     pub fn parse(header: &str, size: u64) -> Self {
         let header = header.to_ascii_lowercase();

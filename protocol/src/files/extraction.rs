@@ -73,9 +73,9 @@ impl DataUrlExtractor {
 
     /// Returns the number of bytes to compare with the size limit for request bodies.
     ///
-    /// The string that is currently being read may be a `data:` URL, which will be removed from the
-    /// body. That string is therefore not added to the size of the body before it. The two are
-    /// measured separately, and the larger size is returned.
+    /// The string that is currently being read may turn out to be a `data:` URL, which will be
+    /// removed from the body. So the string's size is not added to the size of the body so far.
+    /// Instead, this returns the larger of those two sizes.
     #[must_use]
     pub fn bytes(&self) -> usize {
         let before = self.string_start.unwrap_or(self.body.len());

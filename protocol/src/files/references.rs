@@ -1,13 +1,11 @@
-//! References to stored files. A reference has the form `muster:file:<id>`, and appears as the
-//! `url` field of any JSON object.
+//! References to stored files. A reference has the form `muster:file:<id>`, and can appear as the
+//! `url` field of any JSON object. For example, a message has one such object (a `file` part) for
+//! each stored file that is attached to it.
 //!
 //! References are recognised by their exact bytes, without decoding JSON escapes. A sender could
 //! therefore use escapes to hide a reference from the permission check. This does not give the
 //! sender access to the file. The code that signs download URLs also uses this module, so it misses
 //! the hidden reference too, and signs no URL for it.
-//!
-//! For example, a file that is attached to a message is a JSON object (a `file` part) with such a
-//! `url`.
 
 use std::collections::BTreeSet;
 use std::fmt;

@@ -136,8 +136,9 @@ pub fn state_frame(value: &Json) -> Json {
     ])
 }
 
-/// Returns whether the text is a state frame that is larger than `LARGE_STATE_BYTES`. The `type`
-/// field may come first or last, because Cloudflare's server code writes it last.
+/// Returns whether the text is a state frame that is larger than `LARGE_STATE_BYTES`. It looks for
+/// the `type` field at the end of the frame as well as at the start, because Cloudflare's server
+/// code writes that field last.
 #[must_use]
 pub fn is_large_state(text: &str) -> bool {
     text.len() > LARGE_STATE_BYTES

@@ -89,8 +89,8 @@ impl CronField {
     }
 
     /// Rewrites a field as a list of values, so that `1-3` becomes `1,2,3`. A field that includes
-    /// every value becomes `*`. This matters for the day of the month and the weekday, because cron
-    /// ignores one of these two fields if it is `*`.
+    /// every value becomes `*`. The `*` matters for two fields, the day of the month and the
+    /// weekday. If one of them is `*`, cron picks the days by the other field alone.
     fn to_list(&self, text: &str) -> Option<String> {
         let canonical = |value: usize| if *self == WEEKDAY { value % 7 } else { value };
         let items: Vec<_> = text

@@ -136,10 +136,10 @@ impl EdgeClient {
         .collect()
     }
 
-    /// Returns whether this node may read more messages from the client's socket. The node that
-    /// runs the instance normally asks for a pause when its queue is full. That request may come
-    /// late, or no node may be running the instance. So this node also limits the client's
-    /// unfinished events itself.
+    /// Returns whether the edge may read more messages from the client's socket. Normally, the
+    /// owner node asks the edge to pause when the instance's queue is full. But that request may
+    /// come late, or no node may be running the instance. So the edge also has its own limit on the
+    /// client's unfinished events.
     #[must_use]
     pub fn may_read(&self, limits: &Limits) -> bool {
         !self.is_paused

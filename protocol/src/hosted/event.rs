@@ -43,9 +43,9 @@ impl From<Json> for HostedBody {
 }
 
 impl HostedBody {
-    /// Returns a text body if possible, because the host then does not have to decode Base64. The
-    /// bytes must be valid UTF-8, and small enough to fit in a frame after JSON escaping.
-    /// Otherwise, returns a binary body.
+    /// Returns a text body if the bytes are valid UTF-8, and small enough to fit in a frame after
+    /// JSON escaping. Otherwise, returns a binary body. Text is preferred because the host then
+    /// does not have to decode Base64.
     #[must_use]
     pub fn from_bytes(bytes: &[u8]) -> Self {
         match std::str::from_utf8(bytes) {

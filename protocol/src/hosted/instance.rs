@@ -11,7 +11,7 @@
 //! starting a new run from the stored state, so no other coordination is needed.
 //!
 //! # Layout
-//! This file starts and ends runs. Each other job has its own type:
+//! This file starts and ends runs. The rest of the work is divided among these modules:
 //! * `queue`: the events that wait for a host
 //! * `clients`: the connected clients
 //! * `run`: the current run
@@ -304,8 +304,8 @@ impl HostedInstance {
     /// Advances the state machine as far as possible.
     fn advance(&mut self) {
         self.stop_if_due();
-        // A pending read of the state starts before the next write. Otherwise, an instance that
-        // writes continuously would never get to read.
+        // If the state needs to be read from the store, start that read before the next write.
+        // Otherwise, an instance that writes continuously would never get to read.
         self.synchronize_state();
         self.apply_stored_frames();
         self.stop_if_due();
@@ -370,9 +370,9 @@ impl HostedInstance {
                 .close(client_id, 1012, MESSAGE_LOST, &mut self.effects);
         }
 
-        // Either flag means that the agent's code has seen this client before. The client therefore
-        // is not new, but was connected while another node ran the instance. That node may have
-        // changed the state, so check the state against the store.
+        // If the agent's code has seen this client before, the client was already connected while
+        // another node ran the instance. That node may have changed the state, so check the state
+        // against the store.
         let is_returning = profile.is_accepted || profile.is_connect_finished;
         if is_returning {
             self.store.require_verification();
@@ -484,8 +484,8 @@ impl HostedInstance {
             has_timers,
         } = claimed;
         let Some(class) = self.run.class() else {
-            // The run ended while the store was still registering it. That registration created a
-            // row, so mark the row for deletion if it has no state.
+            // The run ended while this node was still claiming the instance. The claim created a
+            // row in the store, so mark that row for deletion if it has no state.
             self.store.cleanup_epoch = state.is_none().then_some(epoch);
             return;
         };
@@ -625,9 +625,9 @@ impl HostedInstance {
             InstanceStoreResult::Read(row) => self.verify_against_store(row),
             InstanceStoreResult::Fenced => {
                 self.abort_run();
-                // Another node has claimed the instance. Wait before claiming it back. If both
-                // nodes believe that they are the owner, they would otherwise take the instance
-                // from each other in a tight loop.
+                // Another node has claimed the instance. Wait before claiming it back, because both
+                // nodes may believe that they are the owner. Without the delay, they would take the
+                // instance from each other in a tight loop.
                 self.start_attempts.delay(self.now_ms);
             }
             InstanceStoreResult::OverQuota => {
@@ -678,9 +678,9 @@ impl HostedInstance {
             InstanceStoreCommand::ListTimers(..) => None,
         };
 
-        // The agent's code has replaced or cancelled a timer, but an event that fires the old timer
-        // may already be queued. Drop that event. This is especially likely if the old timer is
-        // what woke the instance.
+        // The agent's code has replaced or cancelled a timer. An event that fires the old timer may
+        // already be queued, especially if that timer is what woke the instance. Drop any such
+        // event.
         if let Some(timer_id) = changed_timer_id {
             self.dispatcher().reject_queued(
                 |queued: &QueuedInstanceEvent| matches!(&queued.event, InstanceEvent::Timer(firing) if firing.timer.id == timer_id),

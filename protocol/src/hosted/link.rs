@@ -68,9 +68,9 @@ impl ResumableLink {
         self.received
     }
 
-    /// Drops the buffered frames that the other end has received. `count` is the total number of
-    /// frames that it reports. Returns `false` if `count` is below an earlier report, or above the
-    /// number of frames sent.
+    /// Drops the buffered frames that the other end has received. `count` is how many frames the
+    /// other end says it has received in total. Returns `false` if `count` is below an earlier
+    /// count, or above the number of frames sent.
     #[must_use]
     pub fn apply_ack(&mut self, count: u64) -> bool {
         if count < self.acked || count > self.acked + self.unacked.len() as u64 {

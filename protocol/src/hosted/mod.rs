@@ -19,8 +19,8 @@
 //! * [`instance`]: the lifecycle; [`storage`]: its store operations
 //! * [`relay`]: messages between the three nodes
 //!
-//! The client libraries also check the limits in this file and in [`sizes`]. They can therefore
-//! raise an error at the line of code that exceeds a limit.
+//! The limits in this file and in [`sizes`] are also checked by the client libraries. That lets a
+//! library raise an error at the line of code that exceeds a limit.
 
 pub mod client;
 mod cron;
@@ -44,6 +44,7 @@ pub const TAG_CHARS_MAX: usize = 256;
 pub const PAGE_BYTES: usize = 4_096;
 /// Maximum depth of nested calls between agents.
 pub const CALL_DEPTH_MAX: u8 = 8;
-/// An event is dropped once its host has been lost this many times while handling it. The event
-/// itself may be crashing the host, and each crash also stops the host's other instances.
+/// If the host is lost this many times while handling the same event, the event is dropped. The
+/// reason is that the event itself may be crashing the host, and each crash also stops the host's
+/// other instances.
 pub const INTERRUPTIONS_MAX: u8 = 5;

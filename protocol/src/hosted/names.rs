@@ -32,7 +32,7 @@ impl std::fmt::Display for InstanceKey {
 }
 
 /// Normalises a class name to its URL form, so that `ChatAgent` becomes `chat-agent`. Newer clients
-/// apply the same rule themselves, but older clients send the name unchanged.
+/// do this themselves, but the server must do it for older clients, which send the name unchanged.
 #[must_use]
 pub fn normalize_class(name: &str) -> Option<SmolStr> {
     let is_name = !name.is_empty()

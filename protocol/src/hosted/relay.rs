@@ -51,7 +51,7 @@ pub enum HostedMessage {
     /// From a host's node to the owner: the instance, a run id and an update.
     #[serde(rename = "Start")]
     FromHostNode(InstanceKey, u64, HostUpdate),
-    /// Sent to all nodes before the sender starts an instance. It asks each node whether it has
+    /// Before a node starts an instance, it sends this to all nodes, to ask whether they have
     /// stopped running that instance. The number is a request id.
     #[serde(rename = "Gather")]
     HandoverQuery(InstanceKey, u64),
@@ -120,9 +120,9 @@ pub enum ToEdge {
     /// The updated profile, which the edge keeps for the next owner.
     Profile(Box<ClientProfile>),
     /// The event with this sequence number has finished. If the event was a method call, this
-    /// message also carries the call's final reply. The two travel together so that the client gets
-    /// exactly one reply. If this message is lost, the client's node sees the call as unfinished,
-    /// and sends an error reply.
+    /// message also carries the call's final reply. Sending both in one message ensures that the
+    /// client gets exactly one reply. If the message arrives, the client gets the real reply. If it
+    /// is lost, the edge still sees the call as unfinished, and sends an error reply instead.
     #[serde(rename = "Ended")]
     EventFinished(u64, Option<HostedBody>),
     /// Pauses or resumes reading from the socket.
@@ -212,8 +212,8 @@ pub struct HostOffer {
     pub credential: CredentialId,
     pub classes: Vec<ClassDeclaration>,
     /// The names of the classes whose access rule is `Access::Owner`. Older nodes cannot parse that
-    /// value. So in `classes` these classes have `Access::Credential` instead, and newer nodes use
-    /// this list to restore the real rule.
+    /// value, so the `classes` field shows `Access::Credential` in its place. Newer nodes use this
+    /// list to restore the real rule.
     #[serde(default)]
     pub owner_only: Vec<SmolStr>,
     /// How many instances the host can run at once.

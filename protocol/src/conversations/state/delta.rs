@@ -4,8 +4,9 @@
 //! base text. It is encoded as three little-endian `u64` values followed by the new bytes. The
 //! values are the number of new bytes, and the start and length of the range.
 //!
-//! Matching ranges are found as in a line-based diff, with commas in place of line ends. Long
-//! strings such as images therefore need no hashing at each byte.
+//! The search for matching ranges works like a line-based diff, but it splits the texts at commas
+//! instead of line ends. It looks for a match only at a comma, so it does not have to compute a
+//! hash at every byte of a long string, such as an image.
 
 use std::collections::HashMap;
 
@@ -87,8 +88,8 @@ fn take_number(delta: &mut &[u8]) -> Option<usize> {
         .ok()
 }
 
-/// Returns the offset of the first occurrence of each key in the base, starting at `at`. Keys do
-/// not overlap, which limits their number.
+/// Splits `base` into keys, from offset `at` onwards, and maps each key to the offset where it
+/// first occurs. The keys do not overlap, which keeps their number small.
 fn key_offsets(base: &[u8], mut at: usize) -> HashMap<&[u8], usize> {
     let mut offsets = HashMap::new();
     while let Some(comma) = next_comma(base, at) {

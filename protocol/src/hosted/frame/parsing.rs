@@ -74,10 +74,10 @@ struct RawHostFrame<'a> {
     more: bool,
 }
 
-/// The fields of a `tunnel_open` frame. They are deliberately not in `RawHostFrame`, because any
-/// parse error in that struct closes the host's connection. An `ask` frame has fields with the same
-/// names. An invalid value in an `ask` frame must fail only that request, and not the whole
-/// connection.
+/// The fields of a `tunnel_open` frame. They are kept out of `RawHostFrame` because an `ask` frame
+/// has fields with the same names. If they were in that struct, an invalid value in an `ask` frame
+/// would be a parse error, which closes the host's connection. Such a value must fail only that one
+/// request.
 #[derive(Deserialize)]
 struct TunnelOpenFields {
     class: SmolStr,
@@ -363,8 +363,9 @@ fn parse_instance_frame(
             reason: std::mem::take(&mut fields.reason),
         },
         "part" => {
-            // The value is not parsed, so it stays exactly as it was sent. A chunk may end with the
-            // first half of a UTF-16 surrogate pair, and the next chunk then has the second half.
+            // Keep the value exactly as it was sent, without parsing it. The reason is that a
+            // UTF-16 surrogate pair may be split between this chunk and the next, and a Rust string
+            // cannot hold half of a pair.
             let value = fields
                 .value
                 .take()

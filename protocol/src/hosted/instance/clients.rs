@@ -28,10 +28,10 @@ use crate::hosted::frame::{Access, ClassDeclaration};
 use crate::hosted::relay::{HostedMessage, ToEdge};
 use crate::wire::websocket::CloseCode;
 
-/// A client may write state B while the older state A is still on its way to that client. A then
-/// overwrites B on the client, so the server must send the current state again. The server assumes
-/// this has happened if it sent the client a state at most this long before the client's write
-/// arrived, or at any time afterwards.
+/// A client may write a new state while an older state from the server is still on its way to that
+/// client. When the older state arrives, it overwrites the client's copy, so the server must send
+/// the current state again. The server cannot see whether this happened. It assumes so unless it
+/// last sent the client a state at least this long before the client's write arrived.
 const CROSSING_WINDOW_MS: u64 = 5_000;
 /// The state is sent to a client again only after the client has made no write for this long.
 const RESEND_DELAY_MS: u64 = 500;
@@ -69,9 +69,9 @@ pub(super) struct InstanceClients {
     paused: BTreeSet<u64>,
     /// The clients that need to be sent the current state.
     stale: BTreeSet<u64>,
-    /// The clients that must be sent the current state again, each with the time to send it. Each
-    /// of them wrote a state while an older state may have been on its way, and the older state may
-    /// have overwritten the client's copy.
+    /// The clients that must be sent the current state again, each with the time to send it. A
+    /// client is listed if an older state from the server may have overwritten the state that the
+    /// client wrote.
     state_resends: VecDeque<ClientDeadline>,
     /// The clients whose node was lost, each with the time at which it counts as disconnected.
     unreachable: VecDeque<ClientDeadline>,
@@ -178,8 +178,8 @@ impl InstanceClients {
         self.paused.remove(&client_id);
     }
 
-    /// Closes a client's socket. The client stays until the agent's code has handled its close
-    /// event.
+    /// Closes a client's socket. The client is not removed until the agent's code has handled its
+    /// close event.
     pub fn close(
         &mut self,
         client_id: u64,
@@ -257,9 +257,9 @@ impl InstanceClients {
             };
 
             if class.access == Access::Credential && profile.caller.is_none() {
-                // The class now requires a credential. This client connected before that, so its
-                // credential was never checked, although it may have one. Close the socket with a
-                // code that makes the client reconnect and be checked.
+                // The class now requires a credential, but this client connected before it did. The
+                // client may well have a credential that was never checked. So close the socket
+                // with a code that makes the client reconnect, and its credential is checked then.
                 self.close(
                     client_id,
                     CloseCode::Restart.number(),

@@ -117,9 +117,9 @@ impl InstanceEventDispatcher<'_> {
         };
         client.has_left = true;
 
-        // Messages that a client sent just before it disconnected are normally still delivered. The
-        // exception is a client that the agent's code has never seen, while the instance cannot
-        // handle events. Such a client is forgotten, together with its messages.
+        // Messages that a client sent just before it disconnected are normally still delivered. But
+        // the instance may be unable to handle events right now. In that case, a client that the
+        // agent's code has never seen is forgotten, together with its messages.
         if !client.is_announced && is_blocked {
             self.queue
                 .extract(|queued| queued.source.is_client(client_id));
@@ -244,8 +244,8 @@ impl InstanceEventDispatcher<'_> {
                     client::NEEDS_CREDENTIAL.into(),
                 );
             }
-            // Normally, an instance's next timer fires only after the previous one has finished. A
-            // second timer can arrive early if the running timer has replaced or cancelled itself.
+            // An instance runs one timer at a time, so reject a timer that fires while another is
+            // running. That can happen if the running timer has replaced or cancelled itself.
             InstanceEvent::Timer(_) if self.run.running_timer().is_some() => {
                 let message = "this timer must wait, because another timer is still running";
                 self.reject(&queued, InstanceFailure::NotRun, message.into());

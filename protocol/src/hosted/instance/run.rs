@@ -22,10 +22,9 @@ use crate::hosted::relay::{HostCommand, HostedMessage};
 use crate::hosted::storage::{InstanceStoreCommand, InstanceStoreOperation};
 use crate::hosted::timer::HostedTimer;
 
-/// An instance can move to another host or node only when it is idle. So before a move, new events
-/// are held back for up to this long, which lets the running handlers finish. The time is short
-/// because a handler may be slow. Holding back events until it finished would also block a request
-/// to cancel it.
+/// Before an instance moves to another host or node, it waits to become idle. New events are held
+/// back for up to this long, so that the running handlers can finish. They are not held back for
+/// longer, because one of them may be a request to cancel a slow handler.
 const HOLD_BACK_MS: u64 = 1_000;
 /// Before an instance moves to another host or node, it waits at most this long to become idle.
 const IDLE_TIMEOUT_MS: u64 = 30_000;
@@ -77,8 +76,8 @@ pub(super) struct HostedRun {
     pub calls_in_progress: usize,
     pub is_host_full: bool,
     pub is_host_draining: bool,
-    /// If the instance has to move to another host or node, the time at which it began waiting to
-    /// become idle.
+    /// When the instance began waiting to become idle, so that it can move to another host or node.
+    /// It is `None` if the instance is not waiting to move.
     pub moving_since_ms: Option<u64>,
     pub is_deleted: bool,
 }
@@ -169,8 +168,8 @@ impl HostedRun {
         );
     }
 
-    /// Stops the instance so that it can move to another host or node. Does nothing until the
-    /// instance is idle, or `IDLE_TIMEOUT_MS` has passed.
+    /// Stops the instance so that it can move to another host or node. If the instance is busy,
+    /// this does nothing, unless the move has already waited for `IDLE_TIMEOUT_MS`.
     pub fn stop_when_idle(
         &mut self,
         reason: StopReason,

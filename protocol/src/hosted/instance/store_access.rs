@@ -69,8 +69,9 @@ impl InstanceStoreAccess {
         }
     }
 
-    /// Records that the read has finished. Returns `false` if its result is already out of date,
-    /// for example because a client that has seen a newer state joined during the read.
+    /// Records that the read has finished. Returns `false` if its result is already out of date.
+    /// For example, a client may have joined during the read, and that client may have seen a newer
+    /// state.
     pub fn finish_verification(&mut self) -> bool {
         let is_current = self.verification == StateVerification::Reading;
         if is_current {

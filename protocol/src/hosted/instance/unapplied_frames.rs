@@ -1,7 +1,7 @@
-//! Buffers the frames that an instance's code has sent. Frames are applied in order, and a frame
-//! that follows a change of the state or the database waits until that change is committed. Clients
-//! therefore never see anything that a crash could undo. Changes that arrive during a transaction
-//! share the next transaction.
+//! Buffers the frames that an instance's code has sent, so that they are applied in order. When a
+//! frame changes the state or the database, the frames after it wait until the store has committed
+//! that change. Clients therefore never see anything that a crash could undo. Changes that arrive
+//! during a transaction are written together in the next one.
 //!
 //! Terms used here:
 //!
