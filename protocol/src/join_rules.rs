@@ -80,7 +80,8 @@ pub fn may_join(
 }
 
 /// Checks that the caller may see analytics. An agent's analytics are visible to the agent and its
-/// owner, a user's analytics to the user and their agents, and global analytics to anybody.
+/// owner. A user's analytics are visible to the user and their agents. Anybody may see global
+/// analytics.
 ///
 /// The meaning of `owner` depends on `scope`. If the scope is an agent, pass the owner of that
 /// agent. If the scope is a user, pass the owner of the calling agent.

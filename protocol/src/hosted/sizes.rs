@@ -1,6 +1,7 @@
-//! The configurable size limits of hosted agents. They are sent to each host (a process that runs
-//! the agents' code). The host can then raise an error in the code that produced an oversized
-//! value. If the host sent the value instead, the server would close the host's whole connection.
+//! The configurable size limits of hosted agents. The agents' code runs in processes called
+//! *hosts*. If a host sends an oversized value, the server closes that host's whole connection. To
+//! prevent this, the server tells each host the limits, so that the host can raise an error in the
+//! code that produced the value.
 //!
 //! An instance's *state* is one JSON value that is stored and synchronised with all its clients.
 //! *Pages* are the blocks of the instance's own SQLite database.
@@ -39,15 +40,15 @@ impl HostedSizeLimits {
         }
     }
 
-    /// Returns the maximum size of a request's body, or of a response to another agent that is not
-    /// streamed.
+    /// Returns the maximum size of a request's body. The limit also applies to a response to
+    /// another agent, unless the response is streamed.
     #[must_use]
     pub fn body_bytes_max(self) -> usize {
         self.message_bytes_max.max(2 * MIB)
     }
 
-    /// Returns the maximum size of a frame between a host and the server. It allows for the
-    /// escaping of a body.
+    /// Returns the maximum size of a frame between a host and the server. A frame can be larger
+    /// than the body that it carries, because escaping makes the body longer.
     #[must_use]
     pub fn frame_bytes_max(self) -> usize {
         self.body_bytes_max().saturating_mul(2)

@@ -26,8 +26,8 @@ const ATTEMPTS_MAX: u32 = 100;
 /// Default initial and maximum retry backoff.
 const DEFAULT_PAUSE_MS: u64 = 100;
 const DEFAULT_PAUSE_MAX_MS: u64 = 3_000;
-/// The upper limit on any retry delay. While a timer waits for a retry, the instance's other timers
-/// cannot run.
+/// The upper limit on any retry delay. The delay is limited because the instance's other timers
+/// cannot run while one timer waits for a retry.
 const PAUSE_LIMIT_MS: u64 = 3_600_000;
 
 /// A request to schedule a method. Exactly one of `at`, `after_s`, `every_s`, `cron` and `queue`
@@ -74,8 +74,8 @@ pub struct HostedTimer {
     pub call: SmolStr,
     /// The method's argument.
     pub payload: Json,
-    /// Whether the request had no payload. `payload` is then `null`, because some libraries require
-    /// the field.
+    /// Whether the request had no payload. In that case `payload` is set to `null` instead of being
+    /// left out, because some libraries require a `payload` field.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_payload: bool,
     /// When the timer runs next, in milliseconds since 1970.
@@ -207,10 +207,12 @@ impl HostedTimer {
         self.every_s.is_some() || self.cron.is_some()
     }
 
-    /// Returns a key for detecting duplicate timers. Timers with the same call and the same
-    /// schedule have the same key. The due time of a one-off timer is left out. An agent may set
-    /// "in one hour" on every start, and those timers are duplicates even though their due times
-    /// differ.
+    /// Returns a key for detecting duplicate timers. Timers have the same key if they have the same
+    /// method, payload and schedule.
+    ///
+    /// The key leaves out the due time of a one-off timer. The reason is that an agent may set a
+    /// timer for "in one hour" every time that it starts. Those timers are duplicates even though
+    /// their due times differ.
     #[must_use]
     pub fn deduplication_key(&self) -> Hash {
         let kind = [u8::from(self.queue), u8::from(self.after_s.is_some())];

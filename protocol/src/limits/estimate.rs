@@ -43,8 +43,9 @@ impl EstimatedTotal {
         self.total() + amount <= limit
     }
 
-    /// Returns whether adding `amount` would use over a quarter of the capacity that remained at
-    /// the last count. The margin is wide because other nodes use the same capacity.
+    /// Returns whether adding `amount` would bring the total near the limit. "Near" means that this
+    /// node has used over a quarter of the capacity that was free at the last count. The threshold
+    /// is low because other nodes are using up the same capacity.
     #[must_use]
     pub const fn is_near(&self, amount: u64, limit: u64) -> bool {
         self.added + amount > limit.saturating_sub(self.counted) / 4
@@ -69,8 +70,8 @@ impl EstimatedTotal {
         self.added += amount;
     }
 
-    /// Subtracts an amount. The total never goes below the last count, which may already reflect
-    /// the removal.
+    /// Subtracts an amount. The total never drops below the last count, because that count may have
+    /// been taken after the amount was removed from the store.
     pub const fn remove(&mut self, amount: u64) {
         self.added = self.added.saturating_sub(amount);
     }
@@ -81,8 +82,8 @@ impl EstimatedTotal {
         self.added = 0;
     }
 
-    /// Records that a count has started. Amounts can still be added while the count runs, and
-    /// [`Self::finish_count`] preserves them.
+    /// Records that a count has started. Any amounts that are added while the count runs will still
+    /// be part of the total after [`Self::finish_count`].
     pub const fn begin_count(&mut self) {
         self.set_count(self.total());
     }

@@ -496,6 +496,6 @@ pub struct Limits {
 pub const WEBSOCKET_HEADER_BYTES_MAX: usize = 14;
 /// The maximum size of a WebSocket control frame's payload (RFC 6455 §5.5).
 pub const CONTROL_PAYLOAD_BYTES_MAX: usize = 125;
-/// Extra capacity above `outbound_queue_bytes_max` for replies and close frames. They must still be
+/// Extra capacity above `outbound_queue_bytes_max`, so that replies and close frames can still be
 /// sent when the queue is too full for broadcasts.
 pub const OUTBOUND_RESERVE_BYTES: usize = 64 * 1024;

@@ -101,7 +101,8 @@ impl TokenBucket {
             (self.milli_tokens + i64::from(cost) * MILLI).min(i64::from(rate.burst) * MILLI);
     }
 
-    /// Charges `cost` tokens that were already spent, going into a debt of at most one burst.
+    /// Deducts `cost` tokens for work that has already happened. If there are too few tokens, the
+    /// bucket goes into debt. The debt never exceeds `rate.burst` tokens.
     pub fn charge(&mut self, rate: Rate, cost: u32, now_ms: u64) {
         self.refill(rate, now_ms);
         let floor = -i64::from(rate.burst) * MILLI;

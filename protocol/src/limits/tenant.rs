@@ -13,8 +13,8 @@ use crate::limit;
 pub enum Tenant {
     /// A user, with all their agents and apps.
     User(UserId),
-    /// One end user of an app that this user owns. The end user's usage also counts against the
-    /// user.
+    /// One end user of an app. The `UserId` is the app's owner. The end user's usage also counts
+    /// against that owner.
     EndUser(UserId, CredentialId),
     /// All agents without an owner at one IP address. They count as one tenant, because a caller
     /// could otherwise get more capacity by registering more agents.

@@ -5,16 +5,18 @@
 //! rest of its state from that task. For example, the handoff has failed if the sender cancels or
 //! reassigns the task.
 //!
+//! These rules apply to the payload of a `task_handoff` message:
 //! * The price always goes into escrow, so a sender without a ledger account gets an insufficient
 //!   balance error.
-//! * `task_id` copies the capability and input of an existing task, but not that task's maximum
-//!   price. If the payload also has `task`, then `task` supplies the content and `task_id` only
-//!   names the parent.
-//! * `task_id` and `parent_task_id` must be the sender's tasks. Other tasks are reported as not
-//!   found.
+//! * If the payload has `task_id`, the new task copies the capability and input of that existing
+//!   task, but not its maximum price. If the payload also has `task`, then `task` supplies the
+//!   content and `task_id` only names the parent.
+//! * `task_id` and `parent_task_id` must refer to the sender's own tasks. Other tasks are reported
+//!   as not found.
 //! * The server always checks that the recipient has the required capabilities (`check_recipient`).
-//!   For an ordinary task, it checks only if `tasks.verify_capabilities` is set. That setting is
-//!   off by default, because many clients use the capability as a free-form label.
+//!   This differs from ordinary tasks, which are checked only if `tasks.verify_capabilities` is
+//!   set. That setting is off by default, because many clients use the capability as a free-form
+//!   label.
 //!
 //! A *capability* is the name of a kind of work. A task's *provider* is the agent that runs it.
 
@@ -365,8 +367,8 @@ impl HandoffRequest {
         require_capabilities(capabilities, required.chain(task_capability))
     }
 
-    /// Builds the new task from the `task` field, or else from the task that `task_id` refers to.
-    /// The maximum price of the referenced task is not disclosed to the recipient.
+    /// Builds the new task from the `task` field, or else by copying the task that `task_id` refers
+    /// to. The copy leaves out the maximum price, so that the recipient does not learn that price.
     pub fn new_task(
         &self,
         recipient: AgentId,

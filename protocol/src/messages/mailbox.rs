@@ -1,5 +1,6 @@
-//! The state machine that delivers and retries one recipient's messages on one node. It tracks a
-//! bounded window of unacknowledged messages, oldest first, each with the time of its next retry.
+//! The state machine that delivers and retries one recipient's messages on one node. It tracks the
+//! messages that have been sent but not yet acknowledged, oldest first, each with the time of its
+//! next retry. This set of messages has a limited size, and is called the *window*.
 //!
 //! The state machine does no I/O. The caller requests the next [`MailboxStep`], runs that step
 //! against the store, and reports the result.
@@ -9,16 +10,19 @@
 //!
 //! Several nodes can serve one recipient, each on its own connections. This is safe because a node
 //! records each push in the store before it sends the message, and that write fails if the message
-//! is already settled. A message can also be settled while a store call is running
-//! ([`Mailbox::settle`]). That message is not pushed, even if the call returns it.
+//! is already settled. If a message is settled while a store call is running ([`Mailbox::settle`]),
+//! the call may still return the message, but the mailbox does not push it.
 //!
-//! * The delay doubles with each retry. After the last retry, the previous delay applies once more
-//!   (16 s by default), and then the message fails. A later acknowledgement is still accepted.
+//! The rules for delivery are:
+//! * The delay between pushes doubles with each retry. After the last retry, the mailbox waits for
+//!   the same delay once more (16 s by default), and then the message fails. A later
+//!   acknowledgement is still accepted.
 //! * A push to a recipient that has reconnected does not count as a retry, and restarts the delay.
-//! * A dead connection is detected late, and time spent offline must not use up retries. A message
-//!   therefore fails only if the recipient was active after the last push
-//!   ([`Mailbox::record_activity`]). Otherwise the message stays in the window. When the connection
-//!   ends, the message is requeued as if it had never been pushed ([`Mailbox::take_unconfirmed`]).
+//! * It takes time to notice that a connection is dead, so a node may spend all the retries on a
+//!   recipient that is offline. A message therefore fails only if the recipient was active after
+//!   the last push ([`Mailbox::record_activity`]). Otherwise the message stays in the window. When
+//!   the connection ends, the message is requeued as if it had never been pushed
+//!   ([`Mailbox::take_unconfirmed`]).
 //! * An at-most-once message goes to the connections of the node that fetches it first, and does
 //!   not count towards the window.
 
@@ -29,8 +33,8 @@ use crate::base::ids::MessageId;
 
 /// The maximum number of pushes after the first one.
 pub const RETRIES_MAX: u32 = 5;
-/// The retry delay is normally varied by a random byte. This value is the middle of the byte's
-/// range, so passing it gives the exact delay without any variation.
+/// Pass this value in place of a random byte to get the exact retry delay. It is the middle of a
+/// byte's range, so it neither shortens nor lengthens the delay.
 const NO_JITTER: u8 = 128;
 
 /// Delivery limits for one recipient.
@@ -43,8 +47,8 @@ pub struct DeliveryPolicy {
 }
 
 impl DeliveryPolicy {
-    /// Returns how long to wait for an acknowledgement after `retries` retries. `random_byte`
-    /// varies the delay by ±20%. The delay does not double after the last retry.
+    /// Returns how long to wait for an acknowledgement after `retries` retries. The delay doubles
+    /// with each retry except the last one. `random_byte` varies the delay by ±20%.
     #[must_use]
     pub fn delay_ms(&self, retries: u32, random_byte: u8) -> u64 {
         let backoff = Backoff {

@@ -362,8 +362,8 @@ pub struct MessageRequest {
     pub payload: Json,
     /// The protocol version. Defaults to the highest version that both agents support.
     pub protocol_version: Option<String>,
-    /// Defaults to `exactly_once` with a `dedup_key` and `at_least_once` without. Version 1.0.0 supports only
-    /// `at_most_once`.
+    /// Defaults to `exactly_once` if the request has a `dedup_key`, and to `at_least_once`
+    /// otherwise. Protocol version 1.0.0 supports only `at_most_once`.
     pub delivery_guarantee: Option<DeliveryGuarantee>,
     /// A deduplication key. If a message is sent again with the same key, the server returns the
     /// first message and creates no new one. Setting a key implies the `exactly_once` guarantee.

@@ -215,8 +215,8 @@ pub struct LedgerEntry {
     /// channel.
     pub reference: Option<String>,
     pub at: Timestamp,
-    /// The changes to the accounts, with one posting for each account. They sum to 0, and are
-    /// sorted in the order in which the store locks accounts.
+    /// The changes to the accounts, with one posting for each account. The postings sum to 0. They
+    /// are sorted to match the order in which the store locks accounts.
     pub postings: Vec<Posting>,
 }
 

@@ -5,12 +5,12 @@
 //! [`Negotiation`] is the complete state, and [`Negotiation::decide`] applies a command to it. The
 //! code does no I/O: the time, the ids and the server's key are arguments.
 //!
-//! * An agent's public key is fixed ("pinned") when the negotiation opens, or at the agent's first
-//!   signature if it had no key then. Recorded signatures therefore stay valid if the agent
-//!   replaces its key. A negotiation is short (30 minutes by default), so a replaced key is not
-//!   accepted for long.
-//! * An offer beyond the round limit ends the negotiation only if the offer is otherwise valid. A
-//!   bad signature cannot end a negotiation.
+//! * The negotiation records ("pins") each agent's public key when it opens. If an agent has no key
+//!   yet, its key is pinned when it first signs. Recorded signatures therefore stay valid if the
+//!   agent later replaces its key. The old key does not stay usable for long, because a negotiation
+//!   is short (30 minutes by default).
+//! * An offer beyond the round limit ends the negotiation, but only if the offer is otherwise
+//!   valid. An offer with a bad signature therefore cannot end a negotiation.
 //! * A repeated offer changes nothing. A repeated acceptance fails with `session_not_open`. If the
 //!   request has an idempotency key, the service returns the agreement instead of that error.
 //!
@@ -611,10 +611,12 @@ impl Negotiation {
             .offers
             .last()
             .is_some_and(|latest| latest.agent_id == by);
-        // An agent normally cannot make an offer and then accept at once, before the other agent
-        // has responded. The setting `allow_self_accept` permits this, unless the other agent's
-        // offer has `after_round`. That field ties the other agent's offer to one specific earlier
-        // offer. Accepting now would average it with this agent's newer offer instead.
+        // An agent that made the last offer normally has to wait for the other agent's response
+        // before it can accept. The setting `allow_self_accept` removes this rule.
+        //
+        // The setting does not apply if the other agent's offer has `after_round`. Such an offer
+        // may be averaged only with the offer from that round, and accepting now would average it
+        // with this agent's newer offer.
         if made_last_offer && (!settings.allow_self_accept || other_offer.after_round.is_some()) {
             return Err(ErrorCode::CannotAcceptOwnMove.into());
         }

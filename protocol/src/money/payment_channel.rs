@@ -5,20 +5,23 @@
 //! The code does no I/O: the time and ids are arguments. After every transaction, the channel's two
 //! ledger accounts match the balances in its record.
 //!
-//! * Either side may cancel until the channel is accepted. Otherwise an unresponsive agent could
-//!   lock the opener's deposit until the offer expires.
-//! * The opener's public key is fixed when the channel opens, and the other agent's key when it
-//!   accepts. Signatures therefore stay valid for the life of the channel. An agent whose key is
-//!   stolen can dispute the channel, or close it by agreement.
-//! * Transfers are numbered by a nonce that starts at 1. A transfer uses up its nonce whether it is
-//!   executed, rejected or expires. The record contains only the last executed transfer, so a
-//!   repeated request for an earlier transfer is recognised by its [`receipt`].
-//! * An expired proposal is discarded before the next command is applied, in the same change. A
-//!   late acknowledgement therefore has the same result whether or not the periodic timeout job ran
-//!   first.
+//! * Either agent may cancel until the channel is accepted. Without this rule, an invited agent
+//!   that does not respond could lock the opener's deposit until the offer expires.
+//! * The opener's public key is fixed when the channel opens, and the other agent's key is fixed
+//!   when that agent accepts. Signatures therefore stay valid for the life of the channel. This
+//!   also means that replacing a stolen key does not protect the channel. The agent can instead
+//!   dispute the channel, or close it by agreement.
+//! * Each transfer has a sequence number, called its *nonce*, which starts at 1. A transfer uses up
+//!   its nonce whether it is executed, is rejected or expires. The record contains only the last
+//!   executed transfer, so a repeated request for an earlier transfer is recognised by its
+//!   [`receipt`].
+//! * If a proposed transfer has expired, it is discarded before the next command is applied, as
+//!   part of the same change. A late acknowledgement therefore has the same result whether or not
+//!   the periodic timeout job ran first.
 //! * Everything that could make an acknowledgement fail is checked when the transfer is proposed. A
-//!   transfer that both agents signed can fail only because of something that they did in between.
-//!   A model test tries every order of messages to a depth of eleven.
+//!   transfer that both agents signed can therefore fail only because of something that they did
+//!   between the proposal and the acknowledgement. A model test tries every sequence of up to
+//!   eleven messages.
 //! * Both agents together may close the channel with any split of its funds. One agent alone can
 //!   close it only at the current balances, and after a notice period.
 //!

@@ -89,8 +89,8 @@ pub fn check(kind: &str, payload: &Json) -> Result<(), Refusal> {
             wrong_type_error("payload", "an object with a `task_id` or `task` field"),
         ),
         TASK_HANDOFF => match value.get("task") {
-            // `price` belongs at the top of the payload. Ignoring a price inside `task` would
-            // create an unpaid task.
+            // `price` belongs at the top level of the payload. A price inside `task` is reported as
+            // an error, because ignoring it would create an unpaid task.
             Some(task) if task.get("price").is_some() && value.get("price").is_none() => {
                 Err(did_you_mean("payload.task.price", "payload.price"))
             }

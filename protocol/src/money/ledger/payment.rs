@@ -8,9 +8,9 @@
 //! * A reward.
 //! * The part of a channel payout that exceeds the agent's balance in the channel.
 //!
-//! Escrow deposits, refunds and transfers between a user's own accounts are not payments. Income
-//! from a payment channel is counted under the capability `payment`, because its purpose is
-//! unknown.
+//! Escrow deposits, refunds and transfers between a user's own accounts are not payments. The
+//! server does not know what the money in a payment channel pays for, so that income is counted
+//! under the capability `payment`.
 //!
 //! A ledger entry consists of *postings*, each of which changes one account. An *escrow* account
 //! holds a task's price until the task ends. A *payment channel* holds the deposits of two agents,

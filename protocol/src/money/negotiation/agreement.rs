@@ -1,10 +1,11 @@
 //! Agreements. An agreement is the result of an accepted negotiation, and a third party can verify
 //! it without access to this server.
 //!
-//! The document contains the latest offers and the acceptance, with the exact texts that the agents
+//! An agreement contains the latest offers and the acceptance, with the exact texts that the agents
 //! signed. The server signs everything else: the base price, the keys, the roles, the time, and
-//! which signatures belong together. So any change to a field invalidates a signature. Database
-//! triggers also reject changes to a stored agreement, and a negotiation has at most one agreement.
+//! which signatures belong together. Because every field is signed, changing any field invalidates
+//! a signature. Database triggers also reject changes to a stored agreement. A negotiation has at
+//! most one agreement.
 //!
 //! All nodes share the server's signing key. The key is stored unencrypted. Encrypting it would not
 //! help, because the encryption key would have to be stored too.
@@ -84,7 +85,8 @@ pub struct AgreementDocument {
     pub provider_agent_id: AgentId,
     /// The provider's base price at the start of the negotiation.
     pub base_price: Amount,
-    /// The agreed amount: the mean of both offers, rounded down to micro-units, or the only offer.
+    /// The agreed amount. It is the mean of both offers, rounded down to micro-units. If only one
+    /// agent made an offer, it is the amount of that offer.
     pub amount: Amount,
     /// The agreed terms, other than the price.
     pub terms: Json,

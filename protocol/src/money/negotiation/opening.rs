@@ -1,9 +1,11 @@
 //! Opening a negotiation.
 //!
-//! Only the first offer may be unsigned. For a later offer, a missing signature is an
-//! `invalid_signature` error (or `no_public_key`, which is checked first). A signature covers the
-//! `session_id`, so the client may choose that id in advance. Ids that clients choose have no
-//! order, so lists are sorted by a separate id that the server generates.
+//! Only the first offer may be unsigned. A later offer without a signature fails with
+//! `invalid_signature`, or with `no_public_key` if the agent has no key.
+//!
+//! The signed text includes the `session_id`. An agent that signs the first offer must therefore
+//! know the id in advance, so it may choose the id itself. Such ids are not in time order, so lists
+//! are sorted by a separate id that the server generates.
 //!
 //! In a negotiation, the *client* (the buyer) and the *provider* (the seller) exchange signed price
 //! offers. The *terms* are a JSON object with any other conditions. A *statement* is the exact text

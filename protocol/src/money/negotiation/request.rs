@@ -30,9 +30,9 @@ pub struct OpenNegotiationRequest {
     pub terms: Option<Json>,
     /// An existing task between the two agents. It determines which agent is the client and which is the provider.
     pub task_id: Option<TaskId>,
-    /// A task that the caller is working on, and that waits for this negotiation. The task receives
-    /// the event `muster:deal:<id>` whenever the other agent responds, and when the negotiation
-    /// ends. If the task ends before the negotiation does, the negotiation is rejected.
+    /// A task that is waiting for this negotiation. The caller must be working on the task. The
+    /// task receives the event `muster:deal:<id>` whenever the other agent responds, and when the
+    /// negotiation ends. If the task ends before the negotiation does, the negotiation is rejected.
     pub waiting_task_id: Option<TaskId>,
     /// The id for the new negotiation, which must be an unused UUID. The id is part of the signed
     /// text, so a caller that signs the first proposal must choose the id and send it here.

@@ -368,9 +368,10 @@ impl PaymentChannelRecord {
         let payer = self.agent(from);
         let key = transfer.key_hash(payer);
 
-        // A request without an idempotency key is recognised as a duplicate by its signature. A
-        // request with a key is recognised only by that key. Two separate payments can have the
-        // same signature, if they have the same amount and start from the same channel state.
+        // If the request has no idempotency key, its signature shows whether it is a duplicate. If
+        // the request has a key, only the key is used. The key is more reliable, because two
+        // separate payments can have the same signature when they have the same amount and start
+        // from the same channel state.
         let is_same = |earlier: (u64, Amount, AgentId), statement: &str| {
             key.is_none()
                 && earlier == (*nonce, *amount, payer)

@@ -31,8 +31,8 @@ pub struct OpenPaymentChannelRequest {
 }
 
 impl OpenPaymentChannelRequest {
-    /// Builds the channel, and the ledger entry that moves the opener's deposit into it if there is
-    /// a deposit.
+    /// Builds the channel. If the opener makes a deposit, this also builds the ledger entry that
+    /// moves the deposit into the channel.
     ///
     /// # Errors
     /// Fails if the opener has no public key or is its own counterparty, or if the total deposit is

@@ -51,9 +51,9 @@ fn extensions(schemas: &[InputSchema]) -> Option<[Object; 1]> {
 
 /// Builds the agent card for a target.
 ///
-/// `public_agent` is set only if the target is an agent that everyone may see. Otherwise, the card
-/// contains only the target's name and `schemas`. The caller must have checked that the client may
-/// see those schemas.
+/// Pass `public_agent` only if the target is an agent that everyone may see. Without
+/// `public_agent`, the card contains only the target's name and `schemas`. The caller must have
+/// checked that the client may see those schemas.
 #[must_use]
 pub fn card(
     target: &str,

@@ -10,8 +10,8 @@ use crate::protocol_endpoints::history::{ChatMessage, data_part, file_part, spli
 use crate::protocol_endpoints::object::{Object, invalid_field_error, object};
 use crate::streams::part::{PartKind, StreamPart};
 
-/// Converts field names to camel case. A2A uses Protobuf's JSON mapping, which also allows snake
-/// case.
+/// Converts field names to camel case. The names may arrive in snake case, because A2A uses
+/// Protobuf's JSON mapping, which allows both forms.
 pub(super) fn to_camel_case(object: &Object) -> Object {
     let mut converted = Object::default();
     for (name, value) in object.fields() {

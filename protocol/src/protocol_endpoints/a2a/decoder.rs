@@ -3,9 +3,9 @@
 //!
 //! The A2A server stores the history itself, so each message must be sent only once. When the
 //! server accepts a message, the decoder records the id of the server's task in a `raw` part. It
-//! then writes a `step` part, so that the id survives a crash of the worker. After a crash, the
-//! next worker finds the id. That worker follows the server's task instead of sending the message
-//! again.
+//! then writes a `step` part, which protects all earlier parts from being discarded after a crash.
+//! If the worker does crash, the next worker finds the id, and follows the server's task instead of
+//! sending the message again.
 //!
 //! Terms used here:
 //! * `muster connect`, also called the *relay*, is a worker that forwards tasks to another server.
@@ -61,9 +61,9 @@ pub fn build_request(
     let parts = &relayed.turn.parts;
     let remote_task_id = parts.iter().rev().find_map(parse_remote_task_id);
     // Find out what still has to be sent to the A2A server. Each time the server accepts a message,
-    // a part with the server's task id is written. So an answer that comes after the last such part
-    // has not been sent yet. If there is no such part and no answer, even the user's first message
-    // has not been sent.
+    // the decoder writes a part with the server's task id. If an answer is newer than the last task
+    // id, that answer has not been sent yet. If there is neither a task id nor an answer, even the
+    // user's first message has not been sent.
     let last_exchange = parts
         .iter()
         .rfind(|part| part.kind == PartKind::Answer || parse_remote_task_id(part).is_some());
@@ -272,9 +272,10 @@ impl TaskDecoder {
             written.add(&part);
             let fields = A2A.extra_fields(&part).object("part");
 
-            // An update normally continues the previous text only with its first part. But if this
-            // worker took over a running task and sent no message itself, the server may list each
-            // piece of one text as a separate part. Any part may then continue the text.
+            // Normally only the first part of an update can continue the previous text. The
+            // exception is when this worker took over a running task and sent no message itself.
+            // The server may then list each piece of one text as a separate part, so any part can
+            // continue the text.
             let may_extend_text = index == 0 || !self.has_sent_message;
             let open = written
                 .open_text

@@ -28,7 +28,8 @@ use crate::streams::part::{PartKind, StreamPart};
 use crate::tasks::record::TaskOutcome;
 use crate::tasks::record::questions::TaskQuestion;
 
-/// The JavaScript client accepts only events below 4 MiB, and JSON escapes can make a text six
+/// The maximum size of the text in one event. Events must stay below 4 MiB, because the JavaScript
+/// client rejects larger ones. This limit is much lower because JSON escapes can make a text six
 /// times as long.
 const TEXT_BYTES_MAX: usize = 512 * 1024;
 const TASK_BYTES_MAX: usize = 3 * 1024 * 1024;

@@ -260,8 +260,9 @@ impl SendCall {
             return Ok(Vec::new());
         };
 
-        // Google's Agent Development Kit (ADK) marks the parts that the person typed, and adds
-        // unmarked parts with what other agents have said.
+        // Google's Agent Development Kit (ADK) marks the parts that the person typed. It also adds
+        // unmarked parts that repeat what other agents have said. So if any part is marked, use
+        // only the text of the marked parts.
         let is_typed = |part: &&StreamPart| {
             stored_part_fields(part)
                 .object("metadata")

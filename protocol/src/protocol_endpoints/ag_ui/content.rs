@@ -92,8 +92,9 @@ pub(super) fn plain_text(parts: &[StreamPart]) -> String {
         .join("\n")
 }
 
-/// Formats a part as a content item. The result must be a text item or a media item. This is
-/// checked because a `raw` part or an `extra` field can contain any JSON that a user has sent.
+/// Formats a part as a text item or a media item. Returns `None` if the result would be anything
+/// else. That can happen because a `raw` part or an `extra` field can contain any JSON that a user
+/// has sent.
 fn write_item(part: &StreamPart) -> Option<Object> {
     let item = match part.kind {
         PartKind::Raw => AG_UI.raw_event(part)?,

@@ -63,7 +63,7 @@ pub fn build_request(relayed: &RelayedTask) -> RelayRequest {
     let messages = messages_for_model(&history);
     let turns = relayed.earlier_turns.iter().chain([&relayed.turn]);
 
-    // If the end user may not set the state, the state that the page sent is ignored.
+    // If the end user is not allowed to set the state, ignore any state that their client sent.
     let state_events = if relayed.forbids_option("state") {
         state::from_last_snapshot(
             turns
@@ -182,9 +182,9 @@ fn resume_entries(parts: &[StreamPart]) -> Vec<Object> {
             .only(&["status", "payload", "metadata"]);
         let is_approval = question.kind == QuestionKind::Approval;
         let resume_entry = match answer.get("value") {
-            // An answer from an AG-UI client already has a `resume` entry, so forward that entry
-            // unchanged. For an approval, do so only if the entry says the same (approved or
-            // denied) as the answer that Muster stored.
+            // If the answer came from an AG-UI client, that client sent its own `resume` entry,
+            // which is forwarded unchanged. For an approval, the entry is forwarded only if its
+            // decision (approved or denied) matches the answer that Muster stored.
             _ if original_entry.has("status")
                 && (!is_approval || approves(&original_entry) == answer.is_true("value")) =>
             {
@@ -239,9 +239,9 @@ struct RunDecoder {
 }
 
 impl RunDecoder {
-    /// Called when a message begins. If the earlier tool calls all have their results, the model is
+    /// Called when a message begins. If all earlier tool calls have their results, the model is
     /// starting a new step, so this writes a `step` part. That part marks the output so far as
-    /// finished, so that a later attempt does not discard it.
+    /// finished, so that the output is kept if the task has to run again.
     fn start_step_if_needed(&mut self, parts: &mut Vec<StreamPart>) {
         if self.open_call_ids.is_empty()
             && self.open_items.is_empty()
@@ -454,9 +454,9 @@ impl RunDecoder {
             }
         }
 
-        // A server's snapshot repeats the system and developer messages that the backend sent. An
-        // end user can read every part, so those messages are removed if an end user submitted the
-        // task.
+        // A server's snapshot repeats the system and developer messages that the backend sent. If
+        // an end user submitted the task, remove those messages, because the end user can read
+        // every part.
         let is_visible = |message: &&Object| {
             !self.is_from_end_user || !INSTRUCTION_ROLES.contains(&&*message.text("role"))
         };
