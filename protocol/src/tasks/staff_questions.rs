@@ -38,8 +38,9 @@ pub struct StaffQuestion {
 }
 
 impl StaffQuestion {
-    /// Iterates over the task's own questions for its owner. A root task's copies of its
-    /// descendants' questions are skipped, so that each question is listed once.
+    /// Iterates over the open questions that this task asked and that only the owner may answer. A
+    /// root task also holds copies of its descendants' questions. Those copies are skipped, so that
+    /// each question is listed once.
     pub fn list_for_task(task: &Task) -> impl Iterator<Item = Self> {
         let is_own =
             |question: &TaskQuestion| question.task_id.is_none_or(|asking| asking == task.id);

@@ -1,7 +1,7 @@
 //! Builds the task that runs an agent's handler for an incoming message, offer or vote.
 //!
-//! The recipient is both the client and the worker of that task. The sender is not the client,
-//! because a client can read the task's output and answer its questions.
+//! The recipient is both the client and the worker of that task. If the sender were the client, the
+//! sender could read the task's output and answer its questions.
 //!
 //! The task is created in the transaction that stores the message, offer or vote. Each handler has
 //! its own queue.
@@ -41,9 +41,10 @@ impl TriggeredTask<'_> {
             } else {
                 1
             },
-            // The server normally gives a task its tries back when the task makes progress. That
-            // would let a task with one try run twice. An explicit limit is never reset, so mark
-            // the limit as explicit if the task must not be repeated.
+            // The server normally resets a task's count of failed runs (`tries`) when the task
+            // makes progress. A task with `tries_max: 1` could then run twice. The server skips the
+            // reset if the limit is explicit, so mark the limit as explicit for a task that must
+            // not be repeated.
             explicit_options: Some(ExplicitOptions {
                 tries: !self.may_repeat,
                 deadline: false,

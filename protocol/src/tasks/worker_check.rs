@@ -20,8 +20,8 @@ pub fn check_worker(task: &Task, agent: AgentId, attempt: Option<u32>) -> Result
 
     // Fails if the task has ended. (`Emit` is the action of writing output.)
     task.status.after(TaskAction::Emit)?;
-    // A task that bypassed the queues has no `record`, and so no attempts. Below, `is_blocked`
-    // means that the task is waiting for something, so that no worker may run it now.
+    // A task that bypassed the queues has no `record`, so its attempt number is 0. `is_blocked`
+    // means that the task is waiting for something, and no worker may run it now.
     let newest_attempt = record.map_or(0, |record| record.attempt);
     if agent != task.provider
         || task.is_blocked()

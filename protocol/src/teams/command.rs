@@ -23,7 +23,8 @@ pub enum Severity {
     Info,
 }
 
-/// A command to a team. The caller supplies new ids, which keeps the state machine pure.
+/// A command to a team. The caller generates any new ids that the command needs, so that the state
+/// machine stays pure.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TeamCommand {
     /// The owner adds a member.
@@ -66,7 +67,7 @@ pub struct VoteRequest {
     pub period_s: Option<u32>,
     /// An idempotency key. If the same member repeats it, no second vote is opened.
     pub key: Option<String>,
-    /// A task that the caller is working on, and that waits for the vote's result. The task
+    /// The task that waits for the vote's result. The caller must be working on that task. The task
     /// receives the result as the event `muster:deal:<vote id>`. If this field is set, the vote
     /// closes early when all members have voted, or when the task ends.
     pub waiting_task_id: Option<TaskId>,

@@ -145,8 +145,8 @@ pub enum TeamEvent {
 
 /// Maximum ids in [`Team::resolved_escalations`].
 const RESOLVED_MAX: usize = 1_000;
-/// The maximum number of stored idempotency keys. Votes and escalations each have this limit. It
-/// keeps the team's record small, because every change rewrites the record.
+/// The maximum number of stored idempotency keys, counted separately for votes and for escalations.
+/// Every change rewrites the team's record, so the record must stay small.
 const IDEMPOTENCY_KEYS_MAX: usize = 1_000;
 /// Maximum options per vote. The minimum is two.
 pub const OPTIONS_MAX: usize = 20;

@@ -1,5 +1,7 @@
 //! Tracks what tasks use, and enforces budgets. Usage is counted on *meters*, which are named
-//! quantities such as `tokens`. A task's budget covers the task and all of its descendants.
+//! quantities such as `tokens`. A budget belongs either to a task or to a rule. A task's budget
+//! covers the task and all of its descendants. A *rule* is an owner's limit on all of their tasks
+//! that have certain tags.
 //!
 //! A worker either *reports* amounts after using them, or *acquires* (reserves) them beforehand.
 //! The response says whether a budget is spent. If a budget is spent, the worker asks the server
@@ -14,11 +16,9 @@
 //! * If the budget belongs to a task, that task keeps a list of the sleeping tasks. It wakes them
 //!   when the budget is raised (`protocol/src/tasks/lifecycle/machine/budget.rs`).
 //!
-//! When the budget of a rule with `then="ask"` is spent, workers still receive tasks until one task
-//! has asked the owner for more. The rule's limit counter records which task asked. The transaction
-//! that stores the approval also raises the limit.
-//!
-//! A *rule* is an owner's limit on all of their tasks that have certain tags.
+//! If a rule has `then="ask"`, a task asks the owner for more when the rule's budget is spent.
+//! Until one task has asked, workers still receive tasks. The rule's limit counter records which
+//! task asked. The transaction that stores the owner's approval also raises the limit.
 
 pub mod paid;
 pub mod report;

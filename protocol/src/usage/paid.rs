@@ -59,8 +59,8 @@ pub fn retried_payer(task: &Task) -> Option<TaskId> {
 }
 
 impl PaymentBudgets {
-    /// Returns the tasks whose budgets this task's price counts against. Each item has such a
-    /// task's id, and then the id of its family (the task and its retries).
+    /// Returns the budgets that this task's price counts against. Each item is a pair of ids: the
+    /// task that has the budget, and that task's family (the task and its retries).
     #[must_use]
     pub fn budgets_covering(&self, task: &Task) -> Vec<(TaskId, TaskId)> {
         let payers = possible_payers(task).filter_map(|id| Some((id, self.payers.get(&id)?)));
@@ -103,9 +103,9 @@ impl PaymentBudgets {
     /// Returns one of the `payers` whose limit on payments is exceeded, if any. A payer is a task
     /// whose budget limits payments.
     ///
-    /// When a budget is exceeded, it either fails the new task or makes the new task wait. If
-    /// budgets of both kinds are exceeded, this function returns a payer whose budget fails the
-    /// task. The task would fail anyway, so making it wait first would be pointless.
+    /// An exceeded budget makes the new task either fail or wait. If budgets of both kinds are
+    /// exceeded, this function picks one that makes the task fail. The task would fail anyway, so
+    /// making it wait first would be pointless.
     #[must_use]
     pub fn first_exceeded(&self, payers: Vec<Task>) -> Option<Task> {
         let sum = |task: &Task| {

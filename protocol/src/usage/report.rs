@@ -24,9 +24,9 @@ use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::RuleIncreaseRequest;
 
 const STEP_CHARS_MAX: usize = 200;
-/// How long a worker is told to wait when a rule's limit is exhausted. For a short wait, the client
-/// libraries sleep inside the handler. This wait is long enough that they release the task instead.
-/// The server then keeps the task queued until the rule has capacity.
+/// How long a worker is told to wait when a rule's limit is exhausted. The wait must be long enough
+/// that the client libraries release the task, instead of sleeping inside the handler. The server
+/// then keeps the task queued until the rule has capacity.
 pub const RELEASE_WAIT_MS: i64 = 2_500;
 /// The longest wait before a worker has to try again. Waits are capped because the rule may change.
 const WAIT_MS_MAX: i64 = 60_000;
@@ -95,8 +95,8 @@ impl MeterCounter<'_> {
     }
 }
 
-/// Returns the question with which this task must ask the owner to raise a rule's budget, if the
-/// task has to ask. If several rules' budgets are spent, the task asks about one at a time.
+/// Checks whether this task must ask the owner to raise a rule's budget. If so, returns the
+/// question to ask. If several rules' budgets are spent, the task asks about one at a time.
 fn open_budget_question(
     task: &Task,
     counters: &mut [MeterCounter<'_>],
@@ -195,9 +195,8 @@ impl UsageReport {
     ///
     /// First, the report counts against no budget once the worker has lost or finished the task.
     ///
-    /// Second, if the task has a price, the report does not count against the budget of one of the
-    /// task's ancestors. The client pays the price for such a task, and what the worker uses is the
-    /// worker's own cost.
+    /// Second, if the task has a price, the report never counts against an ancestor's budget. The
+    /// client already pays the price, so whatever the worker uses is the worker's own cost.
     #[must_use]
     pub fn budget_root(&self, task: &Task, agent: AgentId) -> Option<TaskId> {
         let root = task.budget_task_id()?;
@@ -217,9 +216,10 @@ impl UsageReport {
         now: Timestamp,
     ) -> UsageVerdict {
         if self.is_acquiring() && !is_duplicate {
-            // A ticket keeps the request's position in a counter's queue while the worker repeats
-            // the request. The party is the request's group, such as a customer, for round-robin
-            // order.
+            // A worker that has to wait repeats its request later. The ticket identifies the
+            // request, so that the request keeps its position in a counter's queue. The queue
+            // serves groups of requests, such as customers, in round-robin order. `party` is this
+            // request's group.
             let ticket_name = self.ticket.as_ref().unwrap_or(&self.id);
             let ticket_hash = derive_id(&[task.id.as_bytes(), ticket_name.as_bytes()]);
             let party = counters.first().and_then(|counter| counter.limit.party);
@@ -266,8 +266,8 @@ impl UsageReport {
                 .filter(|counter| counter.limit.meter == meter)
             {
                 let Some(cap) = counter.cap() else { continue };
-                // An acquired amount is used a little later, so record it with a slightly later
-                // time.
+                // A worker acquires an amount shortly before it actually uses the amount. To allow
+                // for that delay, record an acquired amount with a slightly later time.
                 let margin_ms = if self.is_acquiring() {
                     cap.period.margin_ms()
                 } else {
@@ -306,10 +306,10 @@ impl UsageReport {
                 continue;
             };
 
-            // A budget that asks the owner for more does so only once it is fully spent. If we
-            // blocked a request merely because its amount does not fit, the owner would never be
-            // asked, and the request would wait forever. So ignore the requested amount for such a
-            // budget.
+            // If the rule is set to ask the owner for more, ignore the requested amount. The owner
+            // is asked only once the budget is fully spent. So if we blocked a request that merely
+            // exceeds what is left, the owner would never be asked, and the request would wait
+            // forever.
             let requested = if cap.asks_owner {
                 0
             } else {
@@ -348,13 +348,12 @@ impl UsageReport {
         for (index, MeterCounter { state, .. }) in counters.iter_mut().enumerate() {
             match longest_wait.filter(|(_, blocking_index, _)| *blocking_index == index) {
                 Some((wait_ms, _, requested)) => {
-                    // Choose how long the worker must wait. A worker that is told to wait releases
-                    // its task. Often the exhausted rule then keeps the task queued until there is
-                    // capacity, so a short wait is enough.
+                    // A worker that is told to wait releases its task. If the rule's limit is used
+                    // up, the server then keeps the task queued until there is capacity. In that
+                    // case, the worker needs only a short wait.
                     //
-                    // This works only for the rules of the task's client, because only those rules
-                    // keep a task queued. If the rule belongs to a worker with a different owner,
-                    // the worker needs the longer wait.
+                    // However, only the rules of the task's client keep a task queued. So a worker
+                    // with a different owner, whose own rules apply here, needs the longer wait.
                     let will_stay_queued = state.is_spent(now) && self.foreign_owner.is_none();
                     let wait_ms = wait_ms.min(if will_stay_queued {
                         RELEASE_WAIT_MS

@@ -105,9 +105,9 @@ impl WebhookEvent {
             .map(|created| Self::for_task(created, true))
             .unwrap_or_default();
 
-        // A blocked task must first wait, for example for an earlier task. If the new task is
-        // blocked, do not notify its provider yet, because the provider would start working on it.
-        // The provider gets its own `task.created` event when the task can run.
+        // A new task can be blocked, which means that it must first wait, for example for an
+        // earlier task. Do not notify its provider yet, because the provider would start working on
+        // it. The provider gets its own `task.created` event when the task can run.
         if job.as_created.as_deref().is_some_and(Task::is_blocked) {
             for event in &mut events {
                 event.agents.retain(|agent| *agent != task.provider);

@@ -153,7 +153,8 @@ pub struct Webhook {
     pub secret: String,
     pub events: WebhookEventSet,
     pub created_at: Timestamp,
-    /// Since when every delivery to this webhook has failed. `None` if the webhook is not failing.
+    /// The time since which every delivery to this webhook has failed. `None` if the webhook is not
+    /// failing.
     pub failing_since: Option<Timestamp>,
     pub disabled_at: Option<Timestamp>,
 }
@@ -197,10 +198,9 @@ pub fn partition_range(delivery: DeliveryId) -> ([u8; 16], [u8; 16]) {
     (first, last)
 }
 
-/// Returns the due time to store for a delivery's first attempt. The time is deliberately far in
-/// the past. Deliveries are sent in order of due time, so every first attempt is sent before any
-/// retry. If the receiver keeps rejecting some events, their retries therefore cannot delay new
-/// events.
+/// Returns the due time to store for a delivery's first attempt. A receiver may keep rejecting some
+/// events, and their retries must not delay new events. Deliveries are sent in order of due time,
+/// so this time is deliberately far in the past. Every first attempt is then sent before any retry.
 #[must_use]
 pub fn first_attempt_due_ms(created_at: Timestamp) -> i64 {
     created_at.unix_ms().saturating_sub(1 << 52)

@@ -70,9 +70,9 @@ pub fn write_in_generation(out: &mut Vec<u8>, seq: u64, generation: u64, name: &
 pub fn write_event(out: &mut Vec<u8>, cursor: Option<ResumeCursor>, name: &str, data: &[u8]) {
     out.reserve(data.len() + name.len() + 64);
     if let Some(cursor) = cursor {
-        // Omit the optional space after `id:`. Users' scripts assume that every line that starts
-        // with `id: ` (with the space) contains a chunk's sequence number. The id written here is a
-        // resume cursor and not a chunk's number, so those scripts must not match it.
+        // Users' scripts find a chunk's sequence number by looking for lines that start with
+        // `id: `, including the space. This id is a resume cursor and not a chunk's number. Omit
+        // the optional space, so that those scripts skip this line.
         out.extend_from_slice(format!("id:{cursor}\n").as_bytes());
     }
     out.extend_from_slice(format!("event: {name}\ndata: ").as_bytes());

@@ -41,16 +41,16 @@ pub enum Respondent {
     Owner,
 }
 
-/// Says which questions the sender of a text message may answer. A text message does not name a
-/// question. A store transaction later picks the question that the message answers, and only then
-/// can access be checked. So the sender's permissions are passed to that transaction.
+/// Says which questions the sender of a text message may answer. A text message can answer a
+/// question without naming it. The store picks the question later, in a transaction, so access
+/// cannot be checked in advance. Instead, these permissions are passed to that transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AnswerPermissions {
     /// The sender's role in the task that receives the message.
     pub respondent: Respondent,
-    /// The ids of the descendant tasks' questions for which the sender also has the role
-    /// `respondent`. (A root task has a copy of each question of its descendants.) For any other
-    /// question of a descendant, the sender has only the role `Client`.
+    /// A root task holds a copy of each question that its descendants ask. This field lists the
+    /// copies that the sender may answer in the role `respondent`. For all other copies, the sender
+    /// has only the role `Client`.
     pub forwarded_question_ids: Vec<String>,
 }
 
@@ -127,8 +127,8 @@ impl TaskQuestion {
         self.to != Some(Respondent::Owner) || respondent == Respondent::Owner
     }
 
-    /// Returns `false` if this is an approval and the value is not a boolean. The worker validates
-    /// all other values.
+    /// Returns whether the value is a valid answer. Only an approval is checked here, and its
+    /// answer must be a boolean. The worker validates the answers to all other questions.
     #[must_use]
     pub fn accepts_value(&self, value: &Json) -> bool {
         self.kind != QuestionKind::Approval || value.parse::<bool>().is_ok()

@@ -195,9 +195,8 @@ pub struct QueueRecord {
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "recorded")]
     pub replay: Option<ReplayRequirements>,
-    /// If this task is a retry, the earlier tasks whose work it continues from where they stopped,
-    /// newest first. Every child of those tasks counts as a child of this task, even if no step
-    /// record mentions the child.
+    /// The earlier tasks that this retry resumes where they stopped, newest first. Every child of
+    /// those tasks counts as a child of this task, even if no step record mentions the child.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues: Vec<TaskId>,
     /// The earlier tasks whose work this retry continues only in part, newest first. A caller can
@@ -232,15 +231,15 @@ pub struct QueueRecord {
     /// Whether this turn was created from steering messages that the previous turn did not read.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_follow_up: bool,
-    /// The tags that the application's backend set, as opposed to tags from an end user's token. An
-    /// end user can create a turn from an earlier turn, for example by regenerating an answer. This
-    /// field is set only on such a turn.
+    /// The tags that the application's backend set, as opposed to tags from an end user's token.
+    /// This field is set only if an end user created this turn from an earlier turn, for example by
+    /// regenerating an answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend_tags: Option<Tags>,
-    /// The tags and budget of whoever last sent an extra instruction (a steering message) to this
-    /// task. Instructions that a task never reads start a new conversation turn, which needs these
-    /// settings. The settings are stored here because a retry inherits the unread instructions, and
-    /// may not read them either.
+    /// The tags and budget of whoever last sent a steering message to this task. If the task ends
+    /// without reading its steering messages, they start a new conversation turn, which needs these
+    /// settings. A retry inherits the unread messages, and might also end without reading them. So
+    /// the settings are stored in this record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steering_limits: Option<Box<SenderSettings>>,
     /// The negotiated agreement that set the task's provider and price.
@@ -258,8 +257,8 @@ pub struct QueueRecord {
     /// Whether to wake the parent task each time a worker claims this task.
     #[serde(default, skip_serializing_if = "is_default")]
     pub wakes_parent: bool,
-    /// Whether the task may have registered cleanups. If not, the store skips looking for them when
-    /// the task ends.
+    /// Whether the task might have cleanups, which are tasks that the server starts after this task
+    /// ends. If this is `false`, the store does not look for any.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_cleanups: bool,
     /// The last worker that had a name. This field can be out of date, because a claim by an

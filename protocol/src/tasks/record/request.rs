@@ -47,9 +47,9 @@ pub struct TaskRequest {
     /// Up to 8 name-value pairs, for filters and rules. Children and retries inherit them.
     pub tags: Option<Tags>,
     /// The combined usage limit for the task and its descendants, such as `{"cost": "0.50"}`. No
-    /// step starts once the limit is reached. The meter `@paid` limits the prices paid. If a child
-    /// task sets its own budget, that budget applies instead of its ancestors' budget. An
-    /// ancestor's `@paid` limit is the exception, and always applies.
+    /// step starts once the limit is reached. If a child task sets its own budget, that budget
+    /// applies instead of its ancestors' budget. The exception is the meter `@paid`, which limits
+    /// the prices paid: an ancestor's `@paid` limit always applies.
     pub budget: Option<MeterAmounts>,
     pub if_spent: Option<IfSpent>,
     /// The highest budget that the end user can approve. Requests to go above these totals are sent to the owner.

@@ -84,8 +84,8 @@ impl QueueRecord {
         let old_record = old.queue.as_deref();
         self.retry_of = Some(old.id);
         self.inherit_paid_limit(old);
-        // A cleanup is a task that a step registers, to be run after this task ends. The retry
-        // inherits cleanups only together with the steps.
+        // A step can register a cleanup, which is a task that runs after the step's own task has
+        // ended. So the retry inherits cleanups only if it inherits steps.
         self.has_cleanups = keeps_records && old.has_cleanups();
         // Remember the worker process that ran the old task, so that the retry can prefer it.
         self.named_worker = old_record
@@ -99,9 +99,10 @@ impl QueueRecord {
             .map(|record| record.waits.answering_messages.clone())
             .unwrap_or_default();
 
-        // Divide the earlier tasks, newest first, into three lists. The retry resumes the tasks in
-        // `continues` where they stopped. It keeps only the steps before a chosen step from the
-        // tasks in `continues_in_part`. It keeps no steps from the tasks in `replaces`.
+        // Divide the earlier tasks, newest first, into three lists, by how much of their work the
+        // retry keeps. `continues` gets the tasks that are resumed where they stopped.
+        // `continues_in_part` gets the tasks that are kept only up to a chosen step. `replaces`
+        // gets the tasks of which no step is kept.
         let (fully_continued_count, partly_continued_count) = match (has_retry_point, keeps_records)
         {
             (true, false) => (0, 0),
@@ -126,9 +127,10 @@ impl QueueRecord {
         self.replaces = earlier_task_ids.collect();
     }
 
-    /// Carries over a raised limit on prices (`@paid`) from the task `old` to its retry. The prices
-    /// that `old` paid also count against the retry's budget, so the original limit could be too
-    /// low. Does nothing if the retry was submitted with a different limit than `old` was.
+    /// Gives the retry the limit on prices (`@paid`) that the task `old` ended with. That limit may
+    /// have been raised while `old` ran. The retry needs the raised limit, because the prices that
+    /// `old` paid also count against the retry's budget. Does nothing if the two tasks were
+    /// submitted with different limits.
     fn inherit_paid_limit(&mut self, old: &Task) {
         let Some((budget, limit)) = self.options.budget.as_ref().zip(old.paid_limit()) else {
             return;

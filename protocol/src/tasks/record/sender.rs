@@ -28,9 +28,8 @@ impl SenderSettings {
     /// Applies these settings to a turn that was derived from another turn. The turn keeps its own
     /// tags and budget, except where these settings replace them.
     pub fn apply_to(&self, turn: &mut Task) {
-        // Find out who set the turn's options before the token claims are overwritten. Tasks from
-        // older releases do not record who set the options, so the answer is inferred from those
-        // claims.
+        // Tasks from older releases do not record who set their options, so the author is inferred
+        // from the token claims. This must happen first, because the claims are overwritten below.
         let options_by = if turn.has_end_users_options() {
             Respondent::Client
         } else {

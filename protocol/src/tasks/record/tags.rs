@@ -43,8 +43,9 @@ impl<'de> Deserialize<'de> for Tags {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut tags = Self::default();
         for (name, value) in BTreeMap::<String, Json>::deserialize(deserializer)? {
-            // `null` is rejected too, because it usually comes from an unset variable. Ignoring the
-            // tag would let a task escape its rules, and would make a filter match all tasks.
+            // A `null` value usually comes from an unset variable, so it is an error. If the tag
+            // were ignored instead, a task could escape its rules, and a filter would match all
+            // tasks.
             let text = scalar_to_text(&value)
                 .ok_or_else(|| D::Error::custom("expected each value to be a string"))?;
             tags.0.insert(name, text);

@@ -159,8 +159,8 @@ impl Task {
         }
     }
 
-    /// Returns whether the client sent files inline as data URLs. The server stores those files
-    /// separately, and puts references to them in the input.
+    /// Returns whether the input refers to files that the client originally sent inline, as data
+    /// URLs. The server stores such files separately, and replaces each data URL with a reference.
     #[must_use]
     pub fn has_stored_inline_files(&self) -> bool {
         self.has_chat_input()
@@ -279,10 +279,10 @@ impl Task {
             .copied()
     }
 
-    /// Iterates over all earlier tasks in this chain of retries. If a retry started from scratch,
-    /// [`Self::predecessors`] leaves out the tasks before that retry, but this function includes
-    /// them. They still matter, because extra instructions that the client sent to them also apply
-    /// to this task.
+    /// Iterates over all earlier tasks in this chain of retries. Unlike [`Self::predecessors`],
+    /// this includes the tasks whose work was discarded because a retry started from scratch. Those
+    /// tasks still matter, because this task inherits the extra instructions that the client sent
+    /// to them.
     pub fn earlier_tasks(&self) -> impl Iterator<Item = TaskId> {
         self.predecessors().chain(
             self.queue
@@ -331,8 +331,8 @@ impl Task {
         Some((record.options.budget.as_ref()?, &record.waits.budget))
     }
 
-    /// Returns whether tasks wait, instead of failing, when this task's budget is spent. Always
-    /// returns `false` once this task has ended.
+    /// Returns whether the tasks that this task's budget covers should wait, instead of failing,
+    /// when the budget is spent. Always returns `false` once this task has ended.
     #[must_use]
     pub fn waits_if_spent(&self) -> bool {
         !self.status.is_final()
@@ -341,8 +341,8 @@ impl Task {
                 .is_some_and(|(budget, _)| budget.if_spent != IfSpent::Fail)
     }
 
-    /// Returns the limit on spending for priced tasks in this task's own budget. The limit is the
-    /// budget's `@paid` amount, in millionths.
+    /// Returns the `@paid` amount of this task's own budget, in millionths. That amount limits the
+    /// total that may be spent on tasks with a price.
     #[must_use]
     pub fn paid_limit(&self) -> Option<i64> {
         self.budget()

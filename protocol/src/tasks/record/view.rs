@@ -100,9 +100,9 @@ pub struct TaskView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub waiting_for: Option<Vec<WaitingFor>>,
     /// The questions that have expired without failing the task, as a map from question id to
-    /// expiry time. The handler may no longer need these answers, because something else that it
-    /// was waiting for may have happened first. The worker must withdraw these questions before
-    /// parking the task, or the task fails.
+    /// expiry time. The task has not failed because the handler might no longer need these answers:
+    /// something else that it was waiting for might have happened first. The worker must withdraw
+    /// these questions before parking the task. Otherwise, the task fails.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expired_questions: Option<BTreeMap<String, Timestamp>>,
     /// The name of the rule that is keeping the task queued.

@@ -5,8 +5,8 @@
 //! *steering message* is an extra instruction that the client sends to an open task.
 //!
 //! A *rule* is an owner's limit on tasks, such as a concurrency limit. A *turn* is a task that
-//! answers one chat message. A question for `Respondent::Client` may be answered by the end user,
-//! but a question for the *owner* only by the application that submitted the task.
+//! answers one chat message. The end user may answer a question for `Respondent::Client`. Only the
+//! application that submitted the task may answer a question for the *owner*.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -53,10 +53,10 @@ pub struct OpenQuestion {
     /// When the question expires. This is `None` for a copy of a descendant's question, because the
     /// descendant tracks the expiry.
     pub expires_at: Option<Timestamp>,
-    /// When the question expired. This is set only if the task was waiting for a worker at that
-    /// time, in which case the task does not fail immediately. The question no longer accepts an
-    /// answer. The next worker may withdraw the question if it does not need the answer. If it does
-    /// need the answer, the task fails.
+    /// When the question expired, if that happened while the task was waiting for a worker. Such a
+    /// question no longer accepts an answer, but the task does not fail immediately, because the
+    /// next worker might not need the answer. That worker can withdraw the question. Otherwise, the
+    /// task fails.
     #[serde(default, skip_serializing_if = "is_default")]
     pub expired_at: Option<Timestamp>,
 }
@@ -227,8 +227,8 @@ impl TaskWaits {
     }
 
     /// Returns whether the task has open questions of its own, and not only copies of its
-    /// descendants' questions. Only the task's own questions have an expiry time, so it is enough
-    /// to check for one.
+    /// descendants' questions. Copies have no expiry time, so any expiry time must belong to one of
+    /// the task's own questions.
     #[must_use]
     pub fn has_own_open_questions(&self) -> bool {
         self.expires_at().is_some()
@@ -273,8 +273,8 @@ impl TaskWaits {
         }
     }
 
-    /// Rejects a question whose id was used before. An identical open question may be repeated,
-    /// because a replayed handler asks it again.
+    /// Rejects a question whose id was used before. The exception is an exact repeat of a question
+    /// that is still open, because a handler that runs again also asks its questions again.
     pub(crate) fn check_question_ids(&self, questions: &[TaskQuestion]) -> Result<(), Refusal> {
         let is_used = |new: &TaskQuestion| {
             self.answer_fingerprints.contains_key(&new.id)

@@ -69,10 +69,10 @@ pub struct ChildrenRequest {
 #[derive(Debug, Deserialize, utoipa::ToSchema)]
 pub struct ChildRequest {
     pub task: TaskRequest,
-    /// The number of the parent's step record for this call. Set it when the call is made a second
-    /// time, which is the case if the record is `pending` in a retry or was `withdrawn`. The new
-    /// child then continues the work of the first call's child. If that child completed, it is
-    /// returned and no new child is created.
+    /// The number of the parent's step record for this call. Set it when the parent repeats a call.
+    /// A call is a repeat if its record is `pending` in a retry, or was `withdrawn`. The new child
+    /// then continues the work of the earlier child. If the earlier child completed, it is returned
+    /// and no new child is created.
     pub record: Option<u32>,
 }
 

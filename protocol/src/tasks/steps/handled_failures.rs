@@ -1,7 +1,7 @@
 //! Finds the failures of child tasks that a handler caught and then acted on. For example, a
 //! handler may call a fallback after a child fails. A retry must replay that failure instead of
-//! running the child again. If the child succeeded this time, the handler would no longer reach its
-//! recorded fallback steps.
+//! running the child again. Otherwise, the child could succeed this time, and the handler would
+//! never reach its recorded fallback steps.
 //!
 //! A *record* is the stored result of one operation, and a `Call` record stands for a child task. A
 //! record's `order` is its position in the sequence in which operations ended. Its `began` is the
@@ -34,10 +34,11 @@ pub(super) fn handled_calls(records: &[StepRecord]) -> HashSet<u32> {
         .collect();
     newest_first.sort_by_key(|record| Reverse(record.began));
 
-    // For each failed call, the check below looks for the newest other operation in the same
+    // The check below compares each failed call with the newest other operation in the same
     // enclosing step. Operations from the call's own `map` do not count. So keep two candidates for
-    // each enclosing step. The first is the newest operation. The second is the newest operation
-    // outside the first one's `map`, and is used if the failed call belongs to that `map`.
+    // each enclosing step: the newest operation, and a fallback. The fallback is needed when the
+    // newest operation is the failed call itself, or is in the same `map`. It is the newest of the
+    // remaining operations outside that `map`.
     let mut newest_by_parent: HashMap<Option<u32>, Vec<&StepRecord>> = HashMap::new();
     for record in newest_first {
         let found = newest_by_parent.entry(record.parent).or_default();

@@ -13,10 +13,11 @@
 //! chunk that has a `step` part (`node/store/src/append/steps.rs`), or with the worker's request to
 //! renew or release the task.
 //!
-//! Storing a chunk never changes the task's queue state. The queue state is updated from new
-//! records only when an attempt ends (`protocol/src/tasks/lifecycle/job/records.rs`). At that
-//! point, the task's count of tries is reset if more steps have completed. The task also adopts the
-//! worker's handler version if that version is higher. Each version has its own queue.
+//! Storing a chunk never changes the task's queue state. New records affect that state only when an
+//! attempt (one worker's run of the task) ends (`protocol/src/tasks/lifecycle/job/records.rs`). If
+//! more steps have completed, the count that `tries_max` limits is then reset. If the worker's
+//! handler has a higher version than the task, the task adopts that version, and with it that
+//! version's queue.
 //!
 //! The server does not write an answer or a child's result to the record that waits for it.
 //! Instead, the server adds that outcome and its time whenever the record is read.

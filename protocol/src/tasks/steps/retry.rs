@@ -91,9 +91,9 @@ fn find_step<'a>(records: &'a [StepRecord], from: &Json) -> Result<&'a StepRecor
     }
 }
 
-/// Fails if a step ran after the task's failure, for example in a `finally` block. That step may
-/// have undone work that a retry would rely on. The caller must then choose where to restart, with
-/// `from`.
+/// Fails if a step ran after the task's failure, for example in a `finally` block. Such a step
+/// might have undone work that a retry would rely on. So the caller has to choose the step to
+/// restart from (`from`).
 fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     let Some(cleanup) = records.iter().find(|record| record.cleanup) else {
         return Ok(());
@@ -193,9 +193,9 @@ impl RetryRequest {
         let mut dropped = Vec::new();
         let mut reopened = Vec::new();
 
-        // Has an entry for each record that the retry copies unchanged, keyed by record number. The
-        // value is true if the record is *closed*, which means that its step or an enclosing step
-        // has completed. The retry never runs the code inside a closed step.
+        // The records that the retry copies unchanged, by record number. The value is true if the
+        // record's step or an enclosing step has completed. Such a step is called *closed*, and the
+        // retry never runs the code inside it.
         let mut unchanged: HashMap<u32, bool> = HashMap::new();
 
         // A race waits for the first of several branches. This set has the record numbers of the
@@ -217,10 +217,10 @@ impl RetryRequest {
                 {
                     RecordAction::Reopened
                 }
-                // This record says that the operation is waiting, for example for an answer. That
-                // wait stopped when the old task ended. The retry may reach this operation again,
-                // because the enclosing step did not complete. So the record cannot be copied as it
-                // is.
+                // The enclosing step did not complete, so the retry may reach this operation again.
+                // The record says that the operation is still waiting, for example for an answer.
+                // But that wait stopped when the old task ended, so the record cannot be copied
+                // unchanged.
                 _ if is_parent_closed == Some(false) && record.status == StepStatus::Waiting => {
                     default_action(record, status)
                 }

@@ -62,8 +62,9 @@ impl StepView {
         task_ended_at: Option<Timestamp>,
         now: Timestamp,
     ) -> Self {
-        // If the record is still open, derive the status. `Withdrawn` means that nothing waits for
-        // the step any more, because the task has ended or the child was cancelled.
+        // An open record can be out of date, so derive its status from the child or question that
+        // it waits for. `Withdrawn` means that nothing waits for the step any more, because the
+        // task has ended or the child was cancelled.
         let status = match ended_wait {
             _ if !record.status.is_open() => record.status,
             Some(EndedWait {

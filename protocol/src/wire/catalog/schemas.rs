@@ -78,7 +78,8 @@ pub(super) const NEGOTIATION_STARTED: EventEntry = server_event(
     SESSION,
 );
 /// The vote schema is embedded in the team schema, which is embedded in the schema of a join reply.
-/// The first two are macros, because `concat!` does not accept constants.
+/// The embedding uses `concat!`, which does not accept constants. So the vote and team schemas are
+/// macros.
 macro_rules! vote {
     () => {
         r#"{"type":"object","required":["vote_id","question","options","opened_by","opened_at","closes_at","ballots"],"properties":{"vote_id":{"type":"string","format":"uuid"},"question":{"type":"string"},"options":{"type":"array","items":{"type":"string"}},"opened_by":{"type":"string","format":"uuid"},"opened_at":{"type":"string","format":"date-time"},"closes_at":{"type":"string","format":"date-time"},"ballots":{"type":"integer","description":"Ballots cast."}}}"#

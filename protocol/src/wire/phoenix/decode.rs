@@ -62,8 +62,8 @@ fn decode_v1(text: &str) -> Result<InboundMessage<'_>, DecodeError> {
     let invalid_shape =
         || DecodeError("a V1 message must be an object with `topic`, `event`, `payload` and `ref`");
 
-    // The derived deserializer would also accept an array, and match its elements to the fields by
-    // position.
+    // Reject anything but an object here. Otherwise, the derived deserializer would accept an
+    // array, and match its elements to the fields by position.
     if !text.trim_start().starts_with('{') {
         return Err(invalid_shape());
     }
@@ -161,8 +161,8 @@ const KIND_PUSH: u8 = 0;
 /// Decodes a binary message. Its layout is a zero byte, the lengths of `join_ref`, `ref`, topic and
 /// event (one byte each), those four strings, and the data.
 ///
-/// V1 has no binary format. Some V1 clients send their JSON text in a binary frame, so it is
-/// decoded as text, as Phoenix does.
+/// V1 has no binary format, but some V1 clients send their JSON text in a binary frame. Such a
+/// frame is decoded as text, as it is in Phoenix.
 ///
 /// # Errors
 /// Fails if the message is not a push, is truncated, contains a name that is not UTF-8, or has a

@@ -82,9 +82,8 @@ pub fn broadcast(
 /// Encodes the `phx_error` or `phx_close` message that ends a subscription. The message's `ref` is
 /// set to the subscription's `join_ref`.
 ///
-/// The client may have joined the same topic again in the meantime. The new subscription has a
-/// different `join_ref`, so the client ignores this message and does not close the new
-/// subscription.
+/// If the client has joined the same topic again in the meantime, this message does not close the
+/// new subscription, because that subscription has a different `join_ref`.
 pub fn join_ended(
     out: &mut Vec<u8>,
     version: SerializerVersion,

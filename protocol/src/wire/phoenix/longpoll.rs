@@ -20,8 +20,8 @@ use crate::wire::websocket::{CloseCode, Opcode, ProtocolError, encoder};
 
 /// Header for the session token. Takes precedence over the `token` parameter.
 pub const TOKEN_HEADER: &str = "x-phoenix-longpoll-token";
-/// The header in which a long-polling client sends its credential. A WebSocket client sends the
-/// credential as a base64-encoded sub-protocol instead. The header's value is not encoded.
+/// The header in which a long-polling client sends its credential, without any encoding. (A
+/// WebSocket client sends its credential as a base64-encoded sub-protocol instead.)
 pub const AUTH_TOKEN_HEADER: &str = "x-phoenix-authtoken";
 /// Content type of a POST with a message on each line.
 pub const LINES_TYPE: &str = "application/x-ndjson";
@@ -210,8 +210,8 @@ impl<'a> PostedMessages<'a> {
         let is_text =
             self.format == PostBodyFormat::SingleMessage || matches!(line, [b'[' | b'{', ..]);
 
-        // The decoded size of base64 can be estimated to within three bytes, so an oversized
-        // message is rejected before it is decoded.
+        // Reject an oversized message before decoding it. For base64, the line's length gives the
+        // decoded size to within three bytes.
         let min_size = if is_text {
             line.len()
         } else {
@@ -404,8 +404,9 @@ impl Outbox {
         }
     }
 
-    /// Moves complete messages into the response until it is full. Non-text frames (close, pong,
-    /// and binary, which JSON cannot carry) are skipped and do not block later messages.
+    /// Moves complete messages into the response until it is full. The response is JSON, which
+    /// cannot carry close, pong or binary frames. Those frames are skipped, so that they do not
+    /// block later messages.
     pub fn fill(&mut self, response: &mut PollResponse) {
         while response.remaining_capacity() > 0 {
             let Some((frame, payload, _)) = split_first_frame(&self.bytes[self.read_offset..])

@@ -1,7 +1,8 @@
 //! Decodes a client's WebSocket frames into messages.
 //!
-//! The caller owns the input buffer. The decoder's only state is an unfinished fragmented message,
-//! so the caller can simply try again when more bytes have arrived.
+//! The caller owns the input buffer. If the buffer ends in the middle of a frame, the caller can
+//! simply try again when more bytes have arrived. The only state that the decoder keeps is the
+//! fragments of an unfinished message.
 //!
 //! The decoder makes the checks that libraries usually leave to the caller: the mask bit, the
 //! announced length (before any payload is stored), the number and total size of fragments, the

@@ -37,8 +37,8 @@ pub fn push_header(out: &mut Vec<u8>, opcode: Opcode, payload_bytes: usize) {
 pub fn push_text(out: &mut Vec<u8>, write_payload: impl FnOnce(&mut Vec<u8>)) {
     const SHORTEST: usize = 2;
 
-    // The payload's length is not known yet, so reserve the shortest header. If the header turns
-    // out to be longer, the payload is moved.
+    // The header's size depends on the payload's length, which is not known yet. Reserve space for
+    // the shortest header, and move the payload afterwards if it needs a longer one.
     let start = out.len();
     out.extend_from_slice(&[0; SHORTEST]);
     write_payload(out);

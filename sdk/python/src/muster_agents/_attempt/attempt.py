@@ -57,9 +57,9 @@ T = TypeVar("T")
 
 log = logging.getLogger("muster_agents")
 
-# When an attempt ends, the handler is cancelled, and its waiting operations are woken so that they raise too.
-# They are woken only after this delay, so that the cancellation reaches the branches of a task group first.
-# Otherwise a branch could be interrupted twice.
+# When an attempt ends, the handler is cancelled. After this delay, its waiting operations are woken, and they
+# raise too. The delay lets the cancellation reach the branches of a task group first. Otherwise a branch
+# could be interrupted twice.
 _WAKE_AFTER_END_SECONDS = 0.005
 # The longest time for which an error is delayed while the steps of other branches finish.
 _OTHER_BRANCHES_SECONDS = 10
@@ -70,16 +70,16 @@ _MATCH_WAIT_SECONDS = 1
 _MATCH_WAITS_MAX = 2
 # A step that has run for this long is recorded before it ends, so that people can see it.
 _LONG_STEP_MS = 2_000
-# The server checks the budgets (spending limits) when a worker claims a task. A step that begins within this
-# time after the claim relies on that check, and does not ask again. Once any operation of the task has ended,
-# steps no longer skip the check.
+# The server checks the budgets (spending limits) when a worker claims a task. So a step that begins within
+# this time after the claim skips its own check, unless an operation of the task has already ended.
 _CLAIM_BUDGET_CHECK_SECONDS = 0.02
 
 
 class ExecutionContext(NamedTuple):
     """Identifies the scope (the handler or one of its operations) in which the current code runs.
 
-    `generation` identifies the try of that scope. `owner` is the asyncio task that began the try.
+    A step can run several times within one attempt, and each run is called a *try*. `generation` identifies
+    the current code's try. `owner` is the asyncio task that began the try.
     """
 
     attempt: "Attempt"
@@ -304,9 +304,9 @@ class Attempt:
         if self.is_failing and parent is replay.root:
             raise asyncio.CancelledError
 
-        # An operation has a "fixed start" if every replay will start it in the same order. This is true if
-        # the operation begins right after another operation began or ended. It is also assumed for an effect
-        # (a charge or a message) that does not run in a parallel branch.
+        # An operation is said to have a "fixed start" if it begins at the same position in every replay. That
+        # is the case if it begins right after another operation began or ended. An effect (a charge or a
+        # message) is also assumed to have a fixed start, unless it runs in a parallel branch.
         has_fixed_start = self.fixed_start_window.is_open and not is_started_by_as_completed()
         is_sequential_effect = operation.is_effect and not _is_in_branch()
         scope = replay.enter(parent, operation, has_fixed_start or is_sequential_effect)
@@ -339,8 +339,8 @@ class Attempt:
         """Ends operations that have lost a race or whose try is over."""
         for scope in scopes:
             # The aborted operation may have taken an event from a queue. Put the event back now, instead of
-            # when the operation wakes up. In a race, the server must store the event's return together with
-            # the winner's result.
+            # when the operation wakes up. The reason is that, in a race, the server must store this change
+            # together with the winner's result.
             if scope.operation.kind == "event":
                 self.wake(*self.event_queues.withdraw(scope, self.replay.records))
             self.wake(scope)
@@ -396,9 +396,9 @@ class Attempt:
         """
         replay = self.replay
         if not replay.may_commit(scope):
-            # Another branch has unfinished output, so this operation must wait for that branch to commit. A
-            # replay also makes operations end in their recorded order, so that branch may be waiting for this
-            # operation to end first. To avoid a deadlock, remove this operation from the order.
+            # Another branch has unfinished output, so this operation must wait for that branch to commit. But
+            # that branch may in turn be waiting for this operation, because a replay makes operations end in
+            # their recorded order. To avoid a deadlock, remove this operation from the order.
             replay.set_order(scope, None)
             self._wake_next_to_leave()
 
@@ -543,8 +543,8 @@ class Attempt:
     async def _await_other_branches(self, failing: Scope) -> None:
         """Delays an error until the running steps of other branches have finished.
 
-        A task group cancels those branches at the first error, and the next try would then repeat their
-        steps.
+        Otherwise a task group would cancel those branches as soon as it saw the error, and their steps would
+        have to run again when the failed code is retried.
         """
         replay = self.replay
         has_order = failing.order is not None
@@ -581,8 +581,8 @@ class Attempt:
         """
         self.fixed_start_window.open()
         self._wake_blocked()
-        # A call to a child task can copy the child's output into this task's stream, but only while no other
-        # operation is open. The last other operation may just have ended, so wake the call.
+        # A call to a child task can copy the child's output into this task's stream, but only while the call
+        # is the only open operation. That may just have become true, so wake the call.
         if len(self.relaying) == 1:
             self.wake(*self.relaying)
         self.changed.notify()
