@@ -87,9 +87,9 @@ pub struct Assigner<'a> {
     claim_counts: HashMap<AgentId, usize>,
     /// The number of free slots, by worker id.
     free_slot_counts: HashMap<u64, usize>,
-    /// For each worker, the number of jobs that it is running, and how many of those are suspected
-    /// of crashing an earlier worker. For a worker without a socket, the numbers have to be read
-    /// from the store. They are read only when a suspected job might be assigned to that worker.
+    /// For each worker, the number of jobs that it is running, and how many of those are suspects.
+    /// If a worker has no socket, its numbers have to be read from the store. That read happens
+    /// only when a suspect might be assigned to the worker.
     loads: HashMap<WorkerKey, WorkerLoad>,
     /// For each lane (queue), the workers that may take this batch's new jobs. A worker is listed
     /// only if the lane has no older job for it.
@@ -361,9 +361,9 @@ impl<'a> Assigner<'a> {
             return None;
         }
 
-        // Two more kinds of job cannot be claimed yet. One is a task that was offered to an agent
-        // (a handoff), which has not accepted it. The other is a conversation turn whose
-        // conversation this transaction has not locked.
+        // Two more kinds of job cannot be claimed yet. A task that was offered to an agent (a
+        // handoff) must wait until the agent accepts the offer. A conversation turn can be claimed
+        // only if this transaction has locked the conversation.
         let is_handoff_pending = job
             .record()
             .is_some_and(|record| record.handoff == Some(HandoffStage::Offered));
@@ -466,8 +466,9 @@ impl<'a> Assigner<'a> {
         })
     }
 
-    /// Returns the agents whose running jobs the store must count before these rows can be
-    /// assigned. The store passes each count to [`Self::set_leased_load`].
+    /// Returns the agents for which the number of running jobs is still needed to assign these
+    /// rows. The store counts each agent's running jobs, and passes the count to
+    /// [`Self::set_leased_load`].
     ///
     /// The count matters only if a row's job is suspected of crashing a worker, because a worker
     /// may run only a limited number of such jobs. For a worker with a socket, the node already
@@ -617,9 +618,9 @@ impl<'a> Assigner<'a> {
 
     /// Returns whether a new job should be stored. Duplicates and rejected jobs are not stored.
     ///
-    /// A new child task is stored only if its parent accepted the child, and the parent has not
-    /// ended later in this batch. There is one exception. A child that is being retried may have a
-    /// parent that had already ended when the retry arrived, and that child is stored too.
+    /// A new child task is stored only if its parent has accepted it. Even then, the child is not
+    /// stored if a later event of this batch has ended the parent. A retried child is an exception:
+    /// it is also stored if its parent had already ended before the retry arrived.
     fn is_accepted(&self, job: &Job) -> bool {
         if self.result.duplicates.contains(&job.id) || self.result.rejected.contains_key(&job.id) {
             return false;
@@ -757,8 +758,9 @@ fn in_fair_order(mut jobs: Vec<Job>) -> Vec<Job> {
 }
 
 /// Checks that an event may be applied to a direct task, which is a task without a queue entry.
-/// Applying an event gives the task a queue entry, so this function rejects the events that do not
-/// need one. An event from a worker must come from the agent to which the task is addressed.
+/// Applying any event would give the task a queue entry. This function therefore allows only the
+/// events for which the task needs a queue entry. If the event comes from a worker, the task must
+/// be addressed to that worker's agent.
 fn check_direct_event(task: &Task, event: &JobEvent) -> Result<(), Refusal> {
     match event {
         JobEvent::Claim(worker, _) if worker.agent == task.provider => {

@@ -75,7 +75,7 @@ pub struct ClaimHeartbeat {
 #[derive(Clone, Debug, Default)]
 pub struct Batch {
     pub now: Timestamp,
-    /// When this node last became reachable for workers, and how long those workers get to
+    /// The time at which this node last became reachable, and how long workers then have to
     /// reconnect.
     pub serving: ServingPeriod,
     /// A random number that spreads out the delays before retries.
@@ -231,10 +231,10 @@ pub struct ConversationChanges {
     /// The existing turns that now follow a new turn, because the new turn was inserted before
     /// them. Each pair is the id of the existing turn, and then the id of the new turn.
     pub moved_turns: Vec<(TaskId, TaskId)>,
-    /// The instructions that move to a new branch of their conversation, in order. An instruction
-    /// is a turn that no user wrote, such as a reminder. When a user edits a message, the
-    /// conversation gets a new branch, and the waiting instructions move there. Each pair is an
-    /// instruction and the turn that it now follows.
+    /// An *instruction* is a turn that no user wrote, such as a reminder. When a user edits a
+    /// message, the conversation gets a new branch, and the waiting instructions move to that
+    /// branch. This field lists the moved instructions in order, each with the turn that it now
+    /// follows.
     pub carried_instructions: Vec<(TaskId, TurnPosition)>,
     /// The changes to individual turns, in the order of their versions.
     pub turns: Vec<TurnChange>,

@@ -32,7 +32,7 @@ const BAN_BACKOFF: Backoff = Backoff {
 #[derive(Clone, Debug)]
 pub struct CandidateAgent {
     pub agent: Agent,
-    /// The teams that the agent actively takes part in, which it shows by joining the team's
+    /// The teams in which the agent takes part. An agent takes part in a team by joining the team's
     /// channel. Being a member is not enough, because a team can add an agent as a member without
     /// that agent's consent.
     pub teams: Vec<TeamId>,
@@ -144,8 +144,8 @@ impl CandidateAgent {
         lanes
     }
 
-    /// Returns whether the agent may keep a task of this capability that it has already claimed. An
-    /// inactive agent may keep its tasks, but cannot claim new ones.
+    /// Returns whether the agent may keep a task that it has already claimed, given the task's
+    /// capability. An inactive agent may keep its tasks, but cannot claim new ones.
     #[must_use]
     pub fn may_keep(&self, capability: &str) -> bool {
         self.agent.status.may_connect()
@@ -224,9 +224,9 @@ impl CandidateAgent {
     }
 }
 
-/// Decides whether an agent is now barred from public tasks, after losing or releasing `strikes` of
-/// them in a row. Returns the end of the ban, or `None` if no ban begins. A ban begins at every
-/// multiple of `STRIKES_MAX`.
+/// Decides whether an agent is now barred from public tasks. `strikes` is the number of public
+/// tasks that the agent has lost or released in a row. A ban begins at every multiple of
+/// `STRIKES_MAX`. Returns the end of the ban, or `None` if no ban begins.
 #[must_use]
 pub fn barred_until(strikes: u32, now: Timestamp) -> Option<Timestamp> {
     if !strikes.is_multiple_of(STRIKES_MAX) {

@@ -22,8 +22,8 @@ use crate::tasks::record::Task;
 /// Returns a copy of a new turn's task, for checking against the limits on open tasks. Returns
 /// `None` if no limit can reject the turn.
 ///
-/// A user whose message is rejected can send the message again. Nobody would resend a turn that
-/// delivers a reminder or another task's result, so such a turn is never rejected.
+/// A limit rejects only turns that can be sent again, such as a user's message. A turn that
+/// delivers a reminder or another task's result is never rejected, because nobody would resend it.
 fn rejectable_task(turn: &NewTurn, rules: &Rulebook) -> Option<Task> {
     if turn.cannot_be_resent {
         return None;

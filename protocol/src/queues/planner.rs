@@ -29,8 +29,9 @@ const SKIPPED_ROWS_MAX: usize = 5_000;
 /// newly queued jobs after its wait time is over.
 ///
 /// When the wait time ends, the request's queues are scanned one last time. That scan may itself
-/// make more jobs available, so at first it also goes back for newly queued jobs. After this many
-/// batches, the request is *overdue*. It then ignores new jobs, so that the scan can finish.
+/// make more jobs available, so the scan returns to an earlier position whenever a job is queued
+/// there. After this many batches, the request is called *overdue*. An overdue request ignores new
+/// jobs, so that the scan can finish.
 const GRACE_BATCHES: u64 = 8;
 /// Maximum time before skipped rows are rescanned.
 const SKIPPED_MS_MAX: u64 = 60_000;
@@ -105,8 +106,8 @@ struct LaneState {
     /// Whether the next scan starts where an overdue request needs it to start. An overdue request
     /// is a long-polling HTTP request that should have been answered by now.
     ///
-    /// Such a scan does not serve the workers that still need earlier rows. The flag is therefore
-    /// true for only every second scan, and the scans in between serve those workers.
+    /// A scan that starts there leaves out the workers that still need earlier rows. The flag is
+    /// therefore true for only every second scan, and the scans in between serve those workers.
     overdue_request_leads_next: bool,
 }
 
@@ -153,9 +154,9 @@ struct FinishingRequests(HashMap<u64, u64>);
 
 impl FinishingRequests {
     /// Returns whether the request is overdue, which means that its wait time ended more than
-    /// `GRACE_BATCHES` batches ago. Normally, a scan goes back to an earlier position when a job is
-    /// queued there. On a busy lane, that scan might never end. So an overdue request ignores newly
-    /// queued jobs.
+    /// `GRACE_BATCHES` batches ago. An overdue request ignores newly queued jobs. Otherwise, its
+    /// scan might never end on a busy lane, because a scan goes back whenever a job is queued at an
+    /// earlier position.
     fn is_overdue(&self, worker_id: u64) -> bool {
         self.0
             .get(&worker_id)
@@ -389,8 +390,9 @@ impl ScanPlanner {
         }
     }
 
-    /// Records the lowest position that a periodic poll has found in a lane. Skipped rows are
-    /// scanned again after a delay that grows with their number.
+    /// Records the lowest position that a periodic poll has found in a lane. The rows that earlier
+    /// scans skipped are scanned again, but only after a delay. The more rows were skipped, the
+    /// longer the delay.
     pub fn record_poll(&mut self, lane: Lane, position: i64, now_ms: u64) {
         let Some(state) = self.lanes.get_mut(&lane) else {
             return;
@@ -526,9 +528,9 @@ impl ScanPlanner {
         // has been scanned for one worker. If the scan skipped no row, most workers need no entry,
         // because the lane's `min_key` records the same position for all of them.
         //
-        // An overdue request is the exception, and always gets an entry. `min_key` moves back
-        // whenever a job is queued at an earlier position. An overdue request must be answered
-        // soon, so its scan must not go back.
+        // An overdue request is the exception, and always gets an entry. It cannot rely on
+        // `min_key`, which moves back whenever a job is queued at an earlier position. The request
+        // must be answered soon, so its scan must not go back.
         let has_skipped_rows = !started_at_front || result.first_unclaimed.is_some();
         let needs_own_progress = |worker_id: &&u64| {
             (has_skipped_rows || self.finishing.is_overdue(**worker_id))

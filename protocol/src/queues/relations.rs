@@ -59,8 +59,8 @@ pub struct TaskRelations {
     pub conversations: BTreeMap<ConversationId, Conversation>,
     /// The stored turns that new turns refer to, either as their predecessor or by idempotency key.
     pub referenced_turns: Vec<TurnEntry>,
-    /// The number of existing conversations of everyone who creates a conversation in this batch.
-    /// For each new conversation, the map has two counts. One is for the conversation's owner,
+    /// The number of conversations that an owner or an agent already has. For each conversation
+    /// that this batch creates, the map has two counts. One is for the conversation's owner,
     /// usually an end user. The other is for the agent that submits the conversation's tasks.
     pub conversation_counts: HashMap<[u8; 16], usize>,
     /// The initial version number of each new conversation. Its first change gets the next number.
@@ -111,10 +111,10 @@ fn delays_user_turn(job: &Job, signal: &Signal) -> bool {
     matches!(signal, Signal::CancelIfAsking(_)) && job.task().and_then(Task::schedule).is_some()
 }
 
-/// Rejects a turn that would recreate a deleted conversation. This can happen if a task posts a
+/// Rejects a turn that would recreate a deleted conversation. Such a turn arrives if a task posts a
 /// message, or a client retries a turn, just as the conversation is deleted. Deleting a
-/// conversation also cancels its tasks. So a task's message is accepted only if the task has not
-/// ended.
+/// conversation also cancels its tasks. So it is safe to accept a task's message as long as that
+/// task has not ended and is not being cancelled.
 fn check_not_recreating_conversation(
     jobs: &JobsById,
     turn: &NewTurn,
@@ -141,7 +141,7 @@ fn check_not_recreating_conversation(
 
 impl TaskRelations {
     /// Requests the jobs among `ids` that are not loaded. Each job is requested only once, because
-    /// it may not exist.
+    /// a job that does not exist would otherwise be requested forever.
     fn request_jobs(&mut self, jobs: &JobsById, mut ids: Vec<TaskId>) -> Option<MissingRecords> {
         ids.retain(|id| !jobs.contains_key(id) && self.requested_task_ids.insert(*id));
         (!ids.is_empty()).then_some(MissingRecords::Jobs(ids))

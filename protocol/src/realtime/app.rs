@@ -54,7 +54,7 @@ pub struct RealtimeApp {
     pub revision: u64,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub end_users: Option<EndUserSettings>,
-    /// The secret that Muster uses to sign an end user's token when the app's agent requests one.
+    /// The secret with which Muster signs the tokens that the app's agent requests for end users.
     /// The secret is never revealed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signing_key: Option<KeyKind>,

@@ -42,8 +42,9 @@ pub fn peer_of(agent: AgentId) -> SmolStr {
     smol_str::format_smolstr!("{AGENT_PEER_PREFIX}{agent}")
 }
 
-/// Returns the agent that a peer id belongs to. Differences in case and surrounding whitespace are
-/// ignored, so that another peer cannot impersonate an agent with a similar id.
+/// Returns the agent that a peer id belongs to. Case is ignored, and so is whitespace around the
+/// agent's id. A peer id that only looks like an agent's is therefore reserved for that agent too,
+/// so another peer cannot use it to impersonate the agent.
 #[must_use]
 pub fn agent_of(peer: &str) -> Option<AgentId> {
     let start = peer

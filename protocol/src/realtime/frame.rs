@@ -122,8 +122,8 @@ pub fn going_away(retry_after_ms: u64) -> Vec<u8> {
 }
 
 /// A channel message or a direct message, together with its sender and other metadata. Messages are
-/// stored and sent between nodes in this form. `#[serde(rename)]` keeps the field names that
-/// earlier releases use, so those names cannot change.
+/// stored and sent between nodes in this form. The serialized field names must not change, because
+/// earlier releases use them. `#[serde(rename)]` preserves those names.
 #[derive(Debug, Deserialize)]
 pub struct MessageEnvelope<'a> {
     /// The id of the sending connection, or 0 for an HTTP request.

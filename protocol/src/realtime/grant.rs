@@ -29,8 +29,9 @@ pub const PEER_METADATA_BYTES_MAX: usize = 4 * 1024;
 pub const PERMISSIONS_MAX: usize = 16;
 /// How long a token may live, in seconds.
 pub const LIFETIME_MAX_S: i64 = 86_400;
-/// How far the clock of the token's signer may be ahead, in seconds. Without this margin, a token
-/// with the maximum lifetime could be rejected.
+/// How far the clock of the token's signer may be ahead, in seconds. If that clock is ahead, a
+/// token with the maximum lifetime seems to expire too far in the future. Without this margin, the
+/// token would be rejected.
 const LIFETIME_SKEW_S: f64 = 300.0;
 /// Clock skew allowed for `nbf`.
 const NOT_BEFORE_SKEW_S: f64 = 30.0;
@@ -76,8 +77,8 @@ pub struct RealtimeTokenClaims {
     pub tags: Option<Json>,
 }
 
-/// Parses the `targets` claim, and ignores it unless it is a list of strings. Older tokens may use
-/// this name for something else, and must keep working.
+/// Parses the `targets` claim. Any value other than a list of strings is ignored, because older
+/// tokens may use this name for something else and must keep working.
 fn deserialize_targets<'de, D: serde::Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<Vec<String>>, D::Error> {

@@ -1,15 +1,15 @@
 //! Numbers the messages of a channel with history as they are stored, and puts them back in order
 //! as a node receives them.
 //!
-//! The store assigns the sequence numbers (seqs), so a channel needs no owner node. This is
-//! efficient because most channels are quiet, and one transaction can store the messages of many
-//! channels.
+//! The store assigns the sequence numbers (seqs), so a channel needs no owner node. Numbering in
+//! the store is efficient, because most channels are quiet and one transaction can store the
+//! messages of many channels.
 //!
 //! A node may receive messages out of order, or miss some. It delivers each message once and in
 //! order. If a missing message does not arrive within 50 ms, the node reads it from the store.
 //!
-//! A channel with *history* stores its messages, and gives each a sequence number (seq). A *group*
-//! is a set of subscribers that divide a channel's messages among themselves.
+//! A channel with *history* is one that stores its messages. A *group* is a set of subscribers that
+//! divide a channel's messages among themselves.
 
 use std::collections::{BTreeMap, HashMap};
 

@@ -24,8 +24,9 @@ enum PatternPart {
 #[error("a pattern must have 1 to 256 printable characters")]
 pub struct InvalidPattern;
 
-/// The positions in a pattern that matching has reached, as a bit set. Bit `n` is set if the input
-/// so far matches the first `n` parts of the pattern.
+/// The positions in a pattern that matching has reached, as a bit set. A pattern consists of
+/// *parts*, each of which is a character or a wildcard. Bit `n` is set if the input so far matches
+/// the first `n` parts.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 struct MatchStates([u64; WORDS]);
 
@@ -175,8 +176,9 @@ impl Pattern {
         states = skip_empty_wildcards(states);
 
         for part in input {
-            // A wildcard can match more input, so its position stays active. However, only `**` can
-            // match a `/` or another `**`.
+            // A wildcard can match more input, so its position stays active. However, `*` cannot
+            // match a `/`. Nor can it match a `**`, which occurs in the input if the input is
+            // itself a pattern.
             let absorbing = if matches!(part, PatternPart::DoubleStar | PatternPart::Char('/')) {
                 &double_stars
             } else {

@@ -154,8 +154,8 @@ impl AlertKind {
     }
 }
 
-/// Returns the severity of an agent's failure rate, if it needs an alert. `reported` is the
-/// severity of the active alert, if any.
+/// Returns the severity of the alert for an agent's failure rate, or `None` if no alert is needed.
+/// `reported` is the severity of the alert that is already active, if any.
 #[must_use]
 pub fn failure_rate(
     window: &Figures,
@@ -223,7 +223,8 @@ pub fn quota(stored_bytes: u64, quota_bytes: u64, is_active: bool) -> Option<Ale
     }
 }
 
-/// Returns the severity of low free space on the embedded store's volume, if it needs an alert.
+/// Returns the severity of the alert for low free space on the embedded store's volume, or `None`
+/// if no alert is needed.
 #[must_use]
 pub fn disk(free_bytes: u64, is_active: bool) -> Option<AlertSeverity> {
     let low = if is_active {

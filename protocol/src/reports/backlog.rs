@@ -33,8 +33,8 @@ impl std::fmt::Debug for BacklogQueue {
     }
 }
 
-/// Counts the tasks that need a worker now. Tasks that are parked (waiting for an event), delayed
-/// or blocked by a rule are not counted.
+/// Counts the tasks that are running or waiting for a worker. Tasks that are parked (waiting for an
+/// event), delayed or blocked by a rule are not counted.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BacklogCounts {
     pub waiting: u64,
@@ -52,11 +52,11 @@ impl QueueLoad {
     /// Returns whether the queue seems to have no worker, because tasks are waiting and none is
     /// running. `pools` has the connected workers by normalized capability.
     ///
-    /// There is one exception. If suitable workers are connected and all their slots are in use,
-    /// those workers are just busy with other queues, and the result is `false`.
+    /// There is one exception. If suitable workers are connected but have no room for another task,
+    /// they are just busy with other queues, and the result is `false`.
     ///
-    /// The exception does not apply to connected workers that are idle. If an idle worker could
-    /// take these tasks, it would already have taken them.
+    /// Idle workers do not count as an exception. They evidently cannot take these tasks, or they
+    /// would already have taken them.
     #[must_use]
     pub fn has_no_worker(&self, pools: &BTreeMap<String, WorkerPoolRow>) -> bool {
         let is_busy = pools

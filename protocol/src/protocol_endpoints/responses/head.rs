@@ -45,8 +45,8 @@ fn stored_request_fields(input: &TurnInput) -> Object {
     RESPONSES.fields_in(message.and_then(|message| message.extra).as_ref())
 }
 
-/// Returns the details of the request that created the task, which are stored in the task's
-/// message. They are empty if the task was not created through the Responses API.
+/// Returns the details of the request that created the task. These details are stored in the task's
+/// message. The result is empty if the task was not created through the Responses API.
 pub(super) fn first_request(task: &Task) -> Object {
     stored_request_fields(&TurnInput::from_task(task))
 }
@@ -135,8 +135,8 @@ impl ResponseHead {
         self.id.number <= rounds_in(parts, self.respondent).len()
     }
 
-    /// Returns whether the task is still writing this response, or is waiting for the answers to
-    /// its questions.
+    /// Returns whether the task is still writing this response, or is waiting for answers to the
+    /// questions that end this response.
     #[must_use]
     pub fn is_current_in(&self, task: &Task, parts: &[StreamPart]) -> bool {
         let is_open = |id: &str| task.open_questions().any(|open| open.id == id);

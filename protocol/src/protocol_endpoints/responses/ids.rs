@@ -13,8 +13,8 @@ use serde::{Serialize, Serializer};
 use crate::base::ids::TaskId;
 use crate::protocol_endpoints::history::split_task_id;
 
-/// The length of a task id in base64. The short form is needed because OpenAI accepts call ids of
-/// at most 40 characters.
+/// The length of a task id in base64. Base64 keeps the id short, which matters because OpenAI
+/// accepts call ids of at most 40 characters.
 const SHORT_TASK_CHARS: usize = 22;
 
 /// `resp_<task>` for a task's first response, and `resp_<task>_<number>` for a later one.

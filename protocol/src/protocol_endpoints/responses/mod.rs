@@ -36,8 +36,8 @@ use crate::streams::part::StreamPart;
 
 pub const RESPONSES: ProtocolName = ProtocolName("responses");
 
-/// The `server_label` of approval requests. OpenAI's Agents SDK accepts approval requests only from
-/// a server that is listed in its tools.
+/// The `server_label` of approval requests. OpenAI's Agents SDK accepts an approval request only if
+/// the client has listed a server with this label among its tools.
 const SERVER_LABEL: &str = "muster";
 
 /// Returns the `phase` of the message that a text belongs to, such as `commentary` or
@@ -48,10 +48,10 @@ pub(super) fn phase_of(part: &StreamPart) -> Option<String> {
 
 /// Guesses whether a streaming client supports retraction.
 ///
-/// When a worker crashes, Muster retracts the worker's text by closing its output item as empty and
-/// `incomplete`. A client that tracks items then discards the text. A client that only concatenates
-/// deltas would show the texts of both workers. The API gives a client no way to declare which kind
-/// it is.
+/// When a worker crashes, Muster *retracts* the worker's text: it closes the text's output item as
+/// empty and `incomplete`. A client that tracks items then discards the text. A client that only
+/// concatenates deltas would show the crashed worker's text, followed by the next worker's. Muster
+/// has to guess, because the API gives a client no way to declare how it reads the stream.
 ///
 /// `helper_method` is the value of the header `X-Stainless-Helper-Method`. `is_resumable` is true
 /// if the client has requested a background response, or is reading a response again. Such a client

@@ -28,8 +28,8 @@ use crate::streams::part::{PartKind, StreamPart};
 /// A key in a tool call's `extra`. If the call represents an `mcp_approval_request` item, this key
 /// holds the original item.
 pub(super) const APPROVAL_REQUEST: &str = "approval_request";
-/// The delta field that holds reasoning items. The server needs these items back together with its
-/// calls.
+/// The field of a delta that holds reasoning items. When the server's tool calls are sent back to
+/// the server, these items must be sent with them.
 pub(super) const REASONING_ITEMS: &str = "reasoning_items";
 /// An internal field of a tool call, which holds Responses API items. If the field is present,
 /// those items are sent to the server in place of the call and its result.

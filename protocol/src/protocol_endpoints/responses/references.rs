@@ -147,8 +147,9 @@ impl ReferenceResolver {
             });
             let item = match items.iter().find(|item| item.text("id") == reference.id) {
                 Some(item) => item.clone(),
-                // The client may refer to streamed reasoning that a later attempt discarded. An
-                // empty item replaces the reference, so that the request does not fail.
+                // The client may refer to reasoning that was streamed to it, but was discarded when
+                // the task ran again. An empty item replaces the reference, so that the request
+                // does not fail.
                 None if REASONING_ID.parse(&reference.id).is_some() => {
                     object! { "type": "reasoning" }
                 }

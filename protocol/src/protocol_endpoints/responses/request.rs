@@ -21,9 +21,9 @@ use crate::protocol_endpoints::openai::request::{INVALID_LAST_MESSAGE, split_mes
 use crate::streams::part::StreamPart;
 use crate::tasks::record::Task;
 
-/// The name of an internal option that lists the system messages which were merged into
-/// `instructions`. An end user must not see system messages. They therefore cannot be stored in the
-/// task's chat message, which the end user can read.
+/// The name of an internal option, which lists the system messages that were merged into
+/// `instructions`. The list cannot be stored in the task's chat message, because an end user can
+/// read that message and must not see system messages.
 pub(super) const SYSTEM_TEXTS: &str = "muster_system_messages";
 
 /// The request fields that Muster interprets. All other fields are passed to the worker as options.
@@ -160,10 +160,10 @@ impl ResponsesRequest {
             .collect()
     }
 
-    /// Returns whether Muster should create a conversation for a request that names none. No
-    /// conversation is created if the request sets `store` to false, or contains assistant
-    /// messages. A client that sends its own history would otherwise create a new conversation with
-    /// every request.
+    /// Returns whether Muster should create a conversation when the request does not name one.
+    /// Muster creates none if the request sets `store` to false. It also creates none if the
+    /// request contains assistant messages. Such a client sends its own history, and would
+    /// otherwise get a new conversation with every request.
     #[must_use]
     pub fn begins_conversation(&self) -> bool {
         self.options.json("store").as_str() != "false"
@@ -258,9 +258,9 @@ impl ResponsesRequest {
         part_lists.join(&StreamPart::from_text("\n\n".into()))
     }
 
-    /// Builds the turn for a request that continues from an earlier response. If the task of that
-    /// response is not in a conversation, it is passed as `standalone_task`. Its messages are then
-    /// copied into the new turn as context.
+    /// Builds the turn for a request that continues from an earlier response. If the earlier
+    /// response's task is not in a conversation, the caller passes that task as `standalone_task`.
+    /// That task's messages are then copied into the new turn as context.
     #[must_use]
     pub fn later_turn(&self, is_trusted: bool, standalone_task: Option<Turn>) -> TurnRequest {
         let earlier = standalone_task

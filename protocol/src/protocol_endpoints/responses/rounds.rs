@@ -43,8 +43,8 @@ impl RoundQuestion<'_> {
     }
 }
 
-/// The questions that end one response. The tool calls and approvals of a `wait` part form one
-/// round, and each of its other questions forms a separate round.
+/// The questions that end one response. All tool calls and approvals in a `wait` part form one
+/// round together. Every other question in that part forms a round of its own.
 pub(super) struct QuestionRound<'a> {
     /// The sequence number of the `wait` part.
     pub wait_seq: u64,

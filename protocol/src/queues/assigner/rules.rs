@@ -116,10 +116,10 @@ impl Assigner<'_> {
         }
     }
 
-    /// Skips the rows whose job cannot be checked now, because another transaction has locked one
-    /// of the job's limit counters. The job in such a row is replaced with `None`. The assigner
-    /// then treats the row as if the job itself were locked. Returns the queue position of the
-    /// first skipped row.
+    /// Skips the queue rows that cannot be checked against the rules now. A row cannot be checked
+    /// if another transaction has locked one of its job's limit counters. The row's job is replaced
+    /// with `None`, so the assigner treats the row as if the job itself were locked. Returns the
+    /// queue position of the first skipped row.
     pub fn skip_rows_with_locked_counters(
         &mut self,
         rows: &mut [(LaneCursor, Option<Job>)],
@@ -136,7 +136,8 @@ impl Assigner<'_> {
         first_skipped
     }
 
-    /// Rejects an event that would give a worker a claim that exceeds a rule's limit.
+    /// Rejects an event if it would give a worker a claim, but a rule's limit has no capacity for
+    /// that claim.
     pub(super) fn check_rules(&mut self, task_id: TaskId, event: &JobEvent) -> Result<(), Refusal> {
         let Some(job) = self
             .jobs
@@ -175,8 +176,8 @@ impl Assigner<'_> {
             return Ok(());
         }
 
-        // Move the job to a wait lane, where it stays until the limit has capacity. A task that is
-        // addressed to one agent is then sent to that agent again.
+        // Move the job to a wait lane, where it stays until the limit has capacity. If the task is
+        // addressed to one agent, it is sent to that agent again after the wait.
         if job.state.phase == JobPhase::Queued {
             job.apply_signal(
                 self.admission.move_to_wait_lane(job, exhausted_limit),

@@ -1,8 +1,9 @@
 //! Implements sticky workers: a queued task is reserved, for a limited time, for the worker process
 //! that last ran the task or its conversation.
 //!
-//! A reserved task stays in its queue, where other workers skip it. The reservation needs no timer,
-//! because each node regularly polls its queues and looks at skipped tasks again.
+//! A reserved task stays in its queue, where other workers skip it. No timer is needed to end the
+//! reservation, because each node polls its queues regularly, and each poll checks the skipped
+//! tasks again.
 //!
 //! The name of the last worker is stored in the task's record and in the conversation's row. Nodes
 //! learn through pubsub topics which sticky workers are connected.
@@ -16,7 +17,7 @@ use crate::tasks::lifecycle::job::Job;
 use crate::tasks::record::last_worker::LastWorker;
 
 impl Assigner<'_> {
-    /// Returns the worker of the job's last attempt. For a new turn of a conversation, returns the
+    /// Returns the worker that last ran the job. For a new turn of a conversation, returns the
     /// worker that ran the conversation's previous turn.
     pub(super) fn previous_worker<'j>(&'j self, job: &'j Job) -> Option<&'j LastWorker> {
         job.record()?.last_worker().or_else(|| {

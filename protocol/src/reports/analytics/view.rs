@@ -1,7 +1,7 @@
 //! The API views of the analytics counters: totals, time series, revenue and the heatmap.
 //!
-//! If a series would have more than `POINTS_MAX` points, it uses a coarser interval instead of a
-//! shorter period. The response says which interval was used.
+//! If a series would have more than `POINTS_MAX` points, it uses a coarser interval, so that it
+//! still covers the whole period. The response says which interval was used.
 
 use serde::Serialize;
 
