@@ -1,7 +1,7 @@
 """The command `muster-agents check`, which tests whether new code can replay the waiting (parked) tasks.
 
-The command runs the worker's program, but replaces the call that would start serving tasks with the check.
-The check replays each task as a dry run. It then prints a verdict, which says whether the replay matches the
+The command runs the worker's program. At the point where the program would start serving tasks, the check
+runs instead. It replays each task as a dry run, and prints a verdict that says whether the replay matches the
 task's recorded steps.
 """
 
@@ -87,8 +87,8 @@ def _parse_arguments(arguments: list[str]) -> argparse.Namespace:
 def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
     """Runs the program as `__main__`.
 
-    A step record names a class by its module, so the program must remain the `__main__` module during the
-    check. `runpy` is not used, because it would restore the previous `__main__`.
+    Step records refer to the program's classes by module name, so the program must remain the `__main__`
+    module during the check. That rules out `runpy`, which restores the previous `__main__` when it returns.
     """
     module = types.ModuleType("__main__")
     path = Path(file).resolve()
@@ -110,8 +110,9 @@ def _run_as_main(file: str, arguments: list[str]) -> types.ModuleType:
     sys.modules["__main__"] = module
     sys.argv = [file, *arguments]
     exec(compile(path.read_bytes(), path, "exec", dont_inherit=True), vars(module))
-    # In production, another file may import this file and run its worker. The step records then name its
-    # classes by the real module name, not by `__main__`. Register the module under that name too.
+    # In production, this program may be imported by another file that runs the worker. The step records then
+    # refer to the program's classes by its real module name instead of `__main__`. So register the module
+    # under that name too.
     sys.modules.setdefault(path.stem if is_file else file, module)
     return module
 
@@ -135,7 +136,7 @@ class _Command:
         self._workers: list[Worker] = []
         # Workers may start in several threads. The first to take this lock checks all of them and ends the process.
         self._checking = threading.Lock()
-        # What the worker's code prints goes to stderr, so that stdout has only the report.
+        # Keep stdout for the report alone, and redirect anything that the worker's code prints to stderr.
         self._stdout = os.fdopen(os.dup(1), "w", errors="backslashreplace")
         os.dup2(2, 1)
 
@@ -194,7 +195,11 @@ class _Command:
         self._exit(_EXIT_CANNOT_RUN)
 
     def _exit(self, code: int) -> NoReturn:
-        """Exits immediately, because a handler may hang, and the program's code after the worker must not run."""
+        """Exits immediately.
+
+        A normal exit could be held up by a handler that hangs. It could also let the rest of the worker's
+        program run.
+        """
         for stream in (self._stdout, sys.stdout, sys.stderr):
             stream.flush()
         os._exit(code)

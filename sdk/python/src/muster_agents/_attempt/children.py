@@ -28,18 +28,18 @@ if TYPE_CHECKING:
 _BATCH_MAX = 100
 # No more children are added to a batch once the batch has exceeded this size.
 _BATCH_BYTES = 128 * 1024
-# The library cancels a child task with this reason if the call was abandoned after creating the child, but
-# before recording it. A later try may repeat the call, and the server then returns the cancelled child. When
-# the library sees this reason on that child, it creates a new child.
+# A call may be abandoned after its child task was created, but before the child was recorded. The library
+# then cancels the child with this reason. If the call is repeated later, the server returns the same
+# cancelled child. The library recognises this reason, and creates a new child instead.
 _ABANDONED_REASON = "its call was abandoned"
-# How often a running task asks whether its children are able to start. Most waiting tasks are parked before
-# the first request.
+# How often a task that waits for its children asks the server whether they are able to start. Most waiting
+# tasks never ask, because they are parked before the first interval has passed.
 _WATCH_SECONDS = 2.5
 # In a replay, the first check for blocked children comes after this shorter delay. A parent that polls in a
 # loop is replayed often. With the normal delay, it would keep occupying the worker that its children need.
 _FIRST_WATCH_SECONDS = 0.1
-# If a child's price exceeds the budget and the parent cannot be parked, the parent requests the child again
-# at this interval.
+# A child may cost more than the budget allows. If its parent cannot be parked to wait for the budget, the
+# parent requests the child again at this interval.
 _BUDGET_POLL_SECONDS = 5
 _STATUSES = {"not_found": 404, "forbidden": 403}
 
@@ -54,12 +54,12 @@ def refusal_error(refusal: Refusal) -> MusterError:
 
 
 def budget_wait_ms(attempt: "Attempt", refusal: Refusal) -> int:
-    """Returns how long to wait before requesting a rejected child again. Returns 0 if the server gave no wait
+    """Returns how long to wait before requesting a rejected child again, or 0 if the server gave no wait
     time.
 
-    If a budget (a spending limit) is spent and does not allow waiting, this function fails the whole task, so
-    that the handler cannot catch the error. A caught error would break replays. After a refund, the replay
-    would not get the error, and would take a different path than the first run.
+    If a budget (a spending limit) is spent and does not allow waiting, this function fails the whole task.
+    The handler must not get a chance to catch the error, because the budget may be refunded later. A replay
+    would then not get the error, and would take a different path than the first run.
     """
     if refusal.get("reason") == "budget_spent" and "wait_ms" not in refusal:
         attempt.fail_with(refusal_error(refusal))
@@ -184,9 +184,9 @@ class ChildCreator:
         except MusterError:
             return
 
-        # The children in `for_rule` are waiting for a concurrency limit. The children in `for_worker` are
-        # waiting for a free worker. Parking this task frees a place on this worker, but the `for_worker`
-        # children need that place only if this worker is full.
+        # Find the children that parking this task could help. The children in `for_rule` are waiting for a
+        # concurrency limit, and always count. The children in `for_worker` are waiting for a free worker.
+        # They count only if this worker is full, because otherwise this task is not in their way.
         self._blocked_ids = {
             *queued["for_rule"],
             *(queued["for_worker"] if attempt.transport.needs_slot() else ()),

@@ -57,7 +57,9 @@ class Outcomes:
             self._listeners[name] = listener
 
     def answered(self, question: str, answer: Answer | None, at: str | None) -> None:
-        """Stores an answer. The server omits a large answer from its event, and that answer is then fetched."""
+        """Stores an answer. The server leaves a large answer out of its event, so a missing answer is
+        fetched.
+        """
         if answer:
             self._store(f"question:{question}", answer, at)
         else:

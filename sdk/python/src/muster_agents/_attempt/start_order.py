@@ -1,8 +1,9 @@
 """Detects whether an operation starts at a point that every replay will reproduce.
 
-An operation has a *fixed start* if it starts within a few event loop iterations after another operation began
-or ended. An operation that starts later must have waited for unrecorded work, such as a download. A replay
-may start it in a different order.
+An operation is said to have a *fixed start* if it starts right after another operation began or ended, which
+means within a few event loop iterations. If an operation starts later than that, the handler must have waited
+for unrecorded work, such as a download. That work may take a different time in a replay, so the operations
+may start in a different order.
 """
 
 import asyncio

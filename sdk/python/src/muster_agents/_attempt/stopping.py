@@ -31,8 +31,8 @@ def to_stop_reason(value: object) -> StopReason:
     """Converts the reason of a revoked claim, or the task status in an error response, into a `StopReason`."""
     if value == "cancelled":
         return "cancelled"
-    # While a worker has the claim, the server fails a task only when its deadline passes. So "failed" also
-    # means "deadline".
+    # While a task is assigned to a worker, the server fails the task only if its deadline passes. The status
+    # "failed" therefore becomes the reason "deadline".
     return "deadline" if value in ("deadline", "failed") else "lost"
 
 
@@ -75,9 +75,9 @@ class StopState:
                 handler.cancel()
 
         if asyncio.current_task() is handler:
-            # The handler itself has ended the attempt, so the handler is probably about to raise
-            # `CancelledError`. Postpone `cancel` to avoid a second interruption. `cancel` does nothing if the
-            # handler has raised by then.
+            # The handler itself has ended the attempt, so it is probably about to raise `CancelledError`.
+            # Cancelling it now would interrupt it a second time. So postpone `cancel`, which does nothing if
+            # the handler has raised by then.
             self._loop.call_soon(cancel)
         else:
             cancel()

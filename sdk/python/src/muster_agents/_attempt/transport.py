@@ -32,8 +32,8 @@ class Transport(Protocol):
 def server_clock(task: TaskView) -> Callable[[], int]:
     """Returns a clock that is not behind the server's.
 
-    Timeouts are compared with the server's timestamps. With a slow clock, an event that came in time would
-    seem late.
+    The end of a timeout is computed from this clock, but an event's timestamp comes from the server. If this
+    clock were behind, the timeout would end too early, so an event that came in time could seem late.
     """
     behind_ms = timestamp_ms(task["updated_at"]) - now_ms() if "updated_at" in task else 0
     return now_ms if behind_ms < _SKEW_MS_MIN else lambda: now_ms() + behind_ms

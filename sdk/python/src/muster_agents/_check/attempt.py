@@ -27,9 +27,9 @@ from .._shared.parts import Part, WorkerPart
 
 T = TypeVar("T")
 
-# A real worker keeps a waiting task for this long before parking it. During that time, other branches
-# continue and short sleeps end. The dry run therefore lets branches continue and skips sleeps of up to this
-# length.
+# A real worker keeps a waiting task for this long before parking it. During that time, the handler's other
+# branches continue, and short sleeps end. To behave the same way, the dry run waits this long for other
+# branches, and skips any sleep that is no longer than this.
 _LINGER_SECONDS = 2
 
 
@@ -202,7 +202,7 @@ class CheckAttempt(Attempt):
             return operation.kind == "call" and scope.order is not None
         is_added = operation.kind == "step" and operation.label in self._mock_results
         is_short = operation.kind == "sleep" and int(operation.digest or 0) <= _LINGER_SECONDS * 1000
-        # Pass a mocked step or a short sleep only while there are still records to reach.
+        # Continue past a mocked step or a short sleep only if the handler has not reached all records yet.
         return (is_added or is_short) and bool(self.unreached)
 
     async def _stop(self, scope: Scope, wait: Wait) -> None:

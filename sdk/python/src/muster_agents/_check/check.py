@@ -89,8 +89,9 @@ class Check:
         finally:
             attempt.close()
 
-        # A real worker may have resumed the task during the check. A reported problem may then be false,
-        # because the check may have compared old records with newer output, or failed to read something.
+        # A real worker may have resumed the task during the check. In that case, the check may have compared
+        # old records with newer output, or one of its reads may have failed. So a problem that it found
+        # cannot be trusted.
         if finding != OK and (await api.request("GET", path))["attempt"] != claim["attempt"]:
             return RESUMED
         return finding

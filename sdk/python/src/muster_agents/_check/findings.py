@@ -78,8 +78,8 @@ def judge(attempt: CheckAttempt, streamed: list[Part]) -> Finding:
     failed = [
         scope for scope in steps if attempt.stored_records[scope.key]["status"] not in ("running", "waiting")
     ]
-    # Find the records that the new code has skipped. Ignore those that began after a failed step. The dry run
-    # stops at that step, so it could not have reached them.
+    # Find the records that the new code has skipped. The dry run stops at a failed step, so it cannot reach
+    # the records that began after that step. Those records do not count as skipped.
     skipped = [
         record for record in unreached if all(record.get("began", 0) < scope.began for scope in failed)
     ]
@@ -134,8 +134,8 @@ def _judge_error(attempt: CheckAttempt, error: BaseException, unreached: list[Re
     step = unreached[0]["name"] if unreached else None
     location = f"before {_describe_record(unreached[0])}" if unreached else "after its recorded operations"
     problem = f"The handler raises {type(error).__name__} {location}: {error}"
-    # The error may not be caused by the new code. If the task is waiting to be tried again, the old code may
-    # have raised the same error at the same point.
+    # The new code is not always to blame. The task may be waiting for a retry because the old code raised the
+    # same error at the same point.
     is_new = unreached or attempt.stopped_scopes or isinstance(error, Fatal)
     if is_new and not isinstance(error, Retry):
         return Finding("diverges", "raises", step, problem, _NEW_VERSION_ADVICE)
@@ -198,7 +198,7 @@ def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
     """Returns whether the text that the replay wrote matches the text that is already in the stream.
 
     Each piece of text that the handler wrote outside its steps must appear in the stream, in the same order.
-    The rest of the stream must be as long as the text in the step records.
+    The remaining text in the stream must have the same length as the text in the step records.
     """
     offset = 0
     # Parts with an id are skipped, because the stream merges them into the first part with that id.
@@ -220,8 +220,8 @@ def _has_same_text(attempt: CheckAttempt, streamed: str) -> bool:
 def _have_all_output(records: Iterable[Record]) -> bool:
     """Returns whether the records contain everything that their operations streamed.
 
-    Some output is never in a record. Examples are the output of unfinished steps and calls, of earlier tries,
-    of branches that lost a race, and of steps that an older release saved in a checkpoint.
+    Some operations stream output that no record contains. This happens if a step or call is unfinished, if a
+    step was retried, if a branch lost a race, or if an older release saved a step in a checkpoint.
     """
 
     def has_all_output(record: Record) -> bool:

@@ -236,8 +236,8 @@ class AsyncTaskHandle(Generic[Output]):
 def _new_handle(
     api: Api, task: TaskView, options: Mapping[str, Any], task_type: TaskType | None
 ) -> AsyncTaskHandle:
-    # Report `existed` only if the caller chose the idempotency key. If the library generated the key, an
-    # existing task only means that the library sent this request twice.
+    # Report `existed` only if the caller chose the idempotency key. A key that the library generated is new,
+    # so the task can already exist only because the library sent this request twice.
     return AsyncTaskHandle(api, task["id"], bool(options.get("key") and task.get("existed")), task_type)
 
 
@@ -475,11 +475,11 @@ class AsyncClient(MarketplaceClient):
     async def questions(self, **filter: Unpack[QuestionFilter]) -> list[OpenQuestion]:
         """Returns the questions that are waiting for an answer from your staff.
 
-        A handler asks your staff by calling `task.ask(prompt, to="owner")`, for example. End users cannot answer such a
-        question.
+        For example, a handler asks your staff when it calls `task.ask(prompt, to="owner")`. End users cannot
+        answer such a question.
 
-        The list includes questions from this client's tasks and from their descendants. The questions of the newest
-        task come first.
+        The list includes questions from this client's tasks and from their descendants. The questions of the
+        newest task come first.
         """
         query = selection.filter_fields(filter, QuestionFilter.__optional_keys__)
         return await self._api.items("/api/v1/questions", **query)
@@ -603,9 +603,10 @@ class AsyncClient(MarketplaceClient):
     async def usage(self, **query: Unpack[UsageQuery]) -> list[Object]:
         """Returns usage totals for the account that owns this client.
 
-        For example, `usage(per="org", every="day")` returns one total for each organisation and day. Each total has the
-        form `{at, value, amounts}`. Here, the `at` field is the start of the day. The `value` field is the
-        organisation, such as "acme". The `amounts` field contains the usage.
+        Each total has the form `{at, value, amounts}`, where `amounts` contains the usage.
+
+        For example, `usage(per="org", every="day")` returns one total for each organisation and day. In each
+        total, `at` is the start of the day, and `value` is the organisation, such as "acme".
         """
         fields = selection.filter_fields(query, UsageQuery.__optional_keys__)
         return list(await self._api.request("GET", "/api/v1/usage", **fields))

@@ -1,7 +1,7 @@
 """Reports when an agent comes online or goes offline.
 
-The server's `agents:discovery` channel reports single connections, and an agent can have several. This module
-combines those events into one change per agent.
+An agent can have several connections, and the server's `agents:discovery` channel reports each of them
+separately. This module reports a change only when an agent's first connection opens or its last one closes.
 """
 
 import asyncio
@@ -26,8 +26,8 @@ class Presence:
     def apply(self, event: str, payload: Object) -> list[AgentChange]:
         """Returns the changes that an event causes.
 
-        The server sends the full state after every join, which reveals what changed while the socket was
-        disconnected.
+        Each time the socket joins the channel, the server sends the full state. Comparing it with the
+        previous state shows what changed while the socket was disconnected.
         """
         if event == "presence_state":
             after = {id: _metas(payload, id) for id in (*self._online, *payload)}

@@ -1,4 +1,4 @@
-"""Rules, which are an owner's limits on their tasks, and queries for the usage totals of those tasks."""
+"""Defines rules and usage queries. A rule limits an account's tasks, and a usage query totals their usage."""
 
 from collections.abc import Mapping
 from datetime import date, timedelta, tzinfo

@@ -105,7 +105,8 @@ def _filter_text(value: Any) -> str:
 def filter_fields(filters: Mapping[str, Any], names: Container[str] = TaskFilter.__optional_keys__) -> Object:
     fields = {}
     for name, value in filters.items():
-        # Silently dropping an unknown name or a None would select more tasks than the caller meant.
+        # Reject a filter whose name is unknown or whose value is None. If the filter were ignored, the call
+        # would select more tasks than the caller meant.
         if name not in names or value is None:
             raise TypeError(
                 f"{name}={value!r} is not a valid task filter: the name must be a key of `TaskFilter`, and the "
@@ -136,7 +137,11 @@ async def bulk(
 
 
 def event_request(name: str, body: Any, key: str | None) -> Object:
-    """Builds the request for an event. If the caller passes no key, a random one makes the library's retries safe."""
+    """Builds the request for an event.
+
+    If the caller passes no idempotency key, a random key is used, so that the library can safely retry the
+    request.
+    """
     return {"name": name, "body": to_json(body), "key": key or uuid.uuid4().hex}
 
 

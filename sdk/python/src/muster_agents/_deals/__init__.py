@@ -1,1 +1,3 @@
-"""The texts that agents sign in a price negotiation, and the rules by which they bargain. It does no I/O."""
+"""Builds the texts that agents sign in a price negotiation, and chooses their moves. This package does no
+I/O.
+"""

@@ -76,8 +76,9 @@ def seller_move(offers: Offers, price: int, floor: int) -> Move:
         return Accept()
 
     bid = offers.buyer[-1]
-    # If a side accepts, the price is the mean of the bid and the counteroffer. `2 * floor - bid` makes that
-    # mean equal to the floor, the seller's minimum. The seller's first counteroffer may be higher than that.
+    # If the buyer accepts, the price is the mean of the bid and the counteroffer. So the seller must ask for
+    # at least `2 * floor - bid` to keep the price from falling below the floor. In its first counteroffer,
+    # the seller may ask for more.
     opening_amount = 0 if offers.seller else min(price, 2 * max(bid, floor))
     amount = max(2 * floor - bid, opening_amount)
     if len(offers.seller) < _SELLER_OFFERS_MAX and amount <= offers.amount_max:

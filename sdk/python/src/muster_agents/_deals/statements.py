@@ -1,9 +1,9 @@
 """Builds the texts that agents sign in a price negotiation, as docs/signing.md defines them.
 
-The library builds these texts itself, so that a server cannot choose what is signed. `terms` are the
-conditions of an offer other than its price.
+The library builds these texts itself, so that a server cannot choose what is signed.
 
-`session` is the negotiation's id. The client is the buyer, and the provider is the seller.
+In this module, `session` is the negotiation's id, and `terms` are the conditions of an offer other than its
+price. The client is the buyer, and the provider is the seller.
 """
 
 import hashlib
@@ -42,7 +42,10 @@ def canonical_json(value: object) -> str:
 
 
 def _number(value: float) -> str:
-    """Formats a number as JavaScript does. Python chooses the same digits, but switches to exponents at other sizes."""
+    """Formats a number as JavaScript does.
+
+    Python chooses the same digits, but has different thresholds for switching to exponent notation.
+    """
     if value == 0:
         return "0"
     return format(Decimal(repr(value)), "f" if 1e-6 <= abs(value) < 1e21 else "e").removesuffix(".0")

@@ -24,9 +24,9 @@ current_approver: ContextVar[Respondent] = ContextVar("muster_approver", default
 def approving(approver: Respondent, *, was_ignored: bool) -> Iterator[None]:
     """Sets who approves tool calls during an AI agent run.
 
-    Pass `was_ignored=True` if older releases of this library ignored the `approver` option for this kind of
-    run, and always asked the client. A task from such a release has recorded questions that are addressed to
-    the client, and its replay must still accept them.
+    For some kinds of run, older releases of this library ignored the `approver` option and always asked the
+    client. Pass `was_ignored=True` for those kinds. A replay then still accepts the questions that an older
+    release recorded, even though they are addressed to the client.
     """
     approver_token = current_approver.set(approver)
     former_token = formerly_asked_client.set(was_ignored and approver != "client")

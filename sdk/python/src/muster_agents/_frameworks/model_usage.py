@@ -85,7 +85,7 @@ current_meter: ContextVar[ModelMeter] = ContextVar("muster_model_meter")
 
 @contextmanager
 def metering(attempt: Attempt, cost: Cost | None) -> Iterator[None]:
-    """Sets the meter for a run. A run without a `cost` function inherits that of the enclosing run."""
+    """Sets the meter for a run. If `cost` is None, the enclosing run's `cost` function is used."""
     outer = current_meter.get(None)
     token = current_meter.set(ModelMeter(attempt, cost or (outer.cost if outer else None)))
     try:

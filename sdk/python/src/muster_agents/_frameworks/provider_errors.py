@@ -11,8 +11,9 @@ from email.utils import parsedate_to_datetime
 from .._shared.errors import Fatal, Retry, make_fatal
 
 NO_FINISH_REASON = "the model's stream ended without a finish reason, so its response may be incomplete"
-# Error codes that are permanent whatever the HTTP status is. These errors can arrive with the status 429, or
-# inside a stream, which has no status.
+# These error codes mean that another try would fail too. The HTTP status is not enough to recognise them,
+# because they can arrive with the status 429, which is normally temporary. They can also arrive inside a
+# stream, without any status.
 PERMANENT_CODES = ("context_length_exceeded", "insufficient_quota", "invalid_prompt")
 # OpenAI's client raises these errors when a structured output is cut off. Another try would fail in the same
 # way.
@@ -39,8 +40,8 @@ def decide_retry(error: Exception, is_model_error: Callable[[BaseException], boo
             "__module__": original_class.__module__,
             "after_ms": int(min(after_ms, _RETRY_AFTER_MS_MAX)),
         }
-        # Make the error an instance of `Retry` too, so that `except` clauses for its original class still
-        # match.
+        # Give the error a new class that inherits from both its original class and `Retry`. That way,
+        # `except` clauses for the original class still match.
         error.__class__ = type(original_class.__name__, (original_class, Retry), fields)
 
 

@@ -1,4 +1,4 @@
-"""Checks on import that the installed version of a framework is one that its integration supports."""
+"""When an integration is imported, checks that it supports the installed version of its framework."""
 
 import importlib
 import re
@@ -19,8 +19,9 @@ class Framework:
     def check(self, names: Mapping[str, str]) -> None:
         """Fails unless the framework is new enough and has the private names that the integration uses.
 
-        `names` maps each module to its names, separated by spaces. A name may have the form
-        `Class.attribute`, and `NAME=value` also requires a constant to have that value.
+        `names` maps each module to a space-separated list of the names that the module must define. A name
+        may have the form `Class.attribute`. To require that a constant has a certain value, write
+        `NAME=value`.
         """
         if sys.version_info < self.oldest_python:
             raise ImportError(

@@ -14,15 +14,15 @@ from typing import Any
 from .._shared.parts import TextPart, WorkerPart
 from .._shared.values import Object
 
-# The maximum nesting depth of a value. It is below the server's limit, because the part and the request add
-# levels.
+# The maximum nesting depth of a value. It is below the server's limit, because the value is sent inside a
+# part and a request, which add their own levels of nesting.
 _LEVELS_MAX = 50
 
 TRUNCATED_ARGUMENTS = "{"
 """A lone brace, which is invalid JSON on purpose.
 
-If a response is cut off before a tool call's arguments begin, this value replaces the arguments. Empty
-arguments would be valid, and the tool would run with its defaults.
+If a response is cut off before a tool call's arguments begin, this value is used as the arguments. They
+cannot be left empty, because empty arguments are valid, and the tool would run with its defaults.
 """
 
 
@@ -51,8 +51,8 @@ class Phases:
 def call_part(id: str, name: str, arguments: str) -> WorkerPart:
     """Builds the stream part for a complete tool call.
 
-    The part sets `done`. Otherwise, if a later tool call reused the id, readers would append the later call's
-    arguments to this call.
+    The part sets `done`, because a later tool call may reuse the id. Without `done`, readers would append the
+    later call's arguments to this call.
     """
     return {"type": "tool_call", "id": id, "name": name, "arguments": arguments, "done": True}
 

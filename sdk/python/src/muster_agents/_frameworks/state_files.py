@@ -39,7 +39,11 @@ class _LoadedFile(NamedTuple):
 
 
 class StateFiles:
-    """Swaps files and their placeholders. `as_file` and `as_text` build the framework's items for a user message."""
+    """Replaces files with their placeholders, and back.
+
+    A user message holds its content as items in the framework's own format. `as_file` builds such an item for
+    a file, and `as_text` builds one for a placeholder.
+    """
 
     def __init__(
         self, attempt: Attempt, as_file: Callable[[File], Any], as_text: Callable[[str], Any]

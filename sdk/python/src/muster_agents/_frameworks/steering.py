@@ -28,9 +28,9 @@ def joined_text(parts: list[MessagePart]) -> str:
 
 async def take_steering(attempt: Attempt) -> str:
     """Runs as the steering step. Returns the text of the new messages, which is empty if there are none."""
-    # Take no messages during a replay. A replay normally skips this step, but runs it if steering was enabled
-    # after the task began. In that case, the next model request may already have a recorded response. The
-    # request would not be sent again, so the model would never see the messages.
+    # A replay normally skips this step, because the step has a record. It has none if steering was enabled
+    # after the task began, so the step can run during a replay. Take no messages in that case. The next model
+    # request may already have a recorded response and not be sent again, so the model would never see them.
     if any(scope.is_replaying for scope in attempt.scope().path):
         return ""
     parts = await reserve_messages(attempt)

@@ -1,14 +1,14 @@
 """Rearranges a conversation's history into the order that the strictest model providers require.
 
-At most one system message comes first. Then the user and the assistant alternate, beginning with the user.
-Before the assistant answers, it may call tools, and each call has a unique id and a result. Each message in
-this order becomes an `Exchange`.
+There is at most one system message, and it comes first. Then the user and the assistant alternate, beginning
+with the user. The assistant may call tools before it answers. Each call must have a unique id and a result.
+Each rearranged message is represented by an `Exchange`.
 
 A message that may have made a model fail is called *suspect*. Its files and long texts are shortened, so that
 later turns do not fail in the same way.
 
-The `is_older` flag selects the formatting of older releases. A task that began on such a release needs the
-same messages when it is replayed.
+The `is_older` flag selects the formatting of older releases. It exists because a task that began on such a
+release must get the same messages when it is replayed.
 """
 
 import json
@@ -270,7 +270,7 @@ class _ExchangeBuilder:
         self._is_in_text = False
 
     def _add_text(self, role: str, text: str) -> None:
-        # Ignore blank text after a tool call. Some models write a line break between parallel calls.
+        # Ignore blank text after a tool call, because some models write a line break between parallel calls.
         if (last := self._open_exchange(role)) and last.calls and _is_blank(text):
             return
         paragraphs = self._exchange_for_content(role).paragraphs

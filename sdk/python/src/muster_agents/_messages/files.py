@@ -20,7 +20,8 @@ from .._shared.media_types import UNKNOWN_TYPE as _UNKNOWN
 from .._shared.parts import FilePart
 
 _PDF = "application/pdf"
-# The formats that every provider accepts. Anthropic rejects a file whose bytes do not match its media type.
+# The first bytes of each format that every provider accepts. A file's format is detected from these bytes,
+# because Anthropic rejects a file whose bytes do not match its media type.
 _SIGNATURES = {
     "image/png": rb"\x89PNG",
     "image/jpeg": rb"\xff\xd8\xff",
@@ -56,7 +57,8 @@ class File:
     # The file's URL, or None if the content is inline.
     link: str | None
     content: bytes = b""
-    # The media types of the part and of its URL, whose parameters may name a charset.
+    # The media types that the part and its URL declare. Their parameters are kept, because one of them may
+    # name a charset.
     declared_types: str = ""
     is_in_last_message: bool = False
     # The permanent `muster:file:<id>` URL of a stored file. It is set only if the part's own URL was replaced
@@ -106,7 +108,8 @@ class File:
     def suits_responses(self) -> bool:
         """Returns whether OpenAI's Responses API accepts the file.
 
-        A link must be a web link. A framework would read an s3:// URL with the application's own credentials.
+        A linked file is accepted only if its URL is http:// or https://. Other schemes are unsafe. For
+        example, a framework would read an s3:// URL with the application's own credentials.
         """
         return (self.is_image or self.is_pdf) and (
             bool(self.content) or self._link_starts_with("http://", "https://")
@@ -121,8 +124,9 @@ class File:
     def suits_frameworks(self) -> bool:
         """Returns whether the file can be passed to a framework, whose model provider is unknown.
 
-        Some file types are accepted by only some providers. Such a file is passed only while it is in the
-        conversation's last message. A provider that rejects it then fails one turn, and not all later turns.
+        Some file types are not accepted by every provider. Such a file is passed only if it is in the
+        conversation's last message. So if the provider rejects the file, one turn fails, but later turns can
+        still succeed.
         """
         if not self.is_in_last_message:
             return self.suits_anthropic()
@@ -188,7 +192,7 @@ def inline_bytes(url: str) -> bytes:
 def without_files(output: Any, is_older: bool = False) -> Any:
     """Replaces the base64 files in a tool's output with text.
 
-    A model cannot read base64, but it would still cost tokens.
+    Base64 would only waste tokens, because a model cannot read it.
     """
     if isinstance(output, list):
         return [without_files(item, is_older) for item in output]

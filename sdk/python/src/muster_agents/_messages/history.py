@@ -38,9 +38,10 @@ class History(list[Object]):
         for turn, is_suspect in zip(turns, _are_suspect(turns), strict=True):
             mark = {"suspect": True} if is_suspect else {}
             messages = [(message["role"], _parts_in_context(message)) for message in turn["context"] or []]
-            # A turn's context is the list of earlier messages that the client sent. If an OpenAI request does
-            # not end with a user message, the server copies the end of the context into the turn's message,
-            # and sets `in_context`. Skip such a message, so that it does not appear twice.
+            # A turn's context is the list of earlier messages that the client sent. An OpenAI request may end
+            # without a user message. The server then uses a copy of the end of the context as the turn's
+            # message, and marks the copy with `in_context`. Skip that copy, so that its content does not
+            # appear twice.
             if not (messages and object_at(turn, "message", "extra", "openai").get("in_context") is True):
                 messages.append(("user", object_at(turn, "message").get("parts", [])))
             for role, parts in [*messages, ("assistant", turn["parts"])]:

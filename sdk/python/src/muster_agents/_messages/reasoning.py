@@ -89,7 +89,8 @@ def is_reasoning(delta: Object) -> bool:
 def provider_options(part: Part) -> Object:
     """Returns the metadata that providers have attached to a part, by provider.
 
-    An `itemId` is omitted, because OpenAI rejects it without the items that originally surrounded it.
+    The `itemId` field is left out. OpenAI accepts an item's id only if the request also contains the items
+    that originally surrounded that item.
     """
     metadata = {"anthropic": object_at(part, "extra", "anthropic")}
     metadata.update(object_at(part, "extra", "ai-sdk", "providerMetadata"))

@@ -26,8 +26,8 @@ def declared_result_type(step: str, function: Callable[..., Any]) -> DeclaredTyp
     if annotation is Any and not classes:
         return UNDECLARED
 
-    # Skip the check for a decorated function. A decorator copies the annotation, but may return something
-    # else.
+    # Skip the check for a decorated function. Its wrapper has the annotation of the original function, but
+    # may return a different type.
     if not hasattr(function, "__wrapped__") and (unstorable := _unstorable_class(annotation)):
         raise Fatal(
             f"step {step!r} is declared to return a {unstorable.__name__}, which cannot be serialized: "
@@ -42,8 +42,8 @@ def declared_result_type(step: str, function: Callable[..., Any]) -> DeclaredTyp
 def _enclosed_classes(function: object) -> Iterator[type]:
     """Yields the classes in a function's closure.
 
-    This is how to find a class that is defined inside the handler, since such a class is not an attribute of
-    any module.
+    A class that is defined inside the handler is not an attribute of any module, so it must be looked up
+    here.
     """
     for cell in getattr(function, "__closure__", None) or ():
         with suppress(ValueError):
@@ -75,8 +75,8 @@ def _unstorable_class(annotation: Any) -> type | None:
         return unstorable[0] if all(unstorable) else None
     if origin in (list, tuple, set, frozenset, dict):
         return next(filter(None, map(_unstorable_class, arguments)), None)
-    # Check only plain classes. An abstract class or a protocol has a metaclass, and says nothing about
-    # whether the actual value can be stored.
+    # Check only plain classes. An abstract class or a protocol does not tell us whether the actual value can
+    # be stored. Both have a metaclass other than `type`, so this condition skips them.
     if origin or type(annotation) is not type or annotation is object:
         return None
     return None if any(map(is_storable, [annotation, *type.__subclasses__(annotation)])) else annotation

@@ -73,7 +73,8 @@ def _schedule_path(attempt: Attempt, name: str) -> str:
 
 
 def _lacks_conversation(error: MusterError) -> bool:
-    """Returns whether the request failed because the task has no conversation, which a retry cannot change."""
+    """Returns whether the request failed because the task has no conversation. Trying again would not help.
+    """
     return error.code == "invalid_payload" and error.details.get("field") == "conversation"
 
 
@@ -98,8 +99,8 @@ async def start(
     started = await run_once(
         attempt, Step(f"start {callee.name}", id=step_id), create, variant=None if id else callee.variant
     )
-    # If this task is a retry, `started` may name the original task's child. Return this task's own child if
-    # it has one.
+    # If this task is a retry, it may have inherited the step's result from the original task. `started` then
+    # holds the id of the original task's child. So prefer this task's own child, if there is one.
     return recorded_child(attempt, started["request"]) or str(started["child"])
 
 
@@ -171,8 +172,8 @@ async def schedule(
 
 async def schedules(attempt: Attempt) -> list[Object]:
     read = functools.partial(rest_schedules.list_schedules, attempt.api, f"{_task_path(attempt)}/schedules")
-    # Parallel calls of this function have no arguments by which a replay could tell them apart. Giving the
-    # step an id makes the replay match the calls to their records by position instead.
+    # A replay normally tells parallel calls apart by their arguments, but these calls have none. So the step
+    # gets an id, which makes the replay match the calls to their records by position.
     return list(await run_once(attempt, Step("list schedules", id="schedules"), read))
 
 

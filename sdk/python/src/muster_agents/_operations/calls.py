@@ -66,7 +66,7 @@ def _task_part(child: Child) -> Part:
 def _has_outcome(record: Record) -> bool:
     """Returns whether the record shows that the child has ended.
 
-    A failed child counts too. Another try of the parent would get the same failed child, not a new one.
+    A failure is final too. If the parent were tried again, it would get the same failed child, not a new one.
     """
     return record.get("status") in ("completed", "caught", "failed")
 
@@ -102,7 +102,10 @@ def _warn_once(message: str) -> None:
 
 
 def warn_if_key_option(options: Mapping[str, Any]) -> None:
-    """Warns that the `key` option is ignored. A replay finds a child by a key that the library generates."""
+    """Warns that the `key` option is ignored.
+
+    The library must generate a child's key itself, because a replay uses that key to find the child.
+    """
     if options.get("key") is not None:
         _warn_once("The `key` option has no effect on a child task, so it does not prevent duplicates.")
 
@@ -114,10 +117,10 @@ def _child_request(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     old key, the server would return the cancelled child instead of creating a new one.
     """
     suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
-    # The call may have had an earlier child. If the request includes the record's number, the new child skips
-    # the steps that the earlier child finished. That is wanted in two cases. Either this task is a retry,
-    # which has reset the call to `pending`. Or this task has cancelled the call itself, so the record is
-    # withdrawn and has a nonzero attempt number.
+    # An earlier child of this call may have finished some steps. Sending the record's number lets the new
+    # child skip those steps. We want that in two cases. In the first, this task is a retry, and the retry has
+    # reset the record to `pending`. In the second, this task cancelled the call itself, which left a
+    # withdrawn record with a nonzero attempt number.
     continues = record.get("status") == "pending" or (suffix and record.get("attempt"))
     number = record["number"] if continues else None
     return {"task": {**task, "key": digest(key) + suffix}, "record": number}
@@ -170,10 +173,10 @@ async def _run_child(
         child_id = child["id"]
         await attempt.begin(scope, {"child": child_id}, _task_part(child))
 
-    # Handle a record from an older release, which has no digest (hash of the input). The server does not
-    # attach the child's outcome to such a record, so fetch the child. If the record has `text`, the call had
-    # already ended under the older release. The replay must then end the call in its original order among the
-    # other operations.
+    # A record from an older release has no digest (hash of the input). The server does not attach the child's
+    # outcome to such a record, so we fetch the child. Such a record may also have `text`, which means that
+    # the call already ended under the older release. In that case, the call must keep its original position
+    # in the order in which operations ended.
     text = state_of(record).get("text")
     if record.get("status") == "waiting" and "digest" not in record:
         child = await attempt.api.request("GET", path_of("tasks", child_id))

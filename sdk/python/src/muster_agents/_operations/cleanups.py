@@ -98,10 +98,10 @@ async def defer(attempt: Attempt, target: "str | Typed", raw_input: Any, when: C
 
 
 def _warn_if_withdrawn(attempt: Attempt, capability: str, id: str) -> None:
-    """Warns if a step runs again and registers a cleanup that its earlier try withdrew.
+    """Warns if a retried step registers a cleanup that the same step withdrew in an earlier try.
 
-    The cleanup stays withdrawn, although the step may have acquired its resource again. Restoring it would be
-    unsafe, because the handler withdrew it on purpose.
+    The cleanup stays withdrawn, even though the step may have created the resource again. Restoring the
+    cleanup would be unsafe, because the handler withdrew it on purpose.
     """
     scope = attempt.scope()
     # The caller is inside a step, and an earlier try of that step recorded a `withdraw` of this cleanup.

@@ -60,9 +60,9 @@ class Event:
 class EventWithQuery(Event):
     """An event with a query string.
 
-    This is a subclass because a new dataclass field on `Event` would change how every event is hashed and
-    stored. A replay would then no longer match the steps that received or returned an event before the
-    change.
+    `query` cannot be a dataclass field of `Event` itself, because that would change how every event is hashed
+    and stored. Steps that received or returned an event are already recorded in the old form, so a replay
+    would no longer match them.
     """
 
     query: str = ""
@@ -81,8 +81,8 @@ def _build_event(stored: TaskEvent, is_legacy: bool) -> Event:
     """Builds an `Event` from its stored form.
 
     `is_legacy` means that an older release of this library recorded the event. The `Event` is then built
-    exactly as in that release. The handler may have passed the event to a step, and a replay finds that
-    step's record by hashing the arguments.
+    exactly as in that release, because the handler may have passed the event to a step. A replay finds that
+    step's record by the hash of its arguments, so the event must not change.
     """
     raw = stored["text"].encode() if "text" in stored else base64.b64decode(stored["base64"])
     headers = dict(stored.get("headers", {}))
@@ -113,8 +113,8 @@ async def receive(attempt: Attempt, name: str, timeout: Duration | None, default
                     )
                 except asyncio.CancelledError as cancellation:
                     attempt.raise_if_ended(scope)
-                    # Track the cancellation as a failure of this wait. The cancellation may make the
-                    # enclosing step or handler fail. If so, the next try starts a new wait.
+                    # The cancellation may make the enclosing step or handler fail, and be tried again. Track
+                    # the cancellation as a failure of this wait, so that the next try starts a new wait.
                     attempt.replay.failures.add(scope, cancellation)
                     raise
             elif "event" in record:
@@ -262,7 +262,7 @@ async def _fetch_events(attempt: Attempt, scope: Scope, queue: EventQueue) -> No
 async def url(attempt: Attempt, name: str) -> str:
     """Creates the callback URL in a step, so that a replay returns the same URL.
 
-    The URL contains the server's address, which may differ from one worker to another.
+    Without the step, the URL could change, because workers may use different addresses for the server.
     """
 
     async def create_url() -> Any:

@@ -45,7 +45,7 @@ async def block_if_draining(attempt: Attempt, scope: Scope) -> None:
         await attempt.until(scope, lambda: False)
     except asyncio.CancelledError:
         if not scope.is_aborted:
-            # The handler's own timeout has cancelled the step. End the attempt without recording that, so
-            # that the next worker still runs the step.
+            # The handler's own timeout has cancelled the step. End the attempt before the cancellation is
+            # recorded, so that the next worker still runs the step.
             attempt.end("shutdown")
         raise

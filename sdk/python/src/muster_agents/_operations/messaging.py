@@ -1,8 +1,8 @@
 """The steps that find agents, send them messages and publish to channels.
 
-Each request runs as a step, so that a replay does not repeat it. A request that others can observe, such as
-sending a message, sets `is_effect`. A replay treats two such requests as interchangeable if their arguments
-are equal.
+Each request runs as a step, so that a replay does not repeat it. Some requests, such as sending a message,
+have an effect that others can see. These are marked with `is_effect`. A replay treats two such requests as
+interchangeable if their arguments are equal.
 """
 
 import asyncio

@@ -30,8 +30,8 @@ from .waits import wait_until
 _SHORT_WAIT_MS = 2_000
 # How often a step polls while other branches prevent its task from being parked.
 _POLL_MS = 5_000
-# The server never returns a longer wait for a rate limit. A longer wait means that a budget has asked a
-# person whether to continue.
+# The longest wait that the server returns for a rate limit. So if the server returns a longer wait, the cause
+# is a budget that has asked a person whether to continue.
 _RULE_WAIT_MS_MAX = 60_000
 # The longest time for which a request in the middle of a step waits for a rate limit. The task occupies the
 # worker during that wait.
@@ -44,13 +44,16 @@ is_budget_exempt: ContextVar[bool] = ContextVar("muster_only_records", default=F
 
 @contextmanager
 def exempt_from_budget() -> Iterator[None]:
-    """Lets the library's own steps begin although a budget is spent. They must not run the application's code."""
+    """Lets the library's own steps begin even if a budget is spent.
+
+    Do not use this for a step that runs the application's code.
+    """
     token = is_budget_exempt.set(True)
     try:
         yield
     finally:
-        # `reset` fails if the garbage collector closes the caller's coroutine, because that happens in
-        # another context.
+        # The garbage collector may close the caller's coroutine. This block then runs in a different
+        # `contextvars` context, where `reset` fails.
         with suppress(ValueError):
             is_budget_exempt.reset(token)
 
@@ -95,10 +98,11 @@ async def count_usage(attempt: Attempt, amounts: Mapping[str, Amount | None]) ->
 
 
 async def acquire_mid_step(attempt: Attempt, amounts: Mapping[str, Amount | None]) -> None:
-    """Waits for capacity under the rate limits, without parking the task.
+    """Waits for capacity under the rate limits, in the middle of a step.
 
-    Use this in the middle of a step. Parking there would make a replay repeat the step's earlier work. If a
-    budget asks a person whether to continue, the step may finish without waiting for the answer.
+    Parking the task here would make a replay repeat the step's earlier work. So the task stays on the worker,
+    and is parked only once it has waited for `_MID_STEP_WAIT_MS_MAX`. If a budget asks a person whether to
+    continue, the step goes on without waiting for the answer.
     """
     attempt.raise_if_ended()
     report = _new_report(attempt, amounts)
@@ -163,8 +167,9 @@ def _new_report(attempt: Attempt, raw_amounts: Mapping[str, Amount | None]) -> U
 def _would_pay_again(scope: Scope) -> bool:
     """Returns whether a replay would repeat work whose usage was already reported.
 
-    A replay runs an unfinished step again from its start, so any report inside the step counts. Outside
-    steps, only a report that was made since the last operation ended counts.
+    Inside a step, the answer is yes if the step has reported any usage, because a replay runs an unfinished
+    step again from its start. Outside steps, the answer is yes only if usage was reported after the last
+    operation ended.
     """
     last_order = _reports_of(scope).last_order
     return last_order is not None and (scope.parent is not None or last_order == scope.last_order)
@@ -180,8 +185,8 @@ def _was_passed_before(attempt: Attempt, scope: Scope) -> bool:
     It may have run in an earlier attempt, or in the original task if this task is a retry.
     """
     if scope.last_order:
-        # There are two signs that this code has run before. The last operation may have been copied from the
-        # original task of a retry. Or the handler may still be replaying an earlier attempt.
+        # This code has run before if the last operation was copied from the original task of a retry. It has
+        # also run before if the handler is still replaying an earlier attempt.
         return scope.last_order <= attempt.last_inherited_order or (scope.is_replaying and not scope.parent)
     return any(
         record["attempt"] != attempt.number for record in attempt.replay.records.children_of(scope.key)
@@ -199,10 +204,9 @@ def _report_unless_replayed(
 
     reports = _reports_of(scope)
     reports.has_acquired |= is_acquiring
-    # Decide whether this usage is certainly new, and not a repeat. Code often runs an operation and then
-    # reports what the operation used. A replay skips the operation but still makes the report, which is then
-    # a repeat. A report inside a step is certainly new in two cases: the step has acquired capacity, or no
-    # operation has ended in the step yet.
+    # Code often runs an operation, and then reports what the operation used. A replay skips the operation but
+    # still reaches the report, which would count the usage twice. Inside a step, we can rule that out in two
+    # cases: the step has acquired capacity, or no operation has ended in the step yet.
     is_new_usage = scope.parent is not None and (reports.has_acquired or not scope.last_order)
     if not is_new_usage and _was_passed_before(attempt, scope):
         return None

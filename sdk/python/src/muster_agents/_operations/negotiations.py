@@ -61,8 +61,8 @@ def _to_state(attempt: Attempt, negotiation: Negotiation) -> _NegotiationState:
 async def negotiate(
     attempt: Attempt, agent: AgentTarget, offer: Amount, limit: Amount | None, capability: str | None
 ) -> Deal:
-    # Fail early if the caller is a LangGraph node, where `scope()` raises an error. A node could open a
-    # negotiation, but could not wait for it.
+    # Fail early if the caller is a LangGraph node, because a node could open the negotiation but not wait for
+    # the seller. `scope()` raises an error inside a node.
     attempt.scope()
 
     seller = agent_name(agent)
@@ -102,8 +102,8 @@ async def _bargain(
 ) -> _NegotiationState:
     """Runs one negotiation to its end.
 
-    The keys of the later operations contain the negotiation's id, so parallel negotiations can run in any
-    order.
+    After the opening step, every operation has the negotiation's id in its key. A replay can therefore tell
+    parallel negotiations apart, whatever order they run in.
     """
 
     async def open() -> _NegotiationState:

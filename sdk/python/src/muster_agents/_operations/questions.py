@@ -22,11 +22,11 @@ from .._shared.parts import ToolCallPart, ToolResultPart
 from .._shared.values import Duration, as_text, digest, milliseconds, timestamp_ms
 from .race_waits import await_turn_for_outcome, await_turn_for_timer
 
-# The server allows 128 characters in a question's id. The rest is reserved for a suffix.
+# The server allows 128 characters in a question's id. This limit is lower, to leave room for a suffix.
 _QUESTION_ID_CHARS = 120
 
-# Older releases ignored the `approver` option in some AI agent runs, and asked the client instead. This is
-# true during such a run. A replay then also accepts a recorded question that was addressed to the client.
+# True during an AI agent run for which older releases ignored the `approver` option and asked the client
+# instead. A replay then also accepts a recorded question that was addressed to the client.
 formerly_asked_client: ContextVar[bool] = ContextVar("muster_formerly_asked_client", default=False)
 
 
@@ -107,7 +107,8 @@ def _unused_id(attempt: Attempt, name: str) -> str:
 async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expires_ms: int | None) -> Answer:
     id = question["id"]
     outcomes = attempt.outcomes
-    # The question expired without an answer. In a race, another branch may still have won before that time.
+    # If the question has expired without an answer, first wait to see whether another branch of a race won
+    # before the expiry.
     if expiry := attempt.task.get("expired_questions", {}).get(id):
         await await_turn_for_timer(attempt, scope, timestamp_ms(expiry))
         # No other branch won before the question expired, so the task must fail. To make it fail, park it
@@ -122,8 +123,8 @@ async def _await_answer(attempt: Attempt, scope: Scope, question: Question, expi
             await attempt.send("renew", questions=[question], expires_ms=expires_ms)
         except MusterError as error:
             attempt.raise_if_ended(scope)
-            # The library's ids are always valid. If the server rejects an id, the question must already have
-            # been answered, so fetch the answer.
+            # The library never generates a malformed id. So the server rejects the id only if the question
+            # was already answered, and in that case we fetch the answer.
             if error.details.get("field") != "questions[0].id":
                 raise Fatal(str(error)) from error
             # The server needs the record to find the answer. If the record was converted from an older

@@ -3,8 +3,9 @@
 `task.race` runs several branches until one finishes. If a worker resumes the task late, the waits of several
 branches may already be over. The branch whose wait ended first must then continue first.
 
-The functions here block an operation until it is that operation's *turn*. Its turn comes when no operation in
-another branch (no *competitor*) can still end earlier. _replay/race_order.py has the rules and an example.
+The operations in the other branches are called an operation's *competitors*. The functions here block an
+operation until it is its *turn*, which means that no competitor can still end earlier. _replay/race_order.py
+has the rules and an example.
 """
 
 import asyncio
@@ -24,7 +25,7 @@ def timer_start(attempt: Attempt, scope: Scope) -> int:
 async def await_turn_for_outcome(
     attempt: Attempt, scope: Scope, stored_ms: int | None, number: int = 0
 ) -> None:
-    """Waits for the branch's turn before a wait returns its result.
+    """Holds back the result of a finished wait until it is this branch's turn.
 
     `stored_ms` is the time at which the server stored the result, or None if the server did not report one.
     """
@@ -89,8 +90,8 @@ async def await_turn(
         # or a branch ends.
         if is_start:
             break
-        # Find the waiting competitors whose status is out of date. Their waits may already have ended before
-        # this operation's, so ask the server about them.
+        # Find the waiting competitors whose status is out of date. One of them may have finished waiting
+        # before this operation did, so ask the server about them.
         stale = [
             competitor
             for competitor in race_operation.competitors()
@@ -106,17 +107,17 @@ def _delay_ms(attempt: Attempt, race_operation: RaceOperation, is_start: bool) -
     replay = attempt.replay
     for competitor in race_operation.competitors():
         scope = replay.scopes_in_races.get(competitor)
-        # The competitor cannot begin its wait yet, because a step outside the race is writing output and must
-        # finish first. That step may take a long time. So if this operation only wants to start a step, do
-        # not wait for the competitor.
+        # A competitor may be unable to begin its wait until a step outside the race has finished writing
+        # output. That can take a long time. So if this operation only wants to start a step, it does not wait
+        # for such a competitor.
         if is_start and scope and not competitor.end and not replay.may_commit(scope):
             continue
         if ms := competitor.delay_ms(
             race_operation, replay.now(), is_replaying=_is_replaying(attempt, competitor)
         ):
             if scope and competitor.may_be_over:
-                # Wake the competitor, so that it checks whether its wait is over. Its own timer fires late if
-                # the machine was suspended.
+                # Wake the competitor, so that it checks whether its wait is over. We cannot rely on the
+                # competitor's timer, because timers fire late after the machine was suspended.
                 attempt.wake(scope)
             return ms
     return 0

@@ -23,7 +23,8 @@ from .._replay.scope import Scope, Wait
 from .._rest.api import path_of
 from .._shared.errors import MusterError, Unavailable
 
-# After this much silence, the relay checks whether the child is running. It then checks at the longer interval.
+# If the child's stream is silent for this long, the relay checks whether the child is still running. It
+# repeats the check every `_CHECK_SECONDS` while the silence lasts.
 _FIRST_CHECK_SECONDS = 1
 _CHECK_SECONDS = 5
 _PAUSE_MS = 5_000
@@ -156,7 +157,8 @@ class Relay:
             log.warning("task %s: cannot read the stream of a child task: %s", attempt.task["id"], error)
             attempt.park_for(_PAUSE_MS)
         except Exception as error:
-            # If the handler could catch this error, it would continue with a gap in its output.
+            # Fail the whole task. If the error were raised instead, the handler could catch it and continue
+            # with a gap in its output.
             attempt.fail_with(error)
 
     async def _watch_child(self) -> None:
@@ -174,11 +176,12 @@ class Relay:
             seq = self._stream.read_seq
             with suppress(MusterError):
                 child = await self._attempt.api.request("GET", path_of("tasks", self._child_id))
-                # A child that is assigned to a specific agent stays `in_progress` when its worker is lost.
+                # The status alone is not enough. A child that is assigned to a specific agent stays
+                # `in_progress` even after its worker is lost.
                 is_waiting = child["status"] == "pending" or child.get("waiting_for")
                 self._is_child_running = not is_waiting or self._stream.read_seq > seq
-                # Do not rely on a notification of the child's end. The server sends that only to the agent
-                # that created the child, which may not be this worker's agent.
+                # This worker may never be notified that the child has ended. The server notifies only the
+                # agent that created the child, and this worker may belong to a different agent.
                 if has_ended(child):
                     self._attempt.outcomes.child_ended(child)
             if self._scope.unfinished_parts and self._attempt.children.are_blocked:
