@@ -1,12 +1,12 @@
-//! The queue of `acquire` requests that wait for one limit of a rule. A worker sends an `acquire`
-//! request to reserve an amount, such as tokens, before using that amount. The worker repeats the
-//! request until it succeeds. A *ticket* number keeps the request's position in the queue between
-//! the repeats.
+//! A *rule* sets limits on an owner's tasks, such as 10,000 tokens per minute. This module holds
+//! the queue of `acquire` requests that wait for one such limit.
 //!
-//! Under a `fair` rule, requests are grouped into *parties* by a tag value, such as the customer,
-//! and the parties are served round-robin.
+//! Before a worker uses an amount, such as tokens, it sends an `acquire` request to reserve that
+//! amount. The worker repeats the request until the request succeeds. Each repeat has the same
+//! *ticket* number, so the request keeps its position in the queue.
 //!
-//! A *rule* is an owner's limit on tasks, such as 10,000 tokens per minute.
+//! Under a `fair` rule, requests are grouped by a tag value, such as the customer. Each group is
+//! called a *party*, and the parties are served round-robin.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 
-/// A waiting worker is told when to repeat its request. If the worker is late, its request keeps
-/// its position in the queue for this many extra milliseconds.
+/// A waiting worker is told when to repeat its request. The worker may be this many milliseconds
+/// late before the request loses its position in the queue.
 const TICKET_GRACE_MS: i64 = 10_000;
 const TICKETS_MAX: usize = 1_000;
 
@@ -75,10 +75,10 @@ impl AcquireQueue {
                 .map(|(number, ..)| party_by_ticket.get(number).copied().unwrap_or(0))
         };
 
-        // Parties (groups of requests) take turns, so the queue has every party's first request,
-        // then every party's second request, and so on. Put the new request at the end of its
-        // round. For example, a party's third request goes just before the first fourth request of
-        // any party.
+        // Parties (groups of requests) take turns, so the queue is ordered in rounds. Round 1 has
+        // every party's first request, round 2 has every party's second request, and so on. Put the
+        // new request at the end of its round. For example, a party's third request goes just
+        // before the start of round 4.
         let own_count = parties().filter(|party| *party == own_party).count();
         let mut counts: HashMap<u32, usize> = HashMap::new();
         let is_in_later_round = |party| {

@@ -1,5 +1,6 @@
-//! Decides which queued jobs (tasks) the owners' rules allow workers to claim. This module works
-//! within one *batch*, which is a transaction over many queued jobs.
+//! Applies the owners' rules to queued jobs (tasks), to decide which jobs a worker may claim, that
+//! is, take and run. This module works within one *batch*, which is a transaction over many queued
+//! jobs.
 //!
 //! Each limit of a rule has a counter. A job that would exceed a limit moves to a *wait lane*,
 //! which is a separate queue for the jobs that need the same counters. When the counter has
@@ -34,20 +35,20 @@ use crate::tasks::record::amounts::MICROS_PER_UNIT;
 use crate::tasks::record::budget::RuleQuestion;
 use crate::tasks::record::queue_record::Lane;
 
-/// How soon a limit counter is checked again if it has free capacity while jobs are still waiting
-/// for it.
+/// The delay until the next check of a counter that has both free capacity and waiting jobs.
 ///
-/// This situation arises when a waiting job was released to use the capacity, but no worker has
-/// claimed the job. The job may never be claimed. The next check therefore offers the unused
-/// capacity to the next waiting job.
+/// A counter can have both when a job has left its wait lane to use the capacity, but no worker has
+/// claimed that job yet. The job may never be claimed, so the next check offers the unused capacity
+/// to the next waiting job.
 const RECHECK_MS: i64 = 1_000;
-/// How soon a limit on running tasks is checked again while the limit is reached. Normally this
-/// check finds nothing, because a task frees its place as soon as it stops running. A task whose
-/// stored data is corrupt may fail to free its place, and the check recovers that place.
+/// The delay until the next check of a counter that has reached its limit on running tasks.
+///
+/// This check is only a safety net, because a task normally frees its capacity as soon as it stops
+/// running. But a task whose stored data is corrupt may fail to do so, and the check then recovers
+/// the lost capacity.
 const EXHAUSTED_RECHECK_MS: i64 = 60_000;
-/// The maximum length of a wait lane's pause. A wait lane holds jobs that wait for a limit. After
-/// the lane returns one job to its normal queue, it releases no more jobs until a worker claims
-/// that job, or until this time has passed.
+/// After a wait lane has returned a job to the normal queue, the wait lane pauses until a worker
+/// claims that job. This is the longest that the pause can last.
 const ADMITTED_MS_MAX: i64 = 5_000;
 /// The maximum number of jobs that one batch reads from wait lanes.
 const ROWS_MAX: usize = 512;
@@ -168,8 +169,8 @@ impl<'a> RuleAdmission<'a> {
     /// Returns the limits that can keep a worker from claiming the job next time.
     ///
     /// Two kinds of limit are left out. A limit on task starts is left out after the job's first
-    /// attempt, because only that attempt counts as a start. A budget that fails its tasks when it
-    /// is spent is always left out, because such a budget never makes a task wait.
+    /// attempt, because only that attempt counts as a start. A budget is left out if it is set to
+    /// fail tasks, because such a budget never makes a task wait.
     fn limits_for_next_claim(&mut self, job: &Job) -> Vec<AppliedLimit<'a>> {
         let Some(all_limits) = self.all_limits(job) else {
             return Vec::new();
@@ -216,10 +217,10 @@ impl<'a> RuleAdmission<'a> {
     /// Requests the counters that decide whether a job may be claimed, or that count its current
     /// claim.
     pub fn request_counters(&mut self, job: &Job, purpose: CounterPurpose) {
-        // Some budgets fail their tasks when they are spent, instead of delaying them. Such a
-        // budget does not decide whether the job may be claimed, but read its counter anyway. If
-        // the budget is not spent, the server can tell the worker so together with the claim, which
-        // saves the worker a request.
+        // Some budgets are set to fail tasks instead of delaying them. Such a budget has no say in
+        // whether the job may be claimed, but read its counter anyway. If some of the budget is
+        // left, the server can say so when it hands the job to a worker, which saves the worker a
+        // request.
         if let Some(applied_limits) = self.all_limits(job)
             && !had_claim(job)
         {
@@ -355,9 +356,11 @@ impl<'a> RuleAdmission<'a> {
 
     // Counting claims
 
-    /// Returns how many more jobs a counter allows. Every counter that is passed here should
-    /// already have been read from the store. If one was not, the result is 0. Such a bug then
-    /// delays a task, instead of letting the task exceed a limit.
+    /// Returns how many more jobs a counter allows.
+    ///
+    /// The counter must already have been read from the store. If a bug has left the counter
+    /// unread, the result is 0, so that the bug delays a task instead of letting the task exceed a
+    /// limit.
     fn capacity(&self, counter_id: LimitCounterId) -> u32 {
         let remaining = |counter: &LoadedCounter| {
             counter
@@ -395,8 +398,8 @@ impl<'a> RuleAdmission<'a> {
         })
     }
 
-    /// Updates the job's counters if its request for a higher budget has been approved, or has
-    /// ended without approval.
+    /// The job may have asked the owner for a higher budget. If that question has ended, with or
+    /// without approval, records the outcome in the job's counters.
     pub fn close_question(&mut self, job: &Job) {
         let (question_id, is_approved) = match &job.state.waits.budget.rule_question {
             Some(RuleQuestion::Granted(id)) => (id, true),
@@ -452,8 +455,8 @@ impl<'a> RuleAdmission<'a> {
         })
     }
 
-    /// Counts the job's claim if the claim has just begun, and counts a task start if it is the
-    /// job's first claim.
+    /// If a worker has just claimed the job, adds the claim to the job's counters. The job's first
+    /// claim also counts as a task start.
     pub fn count_claim(&mut self, job: &Job) {
         let Some(applied_limits) = self.all_limits(job) else {
             return;
@@ -570,8 +573,8 @@ impl<'a> RuleAdmission<'a> {
 
     // Wait lanes
 
-    /// Registers the job's wait lane for an exhausted limit, and returns the signal that moves the
-    /// job there.
+    /// Records that the job's wait lane is waiting for `exhausted_limit`. Returns the signal that
+    /// moves the job to that wait lane.
     pub fn move_to_wait_lane(&mut self, job: &Job, exhausted_limit: AppliedLimit<'a>) -> Signal {
         let applied_limits = self.limits_for_next_claim(job);
         let lane = wait_lane_id(job.lane, applied_limits.iter());

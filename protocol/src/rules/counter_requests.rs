@@ -23,12 +23,14 @@ pub enum CounterPurpose {
 pub struct CounterRequest {
     pub id: LimitCounterId,
     pub owner: UserId,
-    /// `None` if the counter is requested only for its periodic check, and not for a job.
+    /// The limit that the counter enforces. It is `None` if the counter is requested only for its
+    /// periodic check, and not for a job.
     pub bound: Option<LimitBound>,
-    /// Whether the store must lock the counter when reading it. A counter of usage, such as tokens,
-    /// is first read without a lock, because claiming a task does not change that counter. Workers'
-    /// usage reports do lock the counter, and claims would otherwise have to wait for those
-    /// reports.
+    /// Whether the store must lock the counter when reading it.
+    ///
+    /// A counter of usage, such as tokens, is first read without a lock. That is safe because
+    /// claiming a task does not change such a counter. With a lock, claims would have to wait for
+    /// the workers' usage reports, which lock the same counter.
     pub needs_lock: bool,
     /// Whether the store may skip the counter if another transaction has locked it.
     pub is_optional: bool,
@@ -58,8 +60,8 @@ impl CounterRequest {
 pub struct CounterRequests {
     /// The counters, sorted by id, which is the order in which every node locks them.
     pub counters: BTreeMap<LimitCounterId, CounterRequest>,
-    /// The tasks that were already claimed. The store must look up which counters count the claims
-    /// of these tasks.
+    /// The tasks that a worker had already claimed before this batch. For each of these tasks, the
+    /// store must look up which counters include the task.
     pub claimed_tasks: BTreeSet<TaskId>,
 }
 

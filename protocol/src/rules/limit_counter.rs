@@ -20,9 +20,8 @@ use crate::tasks::record::budget::RuleIncreaseRequest;
 
 pub type LimitCounterId = [u8; 16];
 
-/// How long the row of an idle counter is kept before it is deleted. If tasks that count against
-/// the counter are still running after this time, the row is kept for another period of the same
-/// length.
+/// How long a counter's row is kept when no job is waiting for the counter. If the counter still
+/// includes running tasks after this time, the row is kept for another period of the same length.
 pub const IDLE_RETENTION_MS: i64 = 3_600_000;
 
 /// The maximum amount of a meter in one period. Amounts are in millionths.
@@ -32,8 +31,8 @@ pub struct UsageCap {
     pub period: UsagePeriod,
     /// The total usage at which tasks may no longer begin a step. For a budget, this equals `max`.
     ///
-    /// For a rate limit, the value is just above `max`. A worker can then reserve the entire `max`
-    /// for a step, and still begin that step.
+    /// For a rate limit, the value is just above `max`. Otherwise, a worker that reserved the
+    /// entire `max` for a step could not begin that step.
     #[serde(rename = "spent_at")]
     pub exhaustion_total: i64,
     /// Whether a task fails instead of waiting.
@@ -129,8 +128,8 @@ impl LimitCounterState {
         }
     }
 
-    /// Returns the total at which no further step may begin, including the amounts that the owner
-    /// has approved.
+    /// Returns the total usage at which no further step may begin. Any extra amounts that the owner
+    /// has approved raise this total.
     #[must_use]
     pub fn effective_limit(&self, cap: UsageCap, now: Timestamp) -> i64 {
         let granted = if cap.asks_owner {

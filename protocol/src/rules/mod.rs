@@ -5,14 +5,14 @@
 //! one per customer. A worker may claim a job (a queued task) only if all of the job's counters
 //! have capacity.
 //!
-//! A job without capacity moves from its *lane* (its normal queue) to a *wait lane*. The jobs in
-//! one wait lane all need the same counters. Workers therefore never have to skip blocked jobs, and
-//! only the first job of a wait lane has to be checked.
+//! If one of those counters is exhausted, the job moves from its normal queue, called its *lane*,
+//! to a *wait lane*. Workers therefore never have to skip blocked jobs. The jobs in one wait lane
+//! all need the same counters, so only the first of them has to be checked.
 //!
-//! Each wait lane refers to one exhausted counter. When a batch (a queue transaction) finds
-//! capacity in that counter, the batch *admits* jobs, which moves them back to their lane. No
-//! capacity is reserved beyond the end of the batch, so an admitted job is checked again when a
-//! worker claims it.
+//! Each wait lane waits for one exhausted counter. When a batch (a queue transaction) finds that
+//! the counter has capacity again, the batch moves jobs back to their lane. This is called
+//! *admitting* the jobs. The capacity is reserved for them only until the batch ends, so an
+//! admitted job is checked again when a worker claims it.
 //!
 //! # Layout
 //! * [`rule`] defines one rule, and [`rulebook`] finds the limits that apply to a task.

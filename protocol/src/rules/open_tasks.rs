@@ -32,8 +32,8 @@ pub struct OpenLimit<'a> {
 }
 
 impl<'a> OpenLimit<'a> {
-    /// Returns the counter in which the rule counts this task, or `None` if the rule does not count
-    /// the task.
+    /// Returns the limit on open tasks that the rule applies to this task, or `None` if the rule
+    /// does not count the task.
     #[must_use]
     pub fn for_task(name: &'a str, rule: &Rule, task: &Task) -> Option<Self> {
         let owner = counting_owner(task)?;

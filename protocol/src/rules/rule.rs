@@ -38,7 +38,7 @@ pub enum RulePeriod {
 pub enum SpentBudgetAction {
     Wait,
     Fail,
-    /// The tasks wait, and the first asks the owner whether to grant the same amount again.
+    /// The tasks wait. The first of them asks the owner whether to grant the same amount again.
     Ask,
 }
 
@@ -173,9 +173,9 @@ impl Rule {
         Ok(self)
     }
 
-    /// Rejects a misleading time zone such as `EST`, which ignores daylight saving time. The zone
-    /// is allowed if the `stored` rule already uses it, because earlier releases accepted these
-    /// zones.
+    /// Rejects a misleading time zone such as `EST`, which ignores daylight saving time. Earlier
+    /// releases accepted such zones, so a zone that the `stored` rule already uses is still
+    /// allowed.
     pub fn check_zone(&self, stored: Option<&Self>) -> Result<(), Refusal> {
         if stored.is_some_and(|stored| stored.time_zone == self.time_zone) {
             return Ok(());
@@ -314,7 +314,8 @@ impl Rule {
             return self.every_ms.map(UsagePeriod::Sliding);
         };
 
-        // A stored zone name may be missing from a later version of the time zone database.
+        // Fall back to UTC, because a later version of the time zone database may no longer have
+        // the stored zone name.
         let zone = self.zone().unwrap_or(TimeZone::UTC);
         let today = jiff::Timestamp::from_millisecond(now.unix_ms())
             .ok()?

@@ -1,4 +1,5 @@
-//! Holds the rules of all owners, and finds the limits that apply to a task.
+//! Holds the rules of all owners, and finds the limits that apply to a task. A *rule* is a set of
+//! limits that a user (the owner) puts on their tasks.
 //!
 //! A limit applies either to the number of running tasks, or to a *meter*, which is a named
 //! quantity such as `tokens`. Each limit has one counter for each value of the rule's `per` tag.
@@ -7,9 +8,7 @@
 //! Under a `fair` rule, tasks with the same tag value form a *party*, and the parties are served
 //! round-robin.
 //!
-//! A *rule* is a set of limits that a user (the owner) puts on their tasks. A *job* is a task with
-//! its queue state. A *cleanup* is a task that runs after another task has ended, in order to
-//! release a resource.
+//! A *job* is a task with its queue state.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -111,8 +110,8 @@ fn fair_tag<'a>(rules: &'a RuleSet, task: &Task) -> Option<&'a str> {
 /// have the same `limits`. A *party* is a group of jobs, such as one customer's, that takes turns
 /// with other groups.
 ///
-/// Returns `None` if none of the limits' rules has a `per` tag. The jobs of all parties then share
-/// one wait lane, so the lane belongs to no single party.
+/// If no limit comes from a rule with a `per` tag, the jobs of all parties share one wait lane.
+/// That lane belongs to no single party, so the result is `None`.
 #[must_use]
 pub fn party_of_wait_lane(limits: &[AppliedLimit<'_>]) -> Option<[u8; 16]> {
     limits.iter().find(|limit| limit.rule.per.is_some())?.party
@@ -192,10 +191,10 @@ pub fn limits_from_rule<'a>(
 
 /// Returns the id of the wait lane for the jobs of `lane` that have these limits.
 ///
-/// The id also depends on the tags that the rules match, so changing a rule can change the id. The
-/// caller recomputes the id for a waiting job, and compares it with the id of the job's current
-/// wait lane. If the two differ, a rule has changed, and the jobs in that lane may no longer all
-/// have the same limits.
+/// The id also depends on each rule's `match` tags, so changing a rule can change the id. The
+/// caller uses this to detect changed rules. It recomputes the id for a waiting job, and compares
+/// the result with the id of the job's current wait lane. If the two differ, a rule has changed,
+/// and the jobs in that lane may no longer all have the same limits.
 #[must_use]
 pub fn wait_lane_id<'a>(lane: Lane, limits: impl Iterator<Item = &'a AppliedLimit<'a>>) -> Lane {
     let mut hash_input = Vec::from(lane);
@@ -237,10 +236,9 @@ impl Rulebook {
     /// Returns the rate limits that a seller's rules put on a task. A seller is a user whose agent
     /// works on another owner's task.
     ///
-    /// The seller's rules are matched only against the task's capability, and the task's tags are
-    /// ignored. The tags come from the client, which the seller does not control. A client could
-    /// otherwise choose tags that avoid a rule, or tags that use up the limit of another of the
-    /// seller's customers.
+    /// The seller's rules are matched only against the task's capability. The task's tags are
+    /// ignored, because the client chooses them. If the tags counted, a client could pick them to
+    /// avoid a rule, or to use up the limit that the seller has set for another customer.
     #[must_use]
     pub fn seller_limits_for(
         &self,
@@ -268,7 +266,7 @@ impl Rulebook {
         Some((self.rules_by_owner.get(&task.client_owner?)?, task))
     }
 
-    /// Stores on a new job the name of the tag by which a `fair` rule groups it.
+    /// If a `fair` rule groups this new job by a tag, stores the name of that tag in the job.
     pub fn set_fair_tag(&self, job: &mut Job) {
         let Some((rules, task)) = self.rules_and_task(job) else {
             return;

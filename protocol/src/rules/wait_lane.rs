@@ -48,12 +48,12 @@ impl WaitLane {
     }
 }
 
-/// Says where to insert a wait lane among the lanes that wait for the same counter. The key is the
-/// counter and the new lane's party (its group, such as a customer).
+/// A map that says where to insert a wait lane among the lanes that wait for the same counter. The
+/// key is the counter and the lane's party (its group, such as a customer). The value is the
+/// position after which the lane is inserted.
 ///
-/// The value is a position, and the new lane is inserted after that position. Normally this is the
-/// position of the party's last lane. If the counter's first lane has a higher position, that
-/// position is used instead.
+/// That position is normally the position of the party's last lane. But it is never lower than the
+/// position of the counter's first lane.
 pub type InsertPositions = HashMap<(LimitCounterId, Option<[u8; 16]>), i64>;
 
 /// Moves each of these wait lanes behind the other lanes of its party (its group, such as a
@@ -74,7 +74,7 @@ pub fn move_back<'a>(
 }
 
 /// Divides `job_count` jobs evenly among the parties of these lanes, and then among each party's
-/// lanes. Returns each lane that gets any jobs, with their number.
+/// lanes. Returns pairs of a lane and its number of jobs. Lanes that get no jobs are left out.
 #[must_use]
 pub fn distribute_jobs(lanes: &[WaitLane], job_count: usize) -> Vec<(WaitLane, usize)> {
     let mut groups: Vec<Vec<usize>> = Vec::new();

@@ -1,8 +1,8 @@
 //! Adds up the amounts, such as tokens, that were used within a rule's period.
 //!
-//! A window keeps amounts for a month, even after they have left the period. Older amounts are kept
-//! with less precision. So if the owner changes the rule's period, the usage in the new period is
-//! still known.
+//! The owner may change the rule's period, and the usage in the new period must then be known. So a
+//! window keeps each amount for a month, even if the amount is too old to count in the current
+//! period. Older amounts are kept with less precision.
 
 use serde::{Deserialize, Serialize};
 
@@ -65,10 +65,12 @@ impl UsagePeriod {
         }
     }
 
-    /// Returns the extra time for which a reserved (acquired) amount counts, beyond one period. A
-    /// worker reserves an amount shortly before it calls an external service, such as a model's
-    /// API. That service therefore starts counting the amount later than this server does. The
-    /// extra time keeps the worker within the service's own rate limit.
+    /// Returns how much longer than one period a reserved (acquired) amount counts as used.
+    ///
+    /// A worker first reserves an amount, and then calls an external service, such as a model's
+    /// API. The service therefore starts counting the amount later than this server does, and also
+    /// stops later. The margin covers that delay, so that the worker stays within the service's own
+    /// rate limit.
     #[must_use]
     pub fn margin_ms(self) -> i64 {
         if let Self::Sliding(ms) = self {

@@ -140,8 +140,8 @@ impl Cron {
         Ok(Self { fields, zone })
     }
 
-    /// Rejects a step that is larger than its field, such as `*/90` for minutes. A step starts over
-    /// with each hour, so `*/90` would not mean every 90 minutes.
+    /// Rejects a step that is larger than its field, such as `*/90` for minutes. The minutes
+    /// restart at 0 every hour, so `*/90` would not mean every 90 minutes.
     pub(super) fn check_steps(&self) -> Result<(), Refusal> {
         for (field, size) in self.fields.iter().zip(FIELD_SIZES) {
             let mut steps = field
@@ -202,8 +202,9 @@ impl Cron {
         );
         let mut offset = self.zone.to_offset(instant(from_second)?);
         let mut transitions = self.zone.following(instant(from_second)?).peekable();
-        // Each iteration searches with a fixed UTC offset. If the zone's offset changes before the
-        // time that was found, the search continues from that change.
+        // Each iteration searches for a match, and assumes that the zone's UTC offset stays the
+        // same. If the offset in fact changes before that match, the search continues from the
+        // moment of the change.
         loop {
             let wall_clock =
                 chrono::DateTime::from_timestamp(from_second + i64::from(offset.seconds()), 0)?;

@@ -1,4 +1,5 @@
-//! A *firing* is the update of a due schedule, together with the task that the update starts.
+//! When a schedule is due, a node updates the schedule and starts a task. The update and the task
+//! together are called a *firing*.
 //!
 //! One transaction stores both the update and the task. The transaction stores nothing if the
 //! schedule's version has changed since the schedule was read. So any node may fire any schedule,
@@ -37,9 +38,9 @@ pub struct RunStart {
 
 impl RunStart {
     /// Prepares `task`, which was built from the schedule's definition, for one run. If the
-    /// schedule has a conversation, the task becomes a turn of that conversation, and its input
-    /// becomes an instruction that only the worker sees. `open_task` is the previous run's task, if
-    /// that task has not ended.
+    /// schedule has a conversation, the task becomes a turn of that conversation. The task's input
+    /// then becomes an instruction that only the worker sees. `open_task` is the previous run's
+    /// task, if that task has not ended.
     #[must_use]
     pub fn new(
         schedule: &Schedule,

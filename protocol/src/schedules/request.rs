@@ -20,12 +20,11 @@ use crate::limits::{Limits, check_document};
 use crate::tasks::record::TaskRequest;
 use crate::tasks::record::tags::Tags;
 
-/// How long a schedule is kept after its last run time. The same value is the longest time by which
-/// a run may be late.
+/// How long a schedule is kept after its last run time. This is also the maximum lateness of a run.
 ///
-/// Using one value for both prevents a duplicate run. A program may create the same one-time
-/// schedule again after the server has deleted the old one. By then, the run time is more than this
-/// long ago, so the run is too late and does not start a second time.
+/// Using one value for both prevents a duplicate run. Suppose that the server has deleted a
+/// one-time schedule, and a program then creates the same schedule again. The run time is now older
+/// than the maximum lateness, so the run does not start a second time.
 pub(super) const RETENTION_MS: i64 = 7 * DAY_MS;
 const TEN_YEARS_MS: i64 = 3_660 * DAY_MS;
 

@@ -1,9 +1,9 @@
 //! The stored record of a schedule, and how it changes when the schedule is declared again, is
 //! paused or becomes due.
 //!
-//! To *declare* a schedule is to create it, or to replace the schedule with the same name. Its
-//! owner is an agent, or one of that agent's end users. `spread_ms` delays each schedule by a fixed
-//! offset, so that many schedules do not run at the same moment.
+//! To *declare* a schedule is to create it, or to replace the schedule with the same name. A
+//! schedule belongs to an agent, or to one of that agent's end users. The setting `spread_ms`
+//! delays each schedule by a fixed offset, so that many schedules do not run at the same moment.
 
 use serde::{Deserialize, Serialize};
 
@@ -191,9 +191,11 @@ impl Schedule {
         times.map(|time| time.plus_ms(self.spread_offset_ms()))
     }
 
-    /// Returns the latest time to which the pending run can be postponed. (Declaring a schedule
-    /// with `after_ms` again postpones its run.) Returns `None` if there is no such limit, if the
-    /// run has started, or if the schedule is paused.
+    /// Returns the latest time to which the pending run can be postponed. A client postpones the
+    /// run by declaring the schedule again with `after_ms`.
+    ///
+    /// Returns `None` if there is no such limit, if the run has started, or if the schedule is
+    /// paused.
     #[must_use]
     pub fn latest_at(&self) -> Option<Timestamp> {
         if self.next_time.is_none() || self.is_paused {
@@ -202,8 +204,8 @@ impl Schedule {
         self.definition.latest_at
     }
 
-    /// Returns whether the pending run has been postponed as far as `latest_at` allows, and that
-    /// time has come.
+    /// Returns whether the time `latest_at` has come, so that the pending run cannot be postponed
+    /// any further.
     #[must_use]
     pub fn is_overdue(&self, now: Timestamp) -> bool {
         self.latest_at()

@@ -50,7 +50,7 @@ impl ScheduleTiming {
         }
     }
 
-    /// Returns the last run time between `first` and `until`. It uses binary search, because
+    /// Returns the last run time between `first` and `until`. The search is binary, because
     /// millions of run times can pass during an outage.
     pub(super) fn last_time_until(&self, first: Timestamp, until: Timestamp) -> Timestamp {
         let next = |after| self.next_after(after, first).filter(|time| *time <= until);

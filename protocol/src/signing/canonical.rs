@@ -134,8 +134,9 @@ impl Decimal {
 
 /// Whether a number converts to a double without loss.
 ///
-/// A number counts as lossless if it is a usual way to print the double. That is either the
-/// shortest form, or the exact value rounded to any number of digits.
+/// The number is converted to a double, and counts as lossless if printing that double can give the
+/// same number back. The double may be printed either in its shortest form, or rounded to any
+/// number of digits.
 ///
 /// A number with a fractional part is also accepted if it has at most 17 digits. Any difference in
 /// its last digit is usually just rounding noise from a calculation. An integer must convert

@@ -147,9 +147,9 @@ pub(crate) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
             .collect::<Option<Vec<u8>>>()
     };
 
-    // Try each encoding, and keep the result that has the right length. Only one length can be
-    // right, so the order does not matter. For example, a hex text is also valid base64, but
-    // decoding it as base64 gives the wrong length.
+    // Try each encoding, and keep the result that has the right length. The order does not matter,
+    // because the encodings cannot give different results of that length. For example, a hex text
+    // is also valid base64, but decoding it as base64 gives the wrong length.
     [
         from_hex(),
         BASE64.decode(text).ok(),

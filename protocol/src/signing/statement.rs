@@ -2,9 +2,11 @@
 //! followed by fixed fields, one on each line. Free-form JSON appears only as the SHA-256 of its
 //! canonical form (RFC 8785).
 //!
-//! A message's statement includes its `dedup_key` but not the request's idempotency header, because
-//! the recipient never sees the header. A signature is verified even if the protocol version does
-//! not require one.
+//! A message's statement includes the message's `dedup_key`. The request's idempotency header is
+//! left out, because the recipient never sees that header.
+//!
+//! If a request has a signature, the signature is verified even when the protocol version does not
+//! require one.
 //!
 //! In a price negotiation (a *session*), the *client* is the buyer and the *provider* is the
 //! seller. `terms` is the hash of the conditions other than the price. A *payment channel* holds
@@ -127,7 +129,8 @@ fn or_absent<T: Display>(field: Option<&T>) -> &dyn Display {
 }
 
 /// Builds the text that an agent signs to accept an offer. The text contains the agreed amount and
-/// each side's latest offer. If the accepting agent made no offer, its offer is written as `-`.
+/// each side's latest offer. If the accepting agent never made an offer, the text has `-` in that
+/// place.
 #[must_use]
 pub fn accept(
     session: &dyn Display,
@@ -281,8 +284,8 @@ impl MessageFields<'_> {
     /// Builds the text that the sender signs.
     ///
     /// # Errors
-    /// Fails if a field contains a control character such as a line break,
-    /// or the key is "-". Either would make the statement ambiguous.
+    /// Fails if a field contains a control character such as a line break, or if `dedup_key` is
+    /// `-`, which stands for an absent field. Either would make the statement ambiguous.
     pub fn statement(&self) -> Result<String, Refusal> {
         for (field, text) in [
             ("type", self.kind),

@@ -57,8 +57,8 @@ text_forms! {
         Completed = "completed",
         /// The operation failed, and the handler caught the error. A replay raises the error again.
         Caught = "caught",
-        /// The operation failed, and the error ended the try. The next try runs the operation
-        /// again.
+        /// The operation failed, and the handler did not catch the error. The next attempt runs the
+        /// operation again.
         Failed = "failed",
         /// The operation was abandoned. Either another branch of a race finished first, or the task
         /// ended while the operation was still open.

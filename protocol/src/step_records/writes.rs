@@ -121,7 +121,8 @@ impl StepWrites {
             .filter(|record| record.status == StepStatus::Withdrawn)
     }
 
-    /// Returns a sentence that lists the recorded steps which a replay skipped, if there are any.
+    /// When a handler runs again, it may skip steps that it recorded earlier. Returns a sentence
+    /// that lists those steps, or `None` if there are none.
     #[must_use]
     pub fn skipped_steps_message(&self) -> Option<String> {
         let records = self.records.iter().filter(|record| record.left_behind);

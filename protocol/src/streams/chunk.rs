@@ -89,8 +89,9 @@ pub struct NewCheckpoint {
 }
 
 impl NewCheckpoint {
-    /// Parses a checkpoint. The input is either `{seq, state}`, the form in which a worker receives
-    /// a checkpoint with its claim, or any other JSON, which is then the state itself.
+    /// Parses a checkpoint. The input may be `{seq, state}`, which is the form in which a worker
+    /// receives a checkpoint together with its task. Any other JSON is taken to be the state
+    /// itself.
     pub fn parse(input: Json, limits: &Limits) -> Result<Self, Refusal> {
         let limit = limit!(limits, task_checkpoint_bytes_max);
         if input.as_bytes().len() > limit.value {
@@ -131,8 +132,8 @@ pub struct ServerPart {
 }
 
 impl ServerPart {
-    /// The prefix of a server part's idempotency key. It cannot collide with a client's key,
-    /// because those keys cannot contain control characters.
+    /// The prefix of a server part's idempotency key. The prefix is a control character, which
+    /// clients may not use in their keys, so the two kinds of key never collide.
     const KEY_PREFIX: char = '\u{3}';
 
     #[must_use]
@@ -231,8 +232,9 @@ impl NewChunk {
         self.part.as_ref()?.steps.as_ref()
     }
 
-    /// Attaches a claim. The idempotency key is prefixed with the attempt, so that the chunks of a
-    /// new attempt are not mistaken for duplicates.
+    /// Attaches a claim, which says in which attempt the chunk is sent. The idempotency key is
+    /// prefixed with that attempt, so that the chunks of a new attempt are not mistaken for
+    /// duplicates.
     #[must_use]
     pub fn with_claim(self, claim: ChunkClaim) -> Self {
         // Clients' keys cannot contain control characters, so they never have this prefix.
@@ -282,8 +284,8 @@ impl ChunkHeader {
         }
     }
 
-    /// Returns the last seq that survives this chunk's restart, or `None` if there is no restart or
-    /// it discards everything.
+    /// If this chunk restarts the stream, returns the seq of the last chunk to keep. Returns `None`
+    /// if the chunk is no restart, or if the restart keeps nothing.
     #[must_use]
     pub fn keep_seq(self) -> Option<u64> {
         self.restart.filter(|keep_seq| *keep_seq > 0)
@@ -350,9 +352,9 @@ pub struct Chunk {
     pub idempotency_key: Option<SmolStr>,
 }
 
-/// How the body of a [`Chunk::lost`] placeholder begins. A worker cannot imitate this prefix. The
-/// server sorts the fields of every part that a worker sends, and the fields here are deliberately
-/// unsorted.
+/// How the body of a [`Chunk::lost`] placeholder begins. The fields here are deliberately unsorted.
+/// A worker therefore cannot imitate this prefix, because the server sorts the fields of every part
+/// that a worker sends.
 const LOST_CHUNK_PREFIX: &str =
     r#"{"part":{"type":"data","name":"chunks_lost","id":"lost","data":{}},"#;
 
@@ -377,9 +379,9 @@ impl Chunk {
         body.as_bytes().starts_with(LOST_CHUNK_PREFIX.as_bytes())
     }
 
-    /// Encodes `new` as the next chunk of a stream. `previous` summarises the earlier chunks, and
-    /// `pending_surrogate` is the first half of a UTF-16 surrogate pair with which the earlier text
-    /// ended, if any.
+    /// Encodes `new` as the next chunk of a stream. `previous` summarises the earlier chunks. If
+    /// the earlier text ended with the first half of a UTF-16 surrogate pair, `pending_surrogate`
+    /// is that half.
     pub(super) fn encode(
         previous: StreamSummary,
         pending_surrogate: Option<HighSurrogate>,
@@ -450,8 +452,8 @@ impl Chunk {
     /// If the chunk's text ended with the first half of a UTF-16 surrogate pair, returns that half.
     /// The next chunk needs it to complete the character.
     pub(super) fn trailing_surrogate(&self) -> Option<HighSurrogate> {
-        // If there is a surrogate, it is a string in the body's last field, so the body ends with
-        // `"}`. All other bodies end with the `metadata` object, and so with `}}`.
+        // A surrogate is stored as a string in the body's last field, so a body that has one ends
+        // with `"}`. All other bodies end with the `metadata` object, and so with `}}`.
         let (before, digits) = self
             .body
             .as_bytes()

@@ -35,8 +35,8 @@ pub struct PartFolder {
     /// The number of leading parts that survive a restart.
     committed_count: usize,
     /// A step can add text to a part that an earlier step began. If the stream restarts before the
-    /// step finishes, that text must be removed again. So this map saves each such part's state
-    /// from before the step, keyed by the part's index.
+    /// current step finishes, that text must be removed again. So before the step first extends
+    /// such a part, the part's state is saved here. The key is the part's index.
     savepoints: BTreeMap<usize, Savepoint>,
     /// Text parts before this index are never extended, so later text starts a new part. The index
     /// moves forward at each `step`, `wait` or `answer` part. It is `None` unless the folder was
@@ -88,9 +88,11 @@ fn part_of(chunk: &Chunk) -> Option<StreamPart> {
 
 impl PartFolder {
     /// Creates a folder that starts a new text part after each `step`, `wait` or `answer` part,
-    /// instead of extending the earlier text. Chat clients can remove a whole part, but cannot
-    /// shorten one. With separate parts, they can discard the text of an unfinished step when the
-    /// stream restarts.
+    /// instead of extending the earlier text.
+    ///
+    /// When the stream restarts, a chat client must discard the text of the unfinished step. That
+    /// text needs its own part, because such a client can remove a whole part, but cannot shorten
+    /// one.
     #[must_use]
     pub fn splitting() -> Self {
         Self {
@@ -134,8 +136,8 @@ impl PartFolder {
         discarded
     }
 
-    /// Like [`Self::add`], but does not check whether the chunk restarts the stream. The caller
-    /// must already have called [`Self::restart`] if it does.
+    /// Like [`Self::add`], but does not handle restarts. If the chunk restarts the stream, the
+    /// caller must first call [`Self::restart`].
     pub fn append(&mut self, chunk: &Chunk) -> Option<FoldedChunk> {
         self.last_seq = chunk.seq;
         self.bytes += output_bytes(chunk);
@@ -327,9 +329,9 @@ fn missing_results(parts: &[StreamPart]) -> Vec<StreamPart> {
         .collect()
 }
 
-/// Collects the text of finished steps, which is kept when a new attempt restarts the stream. A
-/// reader that does not understand parts discards all text at a restart. So the kept text must be
-/// sent to that reader again.
+/// Collects the text of finished steps, so that it can be sent again after a new attempt restarts
+/// the stream. A restart should discard only the text of the unfinished step. But a reader that
+/// does not understand parts discards all text, and therefore needs the finished text again.
 #[derive(Debug, Default)]
 pub struct CommittedText {
     text: String,

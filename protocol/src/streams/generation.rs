@@ -23,8 +23,8 @@ pub fn must_start_over(
         && after.is_some_and(|seq| (1..BEYOND_ALL_CHUNKS).contains(&seq))
 }
 
-/// Returns the payload of the `stream.restart` event after which a reader receives the complete
-/// stream again.
+/// Returns the payload of a `stream.restart` event that tells a reader to start over. After this
+/// event, the reader receives the complete stream again.
 #[must_use]
 pub fn start_over_payload() -> Json {
     Json::from_value(

@@ -1,7 +1,8 @@
 //! Splits a body into lines as its bytes arrive, for chunks that are sent as JSON lines.
 //!
-//! A line ends with LF, CR LF or CR; JSON has none of them within a string. Blank lines are counted
-//! and skipped, so a sender can use them to keep its request alive.
+//! A line ends with LF, CR LF or CR. Splitting there is safe, because a JSON string cannot contain
+//! these characters unescaped. Blank lines are counted and skipped, so a sender can use them to
+//! keep its request alive.
 
 /// The error for a line that exceeds the maximum length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

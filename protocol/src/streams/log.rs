@@ -98,7 +98,7 @@ impl StreamLog {
     }
 
     /// Completes this log's summary. `stored` summarises the older chunks, which are only in the
-    /// store. The chunks in memory are then added to it.
+    /// store. The new summary is `stored` plus the chunks in memory.
     pub fn summarise(&mut self, stored: StreamSummary) {
         self.summary = stored;
         for chunk in &self.chunks {
@@ -119,9 +119,9 @@ impl StreamLog {
         chunk
     }
 
-    /// Appends a chunk that is already numbered and stored, and that came from the store or another
-    /// node. Returns `false`, without appending the chunk, if it does not directly follow the log's
-    /// last chunk.
+    /// Appends a chunk that came from the store or from another node. Such a chunk is already
+    /// numbered and stored. If the chunk does not directly follow the log's last chunk, appends
+    /// nothing and returns `false`.
     pub fn append_durable(&mut self, chunk: Chunk) -> bool {
         let is_next = chunk.seq == self.last_seq + 1;
         if is_next {
@@ -307,10 +307,10 @@ const AFTER_SEQ_ALIASES: [&str; 6] = [
     "lastEventId",
 ];
 
-/// Parses the position from which a client wants to resume a stream. The position is the field
-/// `after_seq`, or an alias of that field, in the payload with which the client joins the stream's
-/// topic. Returns `None` if the payload is not an object. An alias with an invalid value is
-/// ignored, because the client may use that name for something else.
+/// Parses the position from which a client wants to resume a stream. `payload` is what the client
+/// sent when it joined the stream's topic. The position is in the field `after_seq`, or in an alias
+/// of that field. An alias with an invalid value is ignored, because the client may use that name
+/// for something else. Returns `None` if the payload is not an object.
 ///
 /// # Errors
 /// Fails with `invalid_payload` if `after_seq` is not a non-negative integer.

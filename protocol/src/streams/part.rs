@@ -1,5 +1,6 @@
 //! The typed parts of a task's output, such as text, reasoning and tool calls. A part is a JSON
-//! object with a `type`. The server validates the types of its known fields, but not their meaning.
+//! object with a `type`. The server checks that each known field has the right JSON type, but does
+//! not check what the field means.
 //!
 //! A task's output is streamed as chunks. Several chunks can extend one part, for example to add
 //! more text. When a new attempt *restarts* the stream, readers discard the output after the last
@@ -95,9 +96,9 @@ impl PartKind {
     }
 }
 
-/// Returns the type that a field must have, or `None` if the field accepts any JSON. The first
-/// value lists the bytes with which the field's JSON may start, such as `"` for a string. The
-/// second value names the type for error messages.
+/// Returns the type that a field must have, or `None` if the field accepts any JSON. The type is
+/// described by a pair. The first element lists the bytes with which the field's JSON may start,
+/// such as `"` for a string. The second element is the type's name, for error messages.
 fn expected_type(field: &str) -> Option<(&'static [u8], &'static str)> {
     match field {
         "id" | "parent" | "text" | "name" | "call" | "url" | "media_type" | "status"
@@ -194,8 +195,8 @@ impl StreamPart {
         }
     }
 
-    /// Parses a part, which must have one of the types in `kinds`. An error names the invalid
-    /// field, prefixed with `path`.
+    /// Parses a part, which must have one of the types in `kinds`. If a field is invalid, the error
+    /// gives that field's name, prefixed with `path`.
     pub fn parse(json: &Json, path: &str, kinds: &[PartKind]) -> Result<Self, Refusal> {
         let invalid = |field: &str, message: String| {
             Refusal::with_message(ErrorCode::InvalidPayload, message)

@@ -1,7 +1,7 @@
-//! Finds the parts of a task's output that were later replaced. When a task relays the output of a
-//! server that speaks the A2A (Agent2Agent) protocol, that server may replace an artifact that it
-//! sent earlier. A stream is append-only, so the replaced parts are left out only after the task
-//! has ended.
+//! Finds the parts of a task's output that were later replaced. A task can relay the output of a
+//! remote server that speaks the A2A (Agent2Agent) protocol. The remote server may send an
+//! artifact, and later replace that artifact. The task's stream is append-only, so the replaced
+//! parts are left out only after the task has ended.
 //!
 //! A *part* is one typed item of output, such as a text or a file.
 

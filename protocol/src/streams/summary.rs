@@ -1,5 +1,5 @@
-//! The facts about all of a stream's chunks that its writer needs, even after the chunks have been
-//! evicted from memory.
+//! A stream's writer needs some facts about all earlier chunks, even about chunks that have been
+//! evicted from memory. The summary holds those facts.
 //!
 //! When a new attempt of a task *restarts* the stream, the output of the unfinished step is
 //! discarded. The summary tracks the last chunk that would survive a restart.
@@ -61,9 +61,10 @@ pub(super) fn output_bytes(chunk: &Chunk) -> usize {
 }
 
 /// Returns whether the output up to and including this chunk is kept when a new attempt restarts
-/// the stream. This is true if the chunk finishes a step. It is also true for a chunk that the
-/// server wrote, such as a question, if no unfinished output comes before it. `keep_seq` is the
-/// last chunk that is kept so far.
+/// the stream. `keep_seq` is the last chunk that is kept so far.
+///
+/// The result is true in two cases. Either the chunk finishes a step, or the chunk comes from the
+/// server (a question, for example) and directly follows `keep_seq`.
 pub(super) fn survives_restart(chunk: &Chunk, kind: PartKind, keep_seq: u64) -> bool {
     kind.is_written_by_server() && keep_seq + 1 == chunk.seq || ends_step(chunk, kind)
 }

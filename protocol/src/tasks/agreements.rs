@@ -29,10 +29,10 @@ pub fn agreed_capability(terms: &Json) -> Option<String> {
 }
 
 impl TaskRequest {
-    /// Rejects a discount that the client could use for the wrong capability. This is possible when
-    /// the provider has several capabilities with a price, and the agreement does not say which one
-    /// it is for. The client could then negotiate the price of a cheap capability, and use that
-    /// price for an expensive capability.
+    /// Rejects a discount that the client could use for the wrong capability. Suppose that the
+    /// provider has several priced capabilities, and that the agreement names none of them. Without
+    /// this check, the client could negotiate the price of a cheap capability, and then use that
+    /// price for an expensive one.
     pub fn check_discount(
         &self,
         agreement: &AgreementDocument,

@@ -138,9 +138,11 @@ pub struct ChannelChunk {
 /// The state of one direction.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChannelStreamState {
-    /// The sequence number of the stream's first chunk. Some senders count from 0, and others
-    /// from 1. The server assumes 1 if chunk 1 arrives first, and changes to 0 whenever chunk 0
-    /// arrives. `None` means that the server cannot tell yet.
+    /// The lowest sequence number of the stream. Some senders count from 0, and others from 1.
+    /// `None` means that the server cannot tell yet.
+    ///
+    /// If chunk 1 is the very first to arrive, the value becomes 1, and a later chunk 0 is
+    /// rejected. Otherwise, the value becomes 0 when chunk 0 arrives.
     pub base_seq: Option<u64>,
     /// The highest sequence number, or `None` if there are no chunks.
     pub last_seq: Option<u64>,

@@ -28,8 +28,8 @@ impl Task {
         .with_detail("max", &up_to))
     }
 
-    /// Records that the worker has now charged `total` for the task. Returns the ledger entry that
-    /// pays the worker the difference from the previous total.
+    /// Records that the worker has now charged `total` for the task. Returns a ledger entry that
+    /// pays the worker the amount by which the total has grown.
     pub(crate) fn charge(&mut self, total: Amount, at: Timestamp) -> Option<LedgerEntry> {
         let charges = self.queue.as_mut()?.charges.as_mut()?;
         if total <= charges.charged || self.provider == self.client {
@@ -62,8 +62,9 @@ impl Task {
         ))
     }
 
-    /// Lowers this retry's spending limit by the amount that was already charged for `old_task` and
-    /// its earlier retries.
+    /// This task is a retry of `old_task`. Lowers this task's spending limit by everything that was
+    /// already charged. If `old_task` is itself a retry, that includes the charges for the tasks
+    /// before it.
     pub fn deduct_charges_of(&mut self, old_task: &Self) {
         let charges = self
             .queue

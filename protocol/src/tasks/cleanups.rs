@@ -30,18 +30,18 @@ use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
 
-/// The maximum size of one cleanup's input. All of a task's cleanups are submitted by the
-/// transaction that ends the task, and that transaction must not fail for being too large. So this
-/// limit and the next two are checked earlier, when a cleanup is registered.
+/// The maximum size of one cleanup's input. The transaction that ends a task also submits all of
+/// the task's cleanups, and that transaction must not fail for being too large. So this limit and
+/// the next two are checked as early as possible, when a cleanup is registered.
 const INPUT_BYTES_MAX: usize = 64 * 1024;
 const PENDING_MAX: usize = 1_000;
 const TOTAL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// The number of bytes that each cleanup counts towards `TOTAL_BYTES_MAX`, in addition to its
 /// input.
 const OVERHEAD_BYTES: usize = 256;
-/// How long a sticky cleanup is reserved for one worker process, if the original task does not
-/// specify a time. A *sticky* cleanup is a cleanup that should preferably run in the same process
-/// as the original task.
+/// A cleanup is called *sticky* if it should preferably run in the same worker process as the
+/// original task. This is how long a sticky cleanup is reserved for that process, unless the
+/// original task specifies a time.
 const STICKY_MS_DEFAULT: i64 = 30_000;
 
 /// Identifies a cleanup within a task and that task's retries.
@@ -71,8 +71,8 @@ text_forms! {
 pub struct DeferRequest {
     /// The claim's attempt number.
     pub attempt: Option<u32>,
-    /// The `key` of the step record (the stored result of a step) for this request. If a retry of
-    /// the task inherits that record, the retry also inherits the cleanup.
+    /// The `key` of the step record that stores the result of this request. If a retry of the task
+    /// inherits that record, the retry also inherits the cleanup.
     step: String,
     /// The capability of the cleanup task.
     capability: String,
@@ -154,8 +154,8 @@ impl DeferRequest {
 pub struct WithdrawCleanupRequest {
     /// The claim's attempt number.
     pub attempt: Option<u32>,
-    /// The `key` of the step record (the stored result of a step) for this request. If a retry of
-    /// the task inherits that record, the cleanup stays withdrawn in the retry.
+    /// The `key` of the step record that stores the result of this request. If a retry of the task
+    /// inherits that record, the cleanup stays withdrawn in the retry.
     step: String,
     /// The id that was returned when the cleanup was registered.
     id: String,
@@ -278,9 +278,9 @@ pub struct CleanupView {
     pub task_id: Option<TaskId>,
 }
 
-/// Fails if any cleanup of a failed task was submitted. Call this before a retry that continues at
-/// the failed step. Such a retry would rely on resources that earlier steps acquired, and the
-/// cleanup may have released those resources.
+/// Fails if any cleanup of a failed task was submitted. Call this before retrying the task from its
+/// failed step. Such a retry relies on resources that earlier steps acquired, but the cleanup may
+/// have released those resources.
 pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
     let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else {
         return Ok(());
@@ -296,9 +296,9 @@ pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
 /// Builds the tasks for the pending cleanups of an ended task. `pending` lists the cleanups oldest
 /// first, each with the owner of the agent that registered it.
 ///
-/// Cleanups run one at a time, newest first. So each task's `next` is the task that was built just
-/// before it. The cleanups of each owner form a separate chain, so that one owner's slow cleanup
-/// cannot delay the cleanups of another owner.
+/// Cleanups run one at a time, newest first. The tasks are built in the opposite order, so each
+/// task's `next` is the task that was built before it. The cleanups of each owner form a separate
+/// chain, so that one owner's slow cleanup cannot delay the cleanups of another owner.
 #[must_use]
 pub fn build_cleanup_tasks(
     ended_task: &Task,

@@ -10,14 +10,14 @@ use super::record::{Task, TaskOutcome, TaskStatus};
 use crate::base::json::Json;
 use crate::step_records::record::RecordPage;
 
-/// The placeholder that the store returns for a corrupt document. It starts with a space, and the
-/// server trims all JSON that clients send. So a client's document can never be mistaken for the
-/// placeholder.
+/// The placeholder that the store returns for a corrupt document. The placeholder starts with a
+/// space. No client's document can be mistaken for it, because the server trims all JSON that
+/// clients send.
 pub const PLACEHOLDER: &str =
     r#" {"type":"store_damaged","message":"a stored record of this task is damaged"}"#;
 
-/// The tag name that the store returns for a task whose tags are corrupt. It cannot collide with a
-/// client's tag, because those cannot start with a space.
+/// The tag name that the store returns for a task whose tags are corrupt. The name starts with a
+/// space, which a client's tag cannot do, so the two never collide.
 pub const PLACEHOLDER_TAG: &str = " store_damaged";
 
 /// Returns the outcome with which a damaged task ends.

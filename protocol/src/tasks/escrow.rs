@@ -1,5 +1,5 @@
-//! The ledger entries that put a task's price in escrow, and later pay it to the provider or refund
-//! it.
+//! The ledger entries that put a task's price in *escrow*, a ledger account that holds the money
+//! while the task runs. The price is later either paid to the provider or refunded to the client.
 //!
 //! The price goes into escrow if `ledger.required` is set, or if the operator or the client's owner
 //! has ever funded the client agent. Other clients pay outside Muster, and do not need to know
@@ -16,9 +16,8 @@
 //! escrow and refunded in one transaction. The ledger shows both entries. If the client cannot pay,
 //! the request is rejected for lack of funds instead.
 //!
-//! *Escrow* is a ledger account that holds the money while the task runs. The *client* is the agent
-//! that submits the task, and the *provider* is the agent that runs it. A *posting* adds an amount,
-//! in millionths (micros), to one account.
+//! The *client* is the agent that submits the task, and the *provider* is the agent that runs it. A
+//! *posting* adds an amount, in millionths (micros), to one account.
 
 use super::record::charges::Charges;
 use super::record::payment::EscrowState;
@@ -144,7 +143,8 @@ impl Task {
             return (refund, escrow_status);
         }
 
-        // An agent that ran its own task gets a full refund, so that it pays no fee.
+        // An agent that ran its own task should pay no fee. Settle such a task as if it had been
+        // cancelled, which gives a full refund.
         let final_status = if self.provider == self.client {
             TaskStatus::Cancelled
         } else {

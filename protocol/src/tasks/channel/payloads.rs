@@ -34,9 +34,9 @@ fn check_seq(seq: u64) -> Result<u64, Refusal> {
 /// The options with which a client subscribes to the channel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ChannelJoinRequest {
-    /// Whether to send the stored chunks to the joining agent. If this is not set, an agent that
-    /// has never received a chunk gets the chunks that the other party has sent. Any other agent
-    /// gets no stored chunks.
+    /// Whether to send the stored chunks to the joining agent. By default, stored chunks are sent
+    /// only if the agent has never received a chunk. The agent then gets the chunks that the other
+    /// party has sent.
     pub replay: Option<bool>,
     /// Replays only the input after this sequence number.
     pub input_after_seq: Option<u64>,
@@ -104,8 +104,8 @@ impl SentChunk {
     }
 
     /// Builds the chunk to store. If the previous chunk ended with the first half of a UTF-16
-    /// surrogate pair, pass that half as `previous_surrogate`. It is added to the start of this
-    /// chunk.
+    /// surrogate pair, pass that half as `previous_surrogate`. The half is added to the start of
+    /// this chunk.
     #[must_use]
     pub fn into_chunk_after(self, previous_surrogate: Option<HighSurrogate>) -> ChannelChunk {
         let (bytes, is_base64) = match self.content {

@@ -3,8 +3,9 @@
 //! The *channel* is the socket topic on which the client (the agent that submitted the task) and
 //! the provider (the agent that runs it) exchange data.
 //!
-//! If the task's input contained files, the server may have moved them to file storage. The stored
-//! input then has only references in place of the files, so it is left out of the payload.
+//! If the task's input contained files, the server may have moved them to file storage. The payload
+//! then leaves out the whole input, because the stored input has only references in place of the
+//! files.
 
 use serde::Serialize;
 

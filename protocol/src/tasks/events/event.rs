@@ -18,7 +18,8 @@ use crate::tasks::record::tags::Tags;
 /// deal's id follows the prefix. Only the server may send these events.
 const DEAL_PREFIX: &str = "muster:deal:";
 const NAME_CHARS_MAX: usize = 128;
-/// The maximum number of event names that a task can wait for. The names are stored with the task.
+/// The maximum number of event names that a task can wait for. The number is limited because the
+/// names are stored with the task.
 const AWAITED_NAMES_MAX: usize = 1_000;
 
 /// The headers that are not stored with a callback. Each of these headers either applies to only
@@ -108,8 +109,9 @@ pub struct NewEvent {
     pub headers: Option<Json>,
 }
 
-/// Hashes an idempotency key together with its source and the event's name. A callback's key
-/// therefore cannot collide with a key of the task's client, or with a key for another event name.
+/// Hashes an idempotency key together with the event's source and name. Equal keys therefore do not
+/// collide if one comes from a callback and the other from the task's client, or if their events
+/// have different names.
 fn hash_idempotency_key(source: &[u8], name: &str, key: Option<&str>) -> Option<EventKey> {
     let name = derive_id(&[name.as_bytes()]);
     key.filter(|key| !key.is_empty())
@@ -137,9 +139,10 @@ impl NewEvent {
 
     /// Creates the event that reports a change to a negotiation or a vote.
     ///
-    /// The event's body must be hidden from the task's client if the client and the worker have
-    /// different owners. The server already has this rule for callbacks, and it treats every event
-    /// that has `headers` as a callback. So this event is given an empty set of headers.
+    /// If the task's client and the worker have different owners, the client must not see this
+    /// event's body. The server already hides the body of a callback in that case, and it treats
+    /// every event that has `headers` as a callback. So this event is given an empty set of
+    /// headers.
     #[must_use]
     pub fn from_deal_change(deal_id: [u8; 16], revision: u64, result: Option<&Json>) -> Self {
         let name = format!("{DEAL_PREFIX}{}", uuid::Uuid::from_bytes(deal_id));
