@@ -66,8 +66,9 @@ pub struct FailRequest {
     retry: Option<bool>,
     /// Delay before the retry; defaults to 2 s, doubling each time.
     retry_in_ms: Option<i64>,
-    /// Whether the task failed because one of its steps has run out of tries. If so, the task fails
-    /// permanently and becomes a dead letter, even if the task itself has tries left.
+    /// Whether the task failed because one of its steps failed as many times as that step allows.
+    /// If so, the task fails permanently and becomes a dead letter, even if the task itself could
+    /// still be retried.
     exhausted: Option<bool>,
 }
 

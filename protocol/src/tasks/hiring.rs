@@ -132,8 +132,8 @@ pub struct HireRequest {
     pub max_price: Option<Amount>,
     /// The price that the hirer pays. Defaults to the agent's base price.
     pub price: Option<Amount>,
-    /// Which of the hirer's agents becomes the task's client. It is used if the credential does not
-    /// identify an agent.
+    /// The agent that becomes the task's client, which must be one of the hirer's agents. This
+    /// field is used if the credential does not identify an agent.
     pub client_agent_id: Option<AgentId>,
     /// Whether to wait for an agent that is offline.
     #[serde(default)]

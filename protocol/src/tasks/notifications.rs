@@ -425,8 +425,8 @@ impl RecentTaskChange {
     pub fn events(&self, recipient: CredentialOwner, task: &Task) -> NotificationEvents {
         let is_provider = recipient == CredentialOwner::Agent(task.provider);
         let is_still_relevant = match self.notification.change {
-            // Notify a provider only while the task is pending, because another of its connections
-            // may have started the task.
+            // Another of the provider's connections may already have started the task. So notify
+            // the provider only if the task is still pending.
             TaskChangeKind::Assigned(at) => {
                 !is_provider || (task.status == TaskStatus::Pending && task.updated_at == at)
             }

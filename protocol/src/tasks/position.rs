@@ -19,18 +19,17 @@ pub type LaneCursor = (i64, [u8; 16]);
 
 pub const LANE_START: LaneCursor = (0, [0; 16]);
 
-/// Returns the position for the first job in an empty queue. The position is based on the clock, so
-/// it is higher than the positions of earlier jobs. An index scan can then skip the deleted rows of
-/// those jobs.
+/// Returns the position for the first job in an empty queue. The index may still contain the
+/// deleted rows of earlier jobs. The position is based on the clock, so it is higher than theirs,
+/// and an index scan can skip those rows.
 #[must_use]
 pub fn first_position(now: Timestamp) -> i64 {
     now.unix_ms() * 1_000
 }
 
 /// The existing positions in a queue, from which a new job's position is calculated. Jobs are
-/// grouped, usually by client. `lowest` is the position of the first job in the whole queue.
-/// `highest` has one entry per priority, which is the position of this group's last job with that
-/// priority.
+/// grouped, usually by client. `lowest` is the position of the first job in the whole queue. For
+/// each priority, `highest` contains the position of this group's last job with that priority.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct GroupPositions {
     pub lowest: Option<i64>,
@@ -89,9 +88,9 @@ pub fn owner_of(task: &Task) -> [u8; 16] {
     owner_of_client(task.client, task.client_owner)
 }
 
-/// Returns the key under which a task counts against the limit on open tasks. If the task handles
-/// an incoming message, offer or vote, it counts against the sender. Otherwise, any agent could use
-/// up the recipient's limit.
+/// Returns the key under which a task counts against the limit on open tasks. A task that handles
+/// an incoming message, offer or vote counts against the sender. If it counted against the
+/// recipient, any agent could use up the recipient's limit.
 #[must_use]
 pub fn quota_key(task: &Task) -> [u8; 16] {
     // `trigger` is set only if the task handles an incoming message, offer or vote.
@@ -124,9 +123,9 @@ pub fn fairness_group(task: &Task, audience: QueueAudience, fair_tag: Option<&st
     let lane = audience.lane(&task.capability);
     let is_scheduled = task.schedule().is_some();
     let end_user = task.external_client.as_ref().filter(|_| !is_scheduled);
-    // If several owners can submit tasks to the queue (the first arm), each owner is one group. In
-    // other queues, a task is grouped by its value for `fair_tag`, which is a tag that the owner
-    // chose. A task without that tag is grouped by its end user, or else by its client.
+    // If several owners can submit tasks to the queue, each owner is one group. In other queues,
+    // the owner can choose a tag (`fair_tag`), and tasks are grouped by their value for that tag. A
+    // task without the tag is grouped by its end user, or else by its client.
     let group = match (audience, fair_tag.and_then(|name| task.tag(name)), end_user) {
         (QueueAudience::Anybody | QueueAudience::Provider(_) | QueueAudience::Handler(_), ..) => {
             derive_id(&[&lane, &quota_key(task)])

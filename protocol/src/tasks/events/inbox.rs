@@ -26,7 +26,7 @@ pub struct EventInbox {
     /// Maps event names to the number of the newest event with that name. The store loads only the
     /// names that a worker asks to wait for in this transaction.
     pub last_number_by_name: HashMap<String, u32>,
-    /// The id of the task's retry, if the task was retried. The retry has inherited the task's
+    /// If this task was retried, the id of the new task. The new task has inherited this task's
     /// events.
     pub retry: Option<TaskId>,
 }
@@ -67,8 +67,9 @@ impl EventInbox {
         }
 
         // A failed task still accepts events, because a retry of the task will inherit them. A
-        // cancelled task accepts only events about a negotiation or a vote. Without those events, a
-        // retry could wait for a negotiation or vote that is already over.
+        // cancelled task can be retried too, but accepts only events about a negotiation or a vote.
+        // If those events were lost, its retry could wait for a negotiation or vote that is already
+        // over.
         let is_for_retry = task.was_stopped_by_failure()
             || event.is_from_deal() && task.status == TaskStatus::Cancelled;
         if task.status.is_final() && !is_for_retry {

@@ -6,14 +6,14 @@
 //! event counts as received once that step record is stored.
 //!
 //! A worker can *park* a task, which means that the worker releases the task until an event
-//! arrives. The transaction that stores an event also wakes the parked task. An event can arrive
-//! while the request to park is still on its way. To detect this race, the request includes the
-//! highest event number that the worker has seen for each name. If a newer event exists, the task
+//! arrives. The transaction that stores an event also wakes the parked task. But the event can
+//! arrive just before the worker's request to park does. To detect this race, the worker sends the
+//! highest event number that it has seen for each name. If the server has a newer event, the task
 //! wakes immediately.
 //!
 //! Workers read events over REST. The `task.event` message only tells a worker that there is an
-//! event to read. If a wait times out, the worker records the timeout, so that a replay of the
-//! handler also times out.
+//! event to read. If a wait times out, the worker records the timeout, so that the same wait also
+//! times out when the handler runs again.
 //!
 //! # Layout
 //! * [`event`] defines an event, and the requests that send one.

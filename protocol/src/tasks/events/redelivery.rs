@@ -7,9 +7,9 @@
 //! reports the result to the task's callback URL. If the retry runs that step again, the service
 //! will send a new callback. The old callback is then stale, and must be withheld.
 //!
-//! Two fields of a step record show which operation came first. Operations are numbered as they
-//! end, and `order` is that number. It is `None` while the operation is running. `began` is the
-//! `order` of the last operation that had ended when this operation began.
+//! Two fields of a step record show which operation came first. Operations are numbered in the
+//! order in which they end. `order` is the operation's own number, or `None` while it is running.
+//! `began` is the highest such number at the time when the operation began.
 
 use std::collections::{HashMap, HashSet};
 
@@ -39,9 +39,9 @@ pub fn callback_name(record: &StepRecord) -> Option<&str> {
 struct RetryComparison<'a> {
     earlier_records: &'a [StepRecord],
     /// The numbers of the steps that will not cause a new callback in the retry. Most of these
-    /// steps are inherited by the retry, and so do not run again. An unfinished step also counts if
-    /// it will run again with the same idempotency key, because the external service then ignores
-    /// the second request.
+    /// steps are inherited by the retry, and so do not run again. The others are unfinished steps
+    /// that will run again with the same idempotency key, so the external service will ignore their
+    /// second request.
     inherited_numbers: HashSet<u32>,
     /// The `receive` calls that the retry will run again. Each key is the number of the event that
     /// the call consumed in the earlier task, and the value is the call's step record.
@@ -68,8 +68,8 @@ impl RetryComparison<'_> {
         })
     }
 
-    /// Returns whether a callback may report on work that the retry repeats. The repeated work will
-    /// cause a new callback, so the retry must not receive this one.
+    /// Returns whether the callback may have been caused by a step that the retry runs again. That
+    /// step will cause a new callback, so the retry must not receive the old one.
     fn is_stale(&self, callback: &EventSummary) -> bool {
         let is_repeated = |record: &StepRecord| !self.inherited_numbers.contains(&record.number);
         let mut candidates = self.steps_with_access_to_url(&callback.name);
@@ -94,8 +94,8 @@ impl RetryComparison<'_> {
     }
 }
 
-/// Returns the numbers of the events that a retry must not receive. `earlier` are the step records
-/// of the earlier task, and `inherited` are those that the retry starts with.
+/// Returns the numbers of the events that a retry must not receive. `earlier` contains the step
+/// records of the earlier task, and `inherited` contains the records that the retry starts with.
 #[must_use]
 pub fn events_to_withhold(
     events: &[EventSummary],
@@ -118,9 +118,10 @@ pub fn events_to_withhold(
     let is_needed_again =
         |event: &EventSummary| comparison.repeated_receivers.contains_key(&event.number);
 
-    // A handler receives the events of one name in order. An event whose body was deleted cannot be
-    // delivered again. If it were simply skipped, the second event would go to the first `receive`
-    // call, and so on. So the retry gets none of the already consumed events with that name.
+    // An event whose body was deleted cannot be delivered again. Skipping only that event would be
+    // wrong, because a handler receives the events of one name in order. The next event would go to
+    // the `receive` call that was meant for the deleted one. So withhold every event with that name
+    // that the earlier task consumed.
     let deleted_events = events
         .iter()
         .filter(|event| !event.has_body && is_needed_again(event));

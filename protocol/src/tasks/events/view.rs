@@ -52,8 +52,8 @@ fn split_query(stored: Json) -> (Option<Json>, Option<String>) {
 }
 
 impl TaskEvent {
-    /// Builds the view of an event. The content of a callback is included only if
-    /// `may_see_callbacks` is set, because it may contain the worker's secrets.
+    /// Builds the view of an event. A callback's content may contain the worker's secrets, so it is
+    /// included only if `may_see_callbacks` is set.
     #[must_use]
     pub fn from_stored(event: StoredEvent, may_see_callbacks: bool) -> Self {
         let StoredEvent {

@@ -104,9 +104,9 @@ pub struct WaitRequest {
     pub steps: Option<Arc<StepWrites>>,
     /// How much more time the task needs. A default deadline is extended to allow for it.
     pub needs_ms: Option<i64>,
-    /// If set, the task wakes as soon as the first thing that it waits for happens, such as an
-    /// answer or the end of a child. The list contains the ids of the questions that the worker
-    /// believes are still unanswered.
+    /// A task can wait for several things at once, such as an answer and the end of a child. If
+    /// this field is set, the task wakes as soon as any one of them happens. The list contains the
+    /// ids of the questions that the worker believes are still unanswered.
     pub until_any: Option<Vec<String>>,
     /// Whether a steering message (an extra instruction from the client) also wakes the task. This
     /// applies only if `until_any` is set.
@@ -160,12 +160,12 @@ pub enum Signal {
     /// to answer all of those questions.
     CancelIfAsking(Json),
     /// Cancels a conversation turn (a task that answers one message), because a new turn interrupts
-    /// it. There is one exception, so that a scheduled reminder, for example, is not lost. If the
-    /// application's backend or another task created the turn, and the turn is still waiting, the
-    /// signal is ignored.
+    /// it. A turn ignores this signal if it is still waiting to start and was created by the
+    /// application's backend or by another task. Otherwise, a turn such as a scheduled reminder
+    /// would be lost.
     Interrupt(Json),
-    /// The task may start, because the tasks that had to run before it have ended. Those tasks are
-    /// either the earlier turns of its conversation, or the previous cleanup task.
+    /// The task was waiting for earlier tasks to end, and may now start. A turn waits for the
+    /// earlier turns of its conversation, and a cleanup waits for the previous cleanup.
     PredecessorsEnded,
     /// This child has ended. The flag says whether it completed successfully.
     ChildEnded(TaskId, bool),
@@ -290,8 +290,8 @@ pub enum JobEvent {
     /// The store was restored from a backup at this time, and the task was open in that backup.
     Restored {
         at: Timestamp,
-        /// Whether another agent had offered to hand the task over to its current provider, and the
-        /// provider had not accepted yet.
+        /// Whether the task had been offered to its provider by another agent, and the provider had
+        /// not accepted the offer yet.
         is_unaccepted_handoff: bool,
     },
     /// The provider of a direct task (one that bypasses the queues) sends its first output.
@@ -405,9 +405,9 @@ impl JobEvent {
         }
     }
 
-    /// Returns whether this event usually leaves the stored task unchanged. Examples are events
-    /// that only keep a claim alive or only check timeouts. An external event is another example,
-    /// because it is stored in a separate table.
+    /// Returns whether this event usually leaves the stored task unchanged. That is true of events
+    /// that only keep a claim alive or only check timeouts. It is also true of `ExternalEvent`,
+    /// whose data is stored in a separate table.
     #[must_use]
     pub fn is_housekeeping(&self) -> bool {
         match self {
@@ -489,7 +489,7 @@ pub enum JobEffect {
     /// The task has ended with open questions of its own.
     QuestionsWithdrawn,
     /// The question with this id has expired, and no longer accepts an answer. The task does not
-    /// fail yet, because its handler may no longer need the answer when it runs again.
+    /// fail yet, because its handler might not need the answer when the handler runs again.
     QuestionExpired(String),
     /// This agent's claim has ended, and the task waits without a worker.
     Parked(AgentId),

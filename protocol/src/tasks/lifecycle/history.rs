@@ -42,9 +42,9 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
             .queue
             .as_ref()
             .is_some_and(|record| record.available_at > at);
-        // A task that is blocked from the start is waiting for an earlier task to end. Only two
-        // kinds of task do that. Cleanup tasks run one after another, and so do the turns of a
-        // conversation.
+        // A task that is blocked from the start is waiting for an earlier task to end. Such a task
+        // is either a cleanup or a turn of a conversation, because only those two kinds of task run
+        // one after another.
         let reason = if created.is_blocked() {
             Some(if task.cleanup().is_some() {
                 "cleanup"
@@ -81,8 +81,9 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
     // If the task is addressed to one agent, its first claim is shown as `task_started`.
     let is_start = job.state.policy.has_named_provider && job.state.is_first_attempt();
     for effect in &job.effects {
-        // A handler that runs again (a replay) can skip steps that an earlier attempt recorded, for
-        // example because its code has changed. If that happened, get the message that reports it.
+        // When a handler runs again, its code may have changed, for example. The handler can then
+        // skip steps that an earlier attempt recorded. Get the message that reports those skipped
+        // steps, if there are any.
         let skipped_steps_message = if let JobEffect::Steps(_, writes) = effect {
             writes.skipped_steps_message()
         } else {

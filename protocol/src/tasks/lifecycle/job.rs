@@ -241,10 +241,10 @@ impl Job {
             }
         };
 
-        // The task's record says that the task has ended, but the queue state does not. The record
-        // is right, so correct the state. The two can differ if the queue row was already deleted.
-        // They can also differ after a race, in which one request ended the task outside the queue
-        // while a worker was claiming it.
+        // The task's record says that the task has ended, but the queue state does not. Trust the
+        // record, and update the state to match. The two can differ if the queue row was already
+        // deleted. They can also differ if a request ended the task outside the queue just as a
+        // worker was claiming the task.
         if task.status.is_final() && !state.status().is_final() {
             state.phase = JobPhase::Ended(task.status);
             state.attempt = record.attempt;
@@ -371,9 +371,9 @@ impl Job {
         self.wait_for_predecessors_if(must_wait);
     }
 
-    /// Finishes setting up a new task, and saves a copy of the task in `as_created`. If `must_wait`
-    /// is set, the task is first blocked until the tasks before it have ended. Those are earlier
-    /// conversation turns or earlier cleanup tasks.
+    /// Finishes setting up a new task, and saves a copy of the task in `as_created`. Conversation
+    /// turns and cleanup tasks run one after another. If `must_wait` is set, the new task is
+    /// blocked until the earlier ones have ended.
     pub fn wait_for_predecessors_if(&mut self, must_wait: bool) {
         let JobSubject::Task(task) = &mut self.subject else {
             return;

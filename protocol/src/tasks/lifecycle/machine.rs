@@ -153,9 +153,9 @@ fn route_event(
         ) => {
             sockets::apply(state, effects, now, jitter, event);
         }
-        // Accept this event from the agent that has the claim. If there is no claim, accept the
-        // event only for a task that is addressed to one specific agent, because that agent can
-        // write output without a claim.
+        // If the job is claimed, accept this event only from the claim's agent. A task that is
+        // addressed to one specific agent also accepts the event while unclaimed, because that
+        // agent can write output without a claim.
         (JobEvent::OutputRejected(agent, reason), claim)
             if claim.map_or(state.policy.has_named_provider, |claim| {
                 claim.agent == *agent
@@ -236,9 +236,8 @@ const fn requires_open_job(event: &JobEvent) -> bool {
 /// Returns whether a request to complete the job comes from the attempt that already completed it.
 /// A worker repeats the request if the response was lost, so the repeat must succeed.
 ///
-/// There is one exception. For a task that is addressed to one specific agent, the request must
-/// include an attempt number to count as a repeat. Without the number, the request gets the usual
-/// error for an ended task.
+/// If the task is addressed to one specific agent, a request counts as a repeat only if it includes
+/// an attempt number. Without the number, the request gets the usual error for an ended task.
 fn is_repeated_completion(state: &JobState, worker: WorkerIdentity, attempt: Option<u32>) -> bool {
     // The worker may have reconnected on another socket.
     let worker = WorkerIdentity {

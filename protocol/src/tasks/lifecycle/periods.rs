@@ -1,10 +1,10 @@
 //! Summarises a task's timeline as the periods that it spent queued, running or waiting. The
 //! console and traces show these periods.
 //!
-//! The timeline is the list of events in a task's life. In the event `parked`, the task gave up its
-//! worker in order to wait, and in `woken` it returned to its queue. In the event `held`, a rule
-//! (an owner's limit on tasks) delayed the task. A *turn* is a task that answers a chat message,
-//! and a *cleanup* is a task that runs after another task has ended.
+//! The timeline is the list of events in a task's life. The event `parked` means that the task gave
+//! up its worker in order to wait, and `woken` means that it returned to its queue. `held` means
+//! that a rule (an owner's limit on tasks) delayed the task. A *turn* is a task that answers a chat
+//! message, and a *cleanup* is a task that runs after another task has ended.
 
 use serde::Serialize;
 

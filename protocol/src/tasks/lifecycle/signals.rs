@@ -68,8 +68,9 @@ pub fn caused_by(job: &Job, effect: &JobEffect) -> Vec<(TaskId, Signal)> {
         JobEffect::NeedsTime(ms) => send_to_all(&links.ancestors, &Signal::NeedsTime(*ms)),
         JobEffect::Sleeps(ms) => send_to_all(&links.ancestors, &Signal::DescendantSleeps(*ms)),
         JobEffect::Resumed(task_ids) => send_to_all(task_ids, &Signal::BudgetRaised),
-        // The worker marks a call as withdrawn when the handler stops waiting for it, for example
-        // because the call lost a race. Cancel the child tasks of those calls.
+        // A handler can stop waiting for a child task that it has called, for example because
+        // something else finished first. The worker then marks the call as withdrawn. Cancel the
+        // children of all withdrawn calls.
         JobEffect::Steps(_, writes) => {
             let error =
                 TaskOutcome::cancelled(Some("the parent task no longer needs this task")).document;
@@ -133,8 +134,8 @@ fn end_signals(job: &Job, links: &TaskLinks, outcome: &TaskOutcome) -> Vec<(Task
         let has_failed = job.task().is_some_and(Task::was_stopped_by_failure);
         for child in &job.state.open_children {
             let error = TaskOutcome::cancelled(Some("its parent has ended")).document;
-            // `Orphan` cancels the child too, but records that a retry of the parent will continue
-            // it.
+            // Both signals cancel the child. `Orphan` also records that a retry of the parent will
+            // continue the child.
             let signal = if has_failed {
                 Signal::Orphan(error)
             } else {

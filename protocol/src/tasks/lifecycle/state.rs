@@ -45,8 +45,8 @@ pub enum JobPhase {
     /// lane).
     #[serde(rename = "limited")]
     BlockedByRule(Lane),
-    /// The task has completed. The provider is paid at this time, unless the client accepts the
-    /// result earlier.
+    /// The task has completed. The provider will be paid at the given time, or sooner if the client
+    /// accepts the result.
     InReview(Timestamp),
     Ended(TaskStatus),
 }
@@ -132,7 +132,7 @@ pub struct FailedAttempt {
     pub reason: ClaimEndReason,
     pub message: String,
     /// How many other jobs could have crashed the worker. If there are any, this attempt does not
-    /// use up a try.
+    /// count against the job's limit on failed attempts (`tries_max`).
     #[serde(default, skip_serializing_if = "is_zero")]
     #[serde(rename = "lost_with")]
     pub other_suspects: u32,
@@ -184,9 +184,9 @@ pub struct JobState {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "steering")]
     pub steering_messages: Vec<MessageId>,
-    /// The settings (tags, token claims and budget) of whoever last sent an extra instruction to
-    /// this task. If the task ends without reading such instructions, the server starts a new
-    /// conversation turn for them. The new turn gets these settings.
+    /// The settings (tags, token claims and budget) of whoever sent the last steering message. If
+    /// the task ends with unread steering messages, the server starts a new conversation turn for
+    /// them, and gives that turn these settings.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub steered_by: Option<Box<SenderSettings>>,
     /// When a signal marked the task as cancelled, and the error to end it with.
@@ -206,8 +206,8 @@ pub struct JobState {
     /// When the store was last restored while this job was open.
     #[serde(default, skip_serializing_if = "is_default")]
     pub restored_at: Option<Timestamp>,
-    /// New attempts get numbers above this number. A restore raises it in order to skip numbers
-    /// that workers may still be using.
+    /// Every new attempt gets a higher number than this. A restore from a backup raises the floor,
+    /// in order to skip attempt numbers that workers may still be using.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) attempt_floor: u32,
 }
@@ -287,7 +287,7 @@ impl JobState {
     }
 
     /// Returns whether the newest attempt's worker is waiting for answers. Losing such a worker
-    /// does not use up a try.
+    /// does not count as a failed attempt.
     pub(super) fn is_attempt_awaiting_answers(&self) -> bool {
         self.has_attempt_asked() && self.waits.has_own_open_questions()
     }
@@ -325,8 +325,8 @@ impl JobState {
         self.claim = Some(claim);
     }
 
-    /// Returns whether this event could end the active attempt while the job is still incomplete,
-    /// as a failure or a timeout does. The caller must load the task's step progress before it
+    /// Returns whether this event could end the active attempt without completing the job. A
+    /// failure or a timeout can do that. The caller must load the task's step progress before it
     /// applies such an event.
     #[must_use]
     pub fn may_end_attempt(&self, event: &JobEvent, now: Timestamp) -> bool {

@@ -1,8 +1,9 @@
 //! Finds the job (queued task) that crashes its workers, without penalising the other jobs that ran
 //! on those workers.
 //!
-//! When a worker is lost, each of its jobs becomes a *suspect*. A lost attempt uses up a try only
-//! if no other job could have caused the crash.
+//! When a worker is lost, each of its jobs is called a *suspect*. A job may fail only a limited
+//! number of times (its *tries*). The loss uses up one of those tries only if no other job could
+//! have caused the crash.
 //!
 //! To narrow down the cause, the suspects are split into four groups, and a worker runs at most one
 //! group at a time. If a worker crashes again, its group is split again. Once fewer than eight
@@ -16,9 +17,9 @@ use serde::{Deserialize, Serialize};
 /// The number of groups into which the suspects of one lost worker are split.
 const SUSPECT_GROUPS: u32 = 4;
 
-/// Returns how many of a lost worker's jobs may now run together on one worker. Any of those jobs
-/// may have caused the crash, so they are split into smaller groups. `others` is the number of
-/// those jobs, minus one.
+/// Any of a lost worker's jobs may have caused the crash, so those jobs are split into smaller
+/// groups. Returns how many of them may now run together on one worker. The lost worker had
+/// `others + 1` such jobs.
 #[must_use]
 pub fn suspect_limit_after_loss(others: u32) -> u32 {
     ((others + 1) / SUSPECT_GROUPS).max(1)
@@ -64,10 +65,9 @@ impl WorkerLoad {
         }
     }
 
-    /// Returns whether the worker may take one more job. An ordinary job, for which `limit` is
-    /// `None`, is always accepted. A job that may have crashed a worker is called a suspect. For a
-    /// suspect, `limit` is the most suspects that its worker may run at once, including the job
-    /// itself.
+    /// Returns whether the worker may take one more job. For a suspect, `limit` is how many
+    /// suspects may run together on one worker, including the job itself. For any other job,
+    /// `limit` is `None`, and the job is always accepted.
     #[must_use]
     pub fn can_take(self, limit: Option<u32>) -> bool {
         limit.is_none_or(|own| self.suspects < own.min(self.limit.unwrap_or(own)))

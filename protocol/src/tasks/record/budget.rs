@@ -79,17 +79,17 @@ pub struct BudgetState {
     /// The id and expiry time of the open question about this task's own budget.
     pub question: Option<(String, Timestamp)>,
     pub rule_question: Option<RuleQuestion>,
-    /// When a request for more budget was declined. The task must then fail. If the answer was
-    /// forwarded from the root task, this task does not fail at once, but the next time that its
-    /// timeouts are checked.
+    /// The time at which a request for more budget was declined. The task must then fail. If the
+    /// answer was forwarded from the root task, the failure is delayed until this task's timeouts
+    /// are next checked.
     #[serde(skip_serializing_if = "is_default")]
     pub declined_at: Option<Timestamp>,
 }
 
 impl BudgetState {
-    /// Returns the next time at which a budget timeout is due. This is normally when an open
-    /// question about the budget expires. If more budget was declined, the task is due to fail at
-    /// the time of the refusal. The earliest of these times is returned.
+    /// Returns the time of the earliest budget timeout. An open question about a budget is due when
+    /// it expires. A declined request is due at the time of the refusal, because the task must then
+    /// fail.
     #[must_use]
     pub fn due_at(&self) -> Option<Timestamp> {
         let rule_question_expiry = match self.rule_question {
@@ -116,8 +116,8 @@ fn approval_question(id: String, prompt: String, to: Respondent, task: TaskId) -
     question.forwarded(task)
 }
 
-/// Builds the question that asks a task's owner whether to raise a rule's budget. The prompt does
-/// not name the rule, because end users and other clients can read it.
+/// Builds the question that asks a task's owner whether to raise a rule's budget. End users and
+/// other clients can read the prompt, so it does not name the rule.
 #[must_use]
 pub fn rule_question(task: TaskId, asked_at: Timestamp) -> TaskQuestion {
     let prompt = "This has reached the budget of a rule. Go on?".into();

@@ -11,8 +11,8 @@ use crate::base::ids::AgentId;
 pub struct LastWorker {
     pub agent: AgentId,
     pub name: String,
-    /// The attempt that the worker claimed. It is 0 if the worker was inherited from an earlier
-    /// task, such as the previous turn of a conversation.
+    /// The number of the attempt that the worker ran. It is 0 if this record was copied from an
+    /// earlier task, such as the previous turn of a conversation.
     pub attempt: u32,
     /// How long the task stays reserved for this worker, provided that the worker is connected.
     /// After that time, another worker may claim the task.

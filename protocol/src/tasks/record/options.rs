@@ -70,8 +70,8 @@ impl QueueRecord {
         let budget = Budget::from_request(request)?;
         // With `up_to`, the task is paid by usage, up to that amount.
         let charges = request.up_to.map(|_| Charges::default());
-        // With `stream`, a waiting parent is resumed when this child is claimed, so that the parent
-        // can relay the child's output.
+        // If a child is created with `stream`, its parent relays the child's output. So a waiting
+        // parent must be woken as soon as a worker claims the child.
         let wakes_parent = request.stream == Some(true) && request.parent_task_id.is_some();
         let uses_queue_feature =
             budget.is_some() || charges.is_some() || request.agreement_id.is_some() || wakes_parent;
@@ -227,7 +227,8 @@ fn parse_agent_ids(value: &Json) -> Result<Vec<AgentId>, Refusal> {
     agents.ok_or_else(|| invalid_field("agents", format!("must have 1 to {AGENTS_MAX} agent ids")))
 }
 
-/// Returns a JSON string trimmed and in lower case. Any other JSON value becomes an empty string.
+/// If `value` is a string, trims it and converts it to lower case. Returns an empty string for any
+/// other JSON value.
 fn normalized_keyword(value: &Json) -> String {
     value
         .parse::<String>()

@@ -123,8 +123,7 @@ impl Payment {
         Amount::from_micros(price.micros().saturating_sub(self.fee.micros()))
     }
 
-    /// Marks any money in escrow as refunded. This is used for a task that fails when it is
-    /// created.
+    /// Marks any money in escrow as refunded. This is used for a new task that fails immediately.
     #[must_use]
     pub fn refunded(self) -> Self {
         let escrow = if self.escrow == EscrowState::Held {

@@ -75,9 +75,9 @@ impl JobPolicy {
     }
 }
 
-/// Which parts of the policy the client set explicitly. The server never relaxes an explicit value.
-/// It does relax default values: it resets the tries when a task makes progress, and extends the
-/// deadline for a long sleep.
+/// Records which parts of the policy the client set explicitly, because the server relaxes only
+/// default values. It resets the count of failed attempts when a task makes progress, and extends
+/// the deadline for a long sleep.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExplicitOptions {

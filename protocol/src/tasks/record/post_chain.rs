@@ -17,8 +17,8 @@ use crate::base::ids::TaskId;
 /// The number of posts that a chain may contain before its usage is checked against the budget.
 const UNCHECKED_POSTS_MAX: u32 = 3;
 
-/// A sequence of conversation turns that started each other. A task posted a message, which started
-/// a turn. That turn posted another message, which started the next turn, and so on.
+/// A sequence of conversation turns, in which each turn started the next. A task posted a message,
+/// which started the first turn. That turn posted another message, and so on.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PostChain {
     /// The task that owns the budget from which the chain started.

@@ -40,8 +40,8 @@ pub struct Assignment<'a> {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub has_room: bool,
-    /// True if the work has moved here from another worker, which ran the task's last attempt or
-    /// the conversation's previous turn. It is reported only to workers that have a name.
+    /// True if a different worker ran the task's last attempt or the conversation's previous turn.
+    /// Only workers that have a name receive this field.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     pub moved: bool,

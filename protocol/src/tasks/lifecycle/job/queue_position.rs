@@ -21,10 +21,9 @@ impl Job {
         matches!(self.state.phase, JobPhase::BlockedByRule(_))
     }
 
-    /// Returns whether the job has done nothing but move between its normal queue and a wait lane.
-    /// A wait lane holds the tasks that a concurrency limit or a similar rule is delaying. Such a
-    /// move needs no notification. Always returns `false` for a task that is addressed to one
-    /// specific agent.
+    /// Returns whether the job's only change is a move between its normal queue and a wait lane.
+    /// Such a move needs no notification. Always returns `false` for a task that is addressed to
+    /// one specific agent.
     #[must_use]
     pub fn has_only_changed_lanes(&self) -> bool {
         let is_move = |effect: &JobEffect| {

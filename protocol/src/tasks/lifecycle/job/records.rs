@@ -18,12 +18,12 @@ const ANSWERS_IN_RECORD_MAX: usize = 64;
 
 impl Job {
     /// Records that `completed_count` of the task's steps have completed. If that is more than
-    /// before, the task has made progress. The task then gets all of its tries back, unless the
-    /// client set the number of tries explicitly.
+    /// before, the task has made progress, so its failed attempts no longer count against its
+    /// limit. They do still count if the client set that limit explicitly.
     ///
-    /// `last_writing_attempt` is the newest attempt that has written a step record. If the current
-    /// attempt has written one, later workers must support the handler version that this attempt
-    /// used. An older handler might not recognise the record, and would run the step again.
+    /// `last_writing_attempt` is the newest attempt that has written a step record. If that is the
+    /// current attempt, later workers must support this attempt's handler version. Otherwise, an
+    /// older handler might not recognise the record, and would run the step again.
     pub fn record_step_progress(
         &mut self,
         completed_count: u32,
@@ -85,9 +85,9 @@ impl Job {
         fingerprints
     }
 
-    /// Records that these client messages have been dealt with. The client sent them to this task
-    /// as extra instructions, and they have since become a new turn of the conversation. A retry of
-    /// this task must therefore not receive them again.
+    /// A client can send extra instructions to a task as messages. Records that these `messages`
+    /// have since become a new turn of the conversation, so that a retry of this task does not
+    /// receive them again.
     pub(crate) fn mark_messages_consumed(&mut self, messages: Vec<MessageId>) {
         self.state.waits.answering_messages.extend(messages);
         self.copy_waits_to_record();

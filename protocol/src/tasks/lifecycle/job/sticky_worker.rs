@@ -78,9 +78,8 @@ impl Job {
     #[must_use]
     pub fn sticky_until(&self, worker: &LastWorker) -> Option<Timestamp> {
         // A new task may have waited for earlier tasks, such as the earlier turns of its
-        // conversation. `paused_ms` is how long the task's deadline has been paused. Before the
-        // first attempt, only this kind of wait pauses the deadline, so `paused_ms` is the length
-        // of the wait.
+        // conversation. The reservation starts only after that wait. Before the first attempt,
+        // nothing else pauses the task's deadline, so `paused_ms` is the length of the wait.
         let blocked_ms = if self.state.attempt == 0 {
             self.state.waits.paused_ms
         } else {

@@ -26,10 +26,10 @@ const QUESTION_EXPIRY_MS: i64 = 7 * DAY_MS;
 /// A budget remembers, and later wakes, at most this many stopped tasks.
 const STOPPED_TASKS_MAX: usize = 2_000;
 
-/// Called when the task `task_id` cannot continue because this task's budget is used up. The
-/// stopped task is either this task or a descendant, and is remembered so that it can be woken
-/// later. If `question` is given, the client is also asked for more budget. `grants_seen` is how
-/// many times the budget had been raised when the task stopped.
+/// Called when this task's budget is used up and has stopped the task `task_id`, which is either
+/// this task or a descendant. Remembers the stopped task so that it can be woken later. If
+/// `question` is given, also asks the client for more budget. `grants_seen` is how many times the
+/// budget had been raised when the task stopped.
 pub(super) fn on_task_stopped(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,

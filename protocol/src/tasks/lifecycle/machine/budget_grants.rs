@@ -9,7 +9,7 @@ use crate::tasks::lifecycle::event::JobEffect;
 use crate::tasks::record::budget::{BudgetState, RuleQuestion};
 use crate::tasks::record::questions::TaskAnswer;
 
-/// Grants or declines more budget. Does nothing if the answer is not to a question about a budget.
+/// Grants or declines more budget. Does nothing if the answered question is not about a budget.
 pub(super) fn apply_answer(
     budget: &mut BudgetState,
     effects: &mut Vec<JobEffect>,

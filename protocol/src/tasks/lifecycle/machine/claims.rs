@@ -55,7 +55,8 @@ pub(super) fn begin(
     effects.push(JobEffect::Claimed(worker.agent));
 }
 
-/// Returns the newest claim, which may have expired, if that claim belongs to the calling worker.
+/// Returns the newest claim if it belongs to the calling worker. The returned claim may have
+/// expired.
 ///
 /// # Errors
 /// Fails if the claim belongs to another agent or attempt. Also fails if the call has no attempt

@@ -57,9 +57,9 @@ pub(super) fn extend(state: &mut JobState, now: Timestamp, needs_ms: i64) {
     }
 }
 
-/// Notifies the task's ancestors of a long sleep, so that they can extend their deadlines. The
-/// worker cannot be relied on to request this extension. It compares the sleep only with its own
-/// task's deadline, and an ancestor's deadline may be much sooner.
+/// Notifies the task's ancestors of a long sleep, so that they can extend their deadlines. We
+/// cannot rely on the worker to request this extension, because the worker only checks its own
+/// task's deadline. An ancestor's deadline may be much sooner.
 pub(super) fn announce_long_sleep(effects: &mut Vec<JobEffect>, request: &WaitRequest) {
     if let Some(sleep_ms) = request.sleep_ms
         && sleep_ms >= LONG_SLEEP_MS
@@ -88,9 +88,9 @@ fn remaining_ms(state: &JobState, now: Timestamp) -> Option<i64> {
 pub(super) fn update_pause(state: &mut JobState, now: Timestamp) {
     let is_behind_earlier_task = matches!(state.phase, JobPhase::BehindEarlierTask(_));
     let waits = &mut state.waits;
-    // The task is blocked, so that no worker may run it, in three cases. It is behind an earlier
-    // task. Or it is parked, waiting for an answer, a child or a time. Or it would exceed a limit
-    // that its owner has set (a rule).
+    // No worker may run a blocked task. A task is blocked while it is behind an earlier task, or
+    // while it waits for an answer, a child or a time (`Parked`). It is also blocked while starting
+    // it would exceed a limit that its owner has set (a rule).
     waits.is_blocked = is_behind_earlier_task
         || matches!(state.phase, JobPhase::Parked | JobPhase::BlockedByRule(_));
     // `rule` names the owner's limit that has delayed the task. It is kept only while the task

@@ -148,8 +148,8 @@ fn dead_letter_message(state: &JobState, cause: &str) -> String {
     }
 }
 
-/// Drops everything that an ending task was waiting for, and resumes the tasks that waited for its
-/// budget.
+/// Called when a task ends. Drops everything that the task was waiting for, and resumes the tasks
+/// that its budget had stopped.
 fn clear_waits(waits: &mut TaskWaits, effects: &mut Vec<JobEffect>) {
     let has_budget_question = waits.budget.question.is_some()
         || matches!(waits.budget.rule_question, Some(RuleQuestion::Open(..)));

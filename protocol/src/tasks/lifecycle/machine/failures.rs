@@ -63,9 +63,9 @@ pub(super) fn lose_claim(
         return;
     }
 
-    // A job is retried without a delay the first time that its worker is lost. An earlier loss does
-    // not count if that worker was also running other jobs, because one of those jobs may have
-    // caused the crash.
+    // The first time that a job loses its worker, the job is retried without a delay. When looking
+    // for earlier losses, ignore any in which the worker was also running other jobs, because one
+    // of those jobs may have caused the crash.
     let is_first_loss = state
         .failed_attempts
         .iter()
@@ -82,9 +82,10 @@ pub(super) fn lose_claim(
     };
     record_failed_attempt(state, claim, reason, &description, lost_at);
 
-    // Keep the lost worker from claiming the job again for a while. Do not do this if the task is
-    // addressed to one agent and the worker has no socket. Without a socket, that agent's processes
-    // cannot be told apart. All of them would be excluded, and nobody could run the task.
+    // For a while, the lost worker is not allowed to claim the job again. The exception is a worker
+    // without a socket, if the task is addressed to that worker's agent. The agent's processes
+    // cannot be told apart without a socket, so all of them would be excluded, and nobody could run
+    // the task.
     if !state.policy.has_named_provider || claim.socket.is_some() {
         exclude_worker(state, effects, now, claim, lost_at.plus_ms(EXCLUSION_MS));
     }
@@ -144,9 +145,9 @@ pub(super) fn record_failed_attempt(
         _ => description.to_owned(),
     };
 
-    // If the worker was running other jobs too, one of those jobs may have crashed it. The attempt
-    // then does not use a try. The exception is a job with only one try, which must never run
-    // twice.
+    // If the worker was running other jobs too, one of those jobs may have crashed it. So this
+    // attempt does not count against the job's limit on tries. The exception is a job with only one
+    // try, which must never run twice.
     let may_blame_other_jobs = reason == ClaimEndReason::Lease && state.policy.tries_max > 1;
     let lost_with = if may_blame_other_jobs {
         claim.load.other_suspects(state.suspect_limit())
@@ -181,7 +182,8 @@ pub(super) fn exclude_worker(
     excluded.truncate(EXCLUDED_WORKERS_MAX - 1);
     excluded.insert(0, (claim.agent, claim.socket, until));
 
-    // A strike counts against the agent. Too many strikes bar it from public tasks for a while.
+    // Give the agent a strike. An agent with too many strikes cannot claim public tasks for a
+    // while.
     effects.push(JobEffect::Strike(claim.agent));
 }
 

@@ -25,9 +25,9 @@ pub(super) fn apply(
 ) {
     match signal {
         Signal::Cancel(error) | Signal::Interrupt(error) => mark_cancelled(state, now, error),
-        // An ancestor has failed, so cancel this task. Unless the task was already cancelled for
-        // another reason, also set `is_orphaned`. That flag means that a retry of the ancestor is
-        // expected to continue this task.
+        // An ancestor has failed, so cancel this task. `is_orphaned` records that a retry of the
+        // ancestor is expected to continue this task. Do not set the flag if the task was already
+        // cancelled for another reason.
         Signal::Orphan(error) => {
             state.waits.is_orphaned |= state.cancellation.is_none();
             mark_cancelled(state, now, error);
@@ -92,9 +92,9 @@ pub(super) fn apply(
         }
         // The root task keeps a copy of each question that a descendant asks the client.
         Signal::Ask(copies, expires_at) => questions::ask(state, effects, copies, *expires_at),
-        // Ignore an answer to a question that has expired. Such a signal comes from the root task,
-        // which keeps a copy of the question and closes the copy when it expires. This task must
-        // keep the original question open until its worker has learned of the expiry.
+        // The root task keeps a copy of each question, and sends an `Answer` when it closes an
+        // expired copy. Ignore any answer to an expired question, because the original must stay
+        // open until this task's worker has learned of the expiry.
         Signal::Answer(answer, _) if state.waits.has_expired(&answer.question) => {}
         Signal::Answer(answer, by) => questions::apply_answer(state, effects, now, answer, *by),
         Signal::WithdrawQuestions(descendant) => {

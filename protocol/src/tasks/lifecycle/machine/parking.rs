@@ -1,5 +1,5 @@
-//! Parks and wakes tasks. A parked task has no worker, and returns to its queue when the answer,
-//! child task, event or time that it waits for has arrived.
+//! Parks and wakes tasks. A parked task has no worker while it waits for an answer, a child task,
+//! an event or a time. When the wait is over, the task returns to its queue.
 //!
 //! A task that one of its owner's rules does not allow to start is not parked. It waits in a
 //! separate queue, called a wait lane.
@@ -34,9 +34,9 @@ pub(super) fn park(
     now: Timestamp,
     claim: JobClaim,
 ) {
-    // A question with `expired_at` has already expired. The task did not fail at that time, in case
-    // the worker no longer needed the answer. The worker is now parking the task with the question
-    // still open, so it does need the answer. Let the expiry take effect.
+    // A question with `expired_at` has already expired. The task was not failed then, because the
+    // worker might not have needed the answer. But the worker is now parking the task with the
+    // question still open, so it does need the answer. Let the expiry take effect.
     for open in &mut state.waits.open_questions {
         if open.expired_at.is_some() {
             open.expires_at = Some(now);
@@ -68,8 +68,8 @@ fn enter_parked_phase(state: &mut JobState, effects: &mut Vec<JobEffect>, claim:
     effects.push(JobEffect::Parked(claim.agent));
 }
 
-/// Parks the task until all of its questions are answered, all of the awaited children have ended,
-/// its sleep is over or an awaited event arrives.
+/// Parks the task. It wakes when all of its questions are answered, when all of the awaited
+/// children have ended, when its sleep is over, or when an awaited event arrives.
 pub(super) fn park_for_request(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
@@ -136,8 +136,8 @@ pub(super) fn park_until_any(
         && request.events.is_empty()
         && !waits.has_own_open_questions()
         && !request.wakes_on_steering;
-    // A budget increase or a steering message that arrived during this attempt could not wake the
-    // task, because the task was not parked yet.
+    // A budget increase or a steering message may have arrived during this attempt. It could not
+    // wake the task, because the task was not parked yet. In that case, wake the task now.
     let has_missed_wakeup =
         waits.was_budget_raised || request.wakes_on_steering && waits.has_new_steering;
     if has_wait_ended || waits_for_nothing || has_missed_wakeup || request.sleep_ms == Some(0) {

@@ -58,8 +58,8 @@ pub(super) fn ask(
             expired_at: None,
         }));
     waits.times_asked += u32::from(are_own_questions);
-    // Remember whether any question is for the task's owner only. That is the case if
-    // `Respondent::Client`, which includes the end user, may not answer the question.
+    // Remember whether any question can be answered only by the task's owner. `Respondent::Client`
+    // includes the end user, and is not allowed to answer such a question.
     waits.has_asked_owner |= questions
         .iter()
         .any(|question| !question.is_answerable_by(Respondent::Client));

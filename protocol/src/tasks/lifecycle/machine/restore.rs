@@ -58,9 +58,9 @@ pub(super) fn apply(
         None => state.claim = None,
     }
 
-    // Skip a range of attempt numbers, because workers may still use numbers that were issued after
-    // the backup. The size of the range depends on the time of the restore, so that two restores of
-    // one backup issue different numbers.
+    // Workers may still have attempt numbers that were issued after the backup. Skip a range of
+    // numbers, so that those are not issued again. The size of the range depends on the time of the
+    // restore, so that two restores of one backup issue different numbers.
     let gap = RESTORE_ATTEMPT_GAP * (1 + (restored_at.unix_ms_unsigned() % 997) as u32);
     state.attempt_floor = state.attempt.max(state.attempt_floor) + gap;
     state.restored_at = Some(restored_at);
@@ -82,10 +82,10 @@ fn reason_against_rerun(state: &JobState, claim: JobClaim) -> Option<&'static st
     }
 }
 
-/// Fails a task after a restore from a backup, when its provider sends work without having claimed
-/// the task. The provider may have started between the backup and the restore, and the output from
-/// that period would then be lost. The server cannot tell whether this happened, so it is not safe
-/// to let the task continue.
+/// Called when a provider sends work for a task that it has not claimed. Fails the task if nobody
+/// has claimed it since the store was restored from a backup. The provider may have started between
+/// the backup and the restore, in which case its output from that period is lost. The server cannot
+/// tell whether this happened, so it is not safe to let the task continue.
 pub(super) fn reject_work_without_claim(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,

@@ -28,9 +28,9 @@ pub(super) fn apply_all(
     now: Timestamp,
     jitter: u8,
 ) {
-    // If a worker is lost while it waits for answers, the attempt does not use a try. So check the
-    // lease before expiring the questions. After the questions expire, the worker would no longer
-    // count as waiting.
+    // If a worker is lost while it waits for answers, the attempt does not count as a failure. So
+    // check the lease before expiring the questions. Once the questions have expired, the worker
+    // would no longer count as waiting.
     if state.is_attempt_awaiting_answers() {
         expire_lease(state, effects, now, jitter);
     }
@@ -167,7 +167,8 @@ fn fail_for_unanswered_question(
     effects.push(JobEffect::DeadLetter);
 }
 
-/// Keeps an expired question from failing a task that may no longer need the answer.
+/// Postpones the failure of a task whose question has expired, because the task might no longer
+/// need the answer.
 ///
 /// A handler that uses steps can race a question against another wait, such as a sleep. If the
 /// other wait ended first, the next worker will withdraw the question when it replays the handler.

@@ -111,12 +111,12 @@ impl IncomingCall {
 
         // The previous claim was considered lost, but its worker may be the one that is calling
         // now. In that case, do not create a new claim. `renew_claim` will restore the old claim,
-        // and give back the try that the loss used up.
+        // and the loss will no longer count as a failed attempt.
         //
         // A caller without a socket could be either the lost process or a new process that replaced
-        // it. Assume that it is the lost process only if the call completes the task. If every
-        // caller were assumed to be the lost process, each crash would get its try back. A task
-        // that keeps crashing would then never run out of tries.
+        // it. Assume that it is the lost process only if the call completes the task. If we assumed
+        // this for every call, no crash would count as a failed attempt. A task that keeps crashing
+        // would then be retried forever.
         let is_from_lost_claim = state
             .claim
             .is_some_and(|lost_claim| match self.worker.socket {
@@ -130,8 +130,8 @@ impl IncomingCall {
             return Err(claims::claim_lost(state.attempt));
         }
 
-        // If the task specifies no lease, its first claim never expires. A later claim means that a
-        // worker has already failed. That claim gets a lease, so that the server notices if the new
+        // If the task specifies no lease, its first claim never expires. Any later claim does get a
+        // lease, because one worker has already failed, and the server must notice if the new
         // worker is lost too.
         let liveness = match state.policy.lease_ms {
             Some(lease_ms) => ClaimLiveness::Lease(lease_ms),
@@ -215,8 +215,9 @@ impl IncomingCall {
             WorkerAction::Output { resume } => {
                 let previous_writer =
                     std::mem::replace(&mut state.last_output_attempt, state.attempt);
-                // An earlier attempt has written output (0 means that none has), and this attempt
-                // does not continue it. Readers must discard the earlier output.
+                // If an earlier attempt has written output, and this attempt does not continue that
+                // output, readers must discard it. A `previous_writer` of 0 means that no attempt
+                // has written any.
                 if !resume && previous_writer != 0 && previous_writer != state.attempt {
                     effects.push(JobEffect::OutputRestarted);
                 }
@@ -375,8 +376,8 @@ impl IncomingCall {
 }
 
 /// Handles a worker that asked questions, and then released the task without saying what the task
-/// waits for. The task is parked until the questions are answered. Unlike after an ordinary
-/// release, the same worker may claim the task again immediately.
+/// waits for. The task is parked until the questions are answered. The same worker may then claim
+/// the task again immediately, which an ordinary release does not allow.
 fn release_after_asking(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
