@@ -29,8 +29,8 @@ use crate::proxy;
 use crate::settings::base_url;
 use crate::sse::Events;
 
-/// The time limit for a response's headers, and separately for its body. A node responds sooner
-/// than this even while its store is down.
+/// How long to wait for a response's headers. The body then gets the same amount of time again. A
+/// node responds within this limit even while its store is down.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const RESPONSE_BYTES_MAX: usize = 16 * MIB;
 pub const NOT_MUSTER: &str = "the response did not come from Muster's API";
@@ -395,7 +395,8 @@ pub(crate) struct ErrorEnvelope {
     pub errors: Vec<ApiProblem>,
 }
 
-/// One error from the REST API. The realtime API sends such an object as its whole body.
+/// One error in a response. The REST API sends a list of these objects, while the realtime API
+/// sends a single one as the whole body.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct ApiProblem {

@@ -1,5 +1,5 @@
-//! Helpers for reading JSON into structs without failing on an unexpected field. This module calls
-//! such a struct a *record*.
+//! Helpers for reading JSON into a struct even if a field has an unexpected value. A struct that is
+//! read this way is called a *record*.
 //!
 //! Servers of other versions omit fields or send null, and users may put any JSON into inputs and
 //! stream parts. A record therefore marks each optional field with [`or_default`] or one of its
@@ -62,8 +62,8 @@ pub fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
-/// Like [`or_default`], for a nested record. It accepts only an object, whereas serde would also
-/// fill a struct from the items of an array.
+/// Like [`or_default`], for a nested record. Anything other than an object gives the default.
+/// Without this check, serde would also fill the struct from the items of an array.
 pub fn object_or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<T, D::Error> {

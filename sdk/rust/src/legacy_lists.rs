@@ -1,10 +1,12 @@
 //! Decides which format to use when a conversation history is converted to a list of messages for a
 //! model. Older versions of this library produced a slightly different (legacy) format.
 //!
-//! A handler may pass such a list to a child task, and a replay must then pass exactly the same
-//! list. So a task that began on an older version keeps getting the legacy format. That format
-//! decodes fewer charsets. It also omits the reasons for denied tool calls, and the AI SDK's file
-//! names.
+//! A handler may pass such a list to a child task. When the handler is later run again to resume
+//! its task, it must pass exactly the same list. So a task that began on an older version keeps
+//! getting the legacy format.
+//!
+//! The legacy format decodes fewer charsets. It also omits the file names in messages for the AI
+//! SDK, and the reasons why tool calls were denied.
 
 tokio::task_local! {
     /// Whether the current handler uses the legacy format. This is a task-local value because a new
@@ -14,7 +16,7 @@ tokio::task_local! {
 }
 
 /// Returns whether the current handler uses the legacy format. The result is false outside a
-/// handler, which includes any Tokio task that a handler has spawned.
+/// handler. It is also false in a Tokio task that a handler has spawned.
 pub fn uses_legacy_lists() -> bool {
     LEGACY_LISTS
         .try_with(|is_legacy| *is_legacy)

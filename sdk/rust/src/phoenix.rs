@@ -78,8 +78,8 @@ impl Topic {
         *self.pushes.lock() = None;
     }
 
-    /// Queues a push before returning, so that pushes are sent in the order of the calls. The
-    /// returned receiver gets the reply's payload.
+    /// Queues a push, and returns a receiver for the reply's payload. The push is queued
+    /// immediately, so pushes are sent in the order of the calls.
     pub fn push(&self, event: &str, payload: &str) -> oneshot::Receiver<PushReply> {
         let (sender, reply) = oneshot::channel();
         if let Some(PendingPushes {
@@ -197,9 +197,9 @@ pub(crate) fn socket_path(mount: &str) -> String {
     format!("{mount}/websocket?vsn=2.0.0")
 }
 
-/// The error is boxed instead of being converted to this crate's `Error`, which would lose its
-/// type. The `muster` command downcasts the error of a failed handshake to decide which advice to
-/// print.
+/// The error is boxed, because converting it to this crate's `Error` would lose the original type.
+/// The `muster` command needs that type: after a failed handshake, it downcasts the error to decide
+/// which advice to print.
 type Result<T> = std::result::Result<T, Box<dyn std::error::Error + Send + Sync>>;
 
 pub struct Event {

@@ -1,5 +1,5 @@
-//! Chooses the proxy for a URL from `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`. All
-//! three libraries are tested against `sdk/tests/proxies.json`.
+//! Chooses the proxy for a URL from `HTTP_PROXY`, `HTTPS_PROXY`, `ALL_PROXY` and `NO_PROXY`. The
+//! Rust, Python and TypeScript libraries are all tested against `sdk/tests/proxies.json`.
 //!
 //! This module uses hyper-util only to match hosts against `NO_PROXY`. It reads the variables
 //! itself, because hyper-util prefers their upper-case names and silently ignores a malformed

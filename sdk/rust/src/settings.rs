@@ -40,9 +40,10 @@ pub fn value_in(lines: &[u8], name: &str) -> Option<String> {
         _ => value.split('#').next()?,
     };
 
-    // Most values, such as a URL, a key or a port, end at the first space. Variables that end in
-    // `_NAME` or `_SECONDS` keep their whole value. A name may contain spaces. A duration such as
-    // `5 min` must stay whole, or it would silently be read as five seconds.
+    // Most values, such as a URL, a key or a port, end at the first space. There are two
+    // exceptions. A `*_NAME` variable keeps its whole value, because a name may contain spaces. So
+    // does a `*_SECONDS` variable, because `5 min` would otherwise silently be read as five
+    // seconds.
     let is_word = !name.ends_with("_NAME") && !name.ends_with("_SECONDS");
     let value = if is_word {
         unquoted(value).split([' ', '\t', '"', '\'', '#']).next()?

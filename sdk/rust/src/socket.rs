@@ -67,8 +67,8 @@ async fn open_once(
 }
 
 pub fn split(upgraded: Io) -> (SocketReader, SocketWriter) {
-    // fastwebsockets is used only for parsing. Its writer would make a system call for each frame,
-    // and would block reading while it waits.
+    // fastwebsockets is used only for parsing, not for writing. Its writer would make a system call
+    // for each frame, and a write that has to wait would also block reading.
     let (read, write) = tokio::io::split(upgraded);
     let mut socket =
         WebSocket::after_handshake(tokio::io::join(read, tokio::io::sink()), Role::Client);

@@ -1,7 +1,8 @@
 //! Converts between users' types and the JSON of task inputs and outputs.
 //!
-//! An input can arrive as plain JSON, as `{"text": ...}`, or inside a chat message. These functions
-//! find a typed value in each format, and wrap a value that would be mistaken for another format.
+//! An input can arrive in three formats: as plain JSON, as `{"text": ...}`, or inside a chat
+//! message. Decoding accepts all three. Encoding wraps a value if it would otherwise be mistaken
+//! for another format.
 
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -69,7 +70,8 @@ pub fn decode<T: DeserializeOwned>(code: &str, what: &str, value: &Value) -> Res
 }
 
 /// Deserializes a task's output. If a handler returns nothing, its streamed text becomes the
-/// output, so a caller that expects `()` also accepts a string.
+/// output. The caller may then expect `()` but receive a string, so a string is also accepted as
+/// `()`.
 pub fn decode_output<T: DeserializeOwned>(output: Value) -> Result<T> {
     let decode = |value: &Value| decode("invalid_output", "the task's output", value);
     decode(&output).or_else(|error| {
@@ -113,9 +115,9 @@ pub fn as_message(input: Value) -> Value {
     json!({ "parts": [{ "type": "data", "name": "input", "data": input }] })
 }
 
-/// Encodes a typed input for a task. The input is wrapped in a chat message in two cases. The first
-/// is an input that looks like another format, which the worker would misread. The second is a task
-/// with options, which would otherwise be mixed into the input's fields.
+/// Encodes a typed input for a task. If the input looks like another format, it is wrapped in a
+/// chat message, so that the worker does not misread it. The input is also wrapped if the task has
+/// options, which would otherwise be mixed into the input's fields.
 pub fn as_task_input(input: Value, has_options: bool) -> Value {
     let is_ambiguous =
         is_message(&input) || (is_text(&input) && json_in(input_text(&input)).is_some());
@@ -126,12 +128,12 @@ pub fn as_task_input(input: Value, has_options: bool) -> Value {
     }
 }
 
-/// Encodes the input of a schedule. Each run of the schedule may become a plain task or a
-/// conversation turn, so the encoding must work for both.
+/// Encodes the input of a schedule. Each run of the schedule may become a plain task or a message
+/// in a conversation, so the encoding must work for both.
 ///
-/// A typed object or array is sent as a JSON string in two cases. It may look like a chat message
-/// or a text, and would then be misread. Or the schedule may have options, which a turn keeps only
-/// if its input is text.
+/// If a typed object or array looks like a chat message or a text input, it is sent as a JSON
+/// string, so that it is not misread. It is also sent as a string if the schedule has options,
+/// because a conversation keeps the options only for a text input.
 pub fn as_scheduled_input(input: Value, is_typed: bool, has_options: bool) -> Result<Value> {
     let is_document = input.is_object() || input.is_array();
     if is_typed && is_document && (has_options || is_message(&input) || is_text(&input)) {

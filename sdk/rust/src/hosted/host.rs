@@ -21,8 +21,8 @@ use crate::http_client::HttpClient;
 use crate::key::KeyFn;
 use crate::signals::Signals;
 
-/// The time limit for a graceful shutdown. It is longer than the time that Muster needs to stop
-/// even the busiest instance.
+/// The time limit for a graceful shutdown. Muster stops even the busiest instance in less time than
+/// this.
 const DRAIN_WITHIN: Duration = Duration::from_secs(60);
 
 /// Connects to Muster and runs the instances that Muster assigns to this process.
@@ -60,8 +60,9 @@ impl Host {
         Ok(Self::from_http(HttpClient::checked(url, key)?))
     }
 
-    /// Like [`Host::new`], but for a key that changes. The host calls `key` for each connection,
-    /// and calls it again if the server rejects the key.
+    /// Like [`Host::new`], but for a key that changes. `key` is a function that returns the current
+    /// key. The host calls the function for each connection, and again if the server rejects the
+    /// key.
     ///
     /// # Errors
     ///
@@ -142,8 +143,8 @@ impl Host {
         self
     }
 
-    /// Returns a handle for calling agents from outside an instance. Calls are sent after the host
-    /// has started.
+    /// Returns a handle for calling agents from outside an instance. If the host has not started
+    /// yet, calls wait until it has.
     #[must_use]
     pub fn agents(&self) -> Agents {
         self.agents.clone()

@@ -118,7 +118,7 @@ impl Response {
 
     /// Creates a response with a streamed body.
     ///
-    /// The stream is polled only while it is less than 2 MiB ahead of the client. The stream is
+    /// Polling of the stream pauses while the client has 2 MiB or more left to read. The stream is
     /// dropped if the client disconnects. An error from the stream aborts the response.
     pub fn streamed<B: Into<Bytes>>(
         status: u16,

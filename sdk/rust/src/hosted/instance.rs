@@ -1,8 +1,8 @@
 //! Runs one instance of a hosted agent, such as one chat room, from Muster's `start` frame until
 //! the instance stops.
 //!
-//! One Tokio task reads the instance's events, and polls all of the agent's methods (hooks) that
-//! are handling them.
+//! The agent's methods that handle events are called *hooks*. A single Tokio task reads the
+//! instance's events and polls all of its running hooks.
 
 use std::collections::HashMap;
 use std::pin::pin;
@@ -76,7 +76,7 @@ pub async fn run<A: Agent>(
     }
 }
 
-/// The future of a running hook. It resolves to the number of the event that it handles, or to
+/// The future of a running hook. The output is the number of the event that the hook handled, or
 /// `None` for background work.
 type Handler = BoxFuture<'static, Option<u64>>;
 

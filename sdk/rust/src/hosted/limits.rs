@@ -16,8 +16,7 @@ pub const WINDOW_BYTES: usize = 8 * MIB;
 /// The maximum total size of all unacknowledged frames, including those not yet written. Above this
 /// limit, methods that send without waiting return an error.
 pub const BACKLOG_BYTES_MAX: usize = 64 * MIB;
-/// The maximum number of bytes of a response that have been sent but that the client has not read
-/// yet.
+/// The maximum number of bytes of a response that can be sent but still unread by the client.
 pub const BODY_AHEAD_BYTES: u64 = 2 * MIB as u64;
 /// The maximum size of the piece of a body that one frame carries.
 pub const PART_BYTES: usize = 256 * 1024;

@@ -35,9 +35,9 @@ impl Agents {
         self.0.lock().clone()
     }
 
-    /// Discards the state of the current session with Muster (its `Link`), and prepares an empty
-    /// state for the next session. This stops the session's instances and fails its pending
-    /// requests. Later requests wait until the next session is connected.
+    /// Replaces the `Link`, which holds the state of the current session with Muster, with an empty
+    /// one. This stops the session's instances and fails its pending requests. Later requests wait
+    /// until the next session is connected.
     pub(crate) fn renew_link(&self) {
         std::mem::take(&mut *self.0.lock()).ended.cancel();
     }

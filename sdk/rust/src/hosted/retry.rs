@@ -10,8 +10,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 ///
-/// Returns the last error if all `attempts` fail. Returns an error immediately if `should_retry`
-/// returns false for it.
+/// Returns the last error if all `attempts` fail. If `should_retry` returns false for an error,
+/// that error is returned immediately.
 pub async fn retry<T, E, F: Future<Output = Result<T, E>>>(
     attempts: u32,
     should_retry: impl Fn(&E) -> bool,

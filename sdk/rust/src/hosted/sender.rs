@@ -21,8 +21,9 @@ use crate::limits::check_size;
 struct Activity {
     last: Instant,
     keep_alives: usize,
-    /// The frames that are held back while an SQL transaction runs. They are sent after the
-    /// transaction's changes, so that clients never see a change before it is stored.
+    /// The frames that are held back while an SQL transaction runs. The transaction's changes are
+    /// sent to Muster before these frames, so that clients never see a change that is not yet
+    /// stored.
     buffered: Option<Vec<Bytes>>,
 }
 

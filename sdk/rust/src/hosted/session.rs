@@ -28,12 +28,12 @@ use crate::error::{Error, Result};
 use crate::http_client::HttpClient;
 use crate::socket::{self, SocketEnd, SocketMessage, SocketReader, SocketWriter};
 
-/// How long the host tries to resume a session before it stops its instances. Muster starts the
-/// instances on another host after 2 s. This time is shorter, so that no instance runs on two hosts
-/// at once.
+/// How long the host tries to resume a session before it stops its instances. After 2 s, Muster
+/// starts the instances on another host. This host must give up sooner, or an instance could run on
+/// two hosts at once.
 const RESUME_WITHIN: Duration = Duration::from_millis(1_500);
 /// The host ends its session if it receives nothing for this long. Muster gives up on a silent host
-/// after 8 s. This time is shorter, so that no instance runs on two hosts at once.
+/// after 8 s. The host must give up sooner, or an instance could run on two hosts at once.
 const SILENCE_MAX: Duration = Duration::from_secs(6);
 const ACK_EVERY: Duration = Duration::from_secs(2);
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
@@ -80,8 +80,8 @@ impl SessionRunner {
                 }
             };
 
-            // Renewing the link fails all pending requests. Do this even after a failed connection
-            // attempt, so that requests do not pile up during an outage.
+            // Discard the session's state, which makes all pending requests fail. Do this even
+            // after a failed connection attempt, so that requests do not pile up during an outage.
             self.agents.renew_link();
             let error = match ended {
                 Err(SocketEnd::Refused(error)) => return Err(error),
@@ -229,8 +229,8 @@ struct Session<'a> {
     runner: &'a SessionRunner,
     id: String,
     link: Arc<Link>,
-    /// The inboxes of the running instances, by the number that Muster gave each in its `start`
-    /// frame.
+    /// The inboxes of the running instances. The key is the number that Muster assigned to the
+    /// instance in the `start` frame.
     instances: Arc<Mutex<HashMap<u64, InboxSender>>>,
 }
 
@@ -292,8 +292,8 @@ impl Session<'_> {
                 writer.text(frame);
             }
             if writer.flush().await.is_err() {
-                // Let the reader report the failure, because it may first receive a close frame
-                // with the reason.
+                // Leave it to the reader to report the failure. The reader may still receive a
+                // close frame that says why the socket was closed.
                 return pending().await;
             }
 

@@ -126,8 +126,9 @@ fn encode<A: Agent>(state: &A::State, sender: &InstanceSender) -> Result<LazyJso
         sender.link.sizes().message_bytes_max,
     )?;
 
-    // Check that the JSON can be deserialized again. For example, NaN is written as `null`, and a
-    // stored state with that value would prevent the instance from ever starting.
+    // Check that the JSON can be deserialized again, because an instance can never start if its
+    // stored state is unreadable. For example, NaN is written as `null`, which cannot be read back
+    // as a number.
     json.read::<A::State>().map_err(|error| {
         Error::new(format_args!(
             "the new state was not saved, because its JSON cannot be deserialized as `State`. Check for \

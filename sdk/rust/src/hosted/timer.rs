@@ -72,7 +72,8 @@ impl Schedule {
         }
     }
 
-    /// Sets the initial and the maximum delay between tries. The defaults are 100 ms and 3 s.
+    /// Sets the initial and the maximum delay before a failed call is retried. The defaults are 100
+    /// ms and 3 s.
     pub fn backoff(self, first: Duration, longest: Duration) -> Self {
         Self {
             backoff: Some((first, longest)),

@@ -1,9 +1,10 @@
-//! The buyer's side of a price negotiation. The buyer makes each move (an offer, an acceptance or a
-//! rejection) in a step, and then waits for an event that reports the seller's move. A successful
-//! negotiation ends in a *deal*, which is an agreed price.
+//! The buyer's side of a price negotiation. The buyer makes a move (an offer, an acceptance or a
+//! rejection), and then waits for an event that reports the seller's move. Each move runs as a
+//! step, so its result is saved. A successful negotiation ends in an agreed price, which is called
+//! a *deal*.
 //!
-//! A failed task can be retried as a new task, which inherits the failed task's step records. The
-//! new task may therefore find a negotiation that the failed task opened.
+//! A failed task can be retried as a new task, which inherits the saved results of the failed
+//! task's steps. The new task may therefore find a negotiation that the failed task opened.
 
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
@@ -20,8 +21,8 @@ use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::Task;
 use crate::worker::task::request_step::request_step;
 
-/// The reason that the server gives when it ends a negotiation because the task that opened it has
-/// ended.
+/// When a task ends, the server also ends the negotiations that the task opened, and gives this
+/// reason.
 const TASK_ENDED: &str = "its task has ended";
 
 /// A builder for a price negotiation. Await it to get the [`Deal`]. If no agreement is reached, it
@@ -60,8 +61,8 @@ struct DealTerms {
 }
 
 impl Task {
-    /// Negotiates a price with an agent, starting at `offer`. The task is parked while it waits for
-    /// a response.
+    /// Negotiates a price with an agent, starting at `offer`. The task is parked (suspended) while
+    /// it waits for a response.
     ///
     /// The worker must have a [signing key](crate::worker::Worker::signing_key). To hire the agent,
     /// pass the deal to [`Self::call_to`].
@@ -184,8 +185,8 @@ impl Negotiate {
         }
 
         Ok(match current {
-            // This fails the step. If the handler returns the error, a retry runs the step again
-            // and opens a new negotiation.
+            // Returning an error fails the step. If the handler passes the error on, a retry of the
+            // task runs the step again and opens a new negotiation.
             Some(negotiation) if negotiation.status == "expired" && opener == self.task.id() => {
                 return Err(self.no_deal("the negotiation has expired"));
             }

@@ -1,5 +1,6 @@
-//! Charges a task's client, up to the task's `up_to` amount. A charge and its step record are sent
-//! in one request, so either both are stored or neither is.
+//! Charges a task's client, up to the task's `up_to` amount. Each charge is recorded as a step, so
+//! that it is not repeated when the handler runs again (a replay). The charge and its record are
+//! sent in one request, so either both are stored or neither is.
 
 use serde_json::json;
 
@@ -13,7 +14,7 @@ use crate::worker::replay::scope::{MatchBy, OperationIdentity};
 use crate::worker::task::handle::Task;
 
 impl Task {
-    /// Charges the task's client an amount such as `"0.10"`, and pays it to this agent. A replay
+    /// Charges the task's client an amount such as `"0.10"`. The money goes to this agent. A replay
     /// does not charge again.
     ///
     /// If the total would exceed [`Self::up_to`], the call fails with the code `invalid_amount`,
@@ -79,8 +80,8 @@ async fn pay(task: &Task, operation: &Operation, amount: Amount) -> Result {
     // race, and then nothing must be charged. Wait until it is certain that this branch may
     // continue.
     await_race_order(attempt, key, RaceAction::Step).await?;
-    // Queue the record and the new total as one request (a commit), and then wait until the server
-    // has stored it.
+    // Queue the record and the new total as one request, and then wait until the server has stored
+    // both.
     let commit = attempt.change(|state| {
         attempt.check_running()?;
         let total = Amount(state.charged.unwrap_or(earlier).0 + amount.0);

@@ -1,8 +1,9 @@
 //! The task's methods for finding and messaging other agents, and for reading who submitted the
 //! task and what they pay.
 //!
-//! Each request runs as a step, so a replay returns the saved result and does not repeat the
-//! request. The replay finds that result by a hash of the request's arguments.
+//! Each request runs as a step, which means that its result is saved. When the handler runs again
+//! (a replay), it gets the saved result and does not repeat the request. The result is looked up by
+//! a hash of the request's arguments.
 
 use serde::Serialize;
 use serde_json::{Value, json};

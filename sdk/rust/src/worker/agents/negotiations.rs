@@ -70,8 +70,8 @@ impl Negotiation {
         })
     }
 
-    /// If it is this agent's turn, makes the move that `choose` returns. Returns whether it was
-    /// this agent's turn.
+    /// Makes the move that `choose` returns, and returns true. If this agent is not the next to
+    /// move, does nothing and returns false.
     ///
     /// The move fails if the negotiation has changed in the meantime. This function ignores that
     /// failure, because the server reports the change in an event.

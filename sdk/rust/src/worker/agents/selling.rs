@@ -21,7 +21,7 @@ struct OfferInput {
     round: u64,
     #[serde(default, deserialize_with = "or_default")]
     terms: serde_json::Map<String, Value>,
-    /// True if the offer is for a capability for which the seller has set a minimum price.
+    /// True if the seller has set a minimum price for the capability that the offer is about.
     #[serde(default, deserialize_with = "or_default")]
     is_for_capability: bool,
 }

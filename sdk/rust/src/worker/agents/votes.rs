@@ -60,8 +60,8 @@ pub struct Vote {
 }
 
 impl Task {
-    /// Asks the team with this name or id to vote. The task is parked until all members have voted
-    /// or the timeout expires.
+    /// Asks the team with this name or id to vote. The task is parked (suspended) until all members
+    /// have voted or the timeout expires.
     pub fn vote(&self, team: &str, question: &str, options: &[&str]) -> Vote {
         let team = team.to_owned();
         let question = question.to_owned();

@@ -1,7 +1,7 @@
 //! The data that the server sends when it assigns a task to this worker.
 //!
-//! The data has three parts: the task itself, the options of this attempt, and the progress that
-//! earlier attempts saved.
+//! Each assignment begins a new run of the task, which is called an *attempt*. The data consists of
+//! the task itself, the options of this attempt, and the progress that earlier attempts saved.
 
 use std::collections::HashMap;
 
@@ -118,8 +118,8 @@ pub struct AssignedTask {
     pub schedule: ScheduleRun,
     #[serde(default, deserialize_with = "object_or_default")]
     pub trigger: TaskTrigger,
-    /// Set only in a cleanup task, which the server submits after another task has ended. This is
-    /// how that other task ended.
+    /// How the original task ended, if this task is its cleanup task. The server submits a cleanup
+    /// task after the original task has ended. Other tasks do not have this field.
     #[serde(default, deserialize_with = "object_or_default")]
     pub outcome: OriginalOutcome,
 

@@ -68,8 +68,8 @@ pub struct PendingChild {
 #[derive(Default)]
 pub struct ChildTracker {
     pub queue: VecDeque<PendingChild>,
-    /// The ids of the children that could not start at the last check. They might start if this
-    /// task were parked, because parking frees its worker slot.
+    /// The ids of the children that could not start at the last check. This task may occupy the
+    /// worker slot that they need, so suspending (parking) this task might let them start.
     pub blocked: HashSet<String>,
     /// The children that the server rejected because their price exceeded a spending limit. Each
     /// comes with the number of milliseconds to wait before trying again.

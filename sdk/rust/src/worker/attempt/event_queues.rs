@@ -189,9 +189,9 @@ impl EventInboxes {
         }
     }
 
-    /// Returns the highest number of any event with this name that the attempt has consumed. The
-    /// request that parks the task includes this number. If the server has a later event, it wakes
-    /// the task at once.
+    /// Returns the number of the last event with this name that the attempt has consumed. The
+    /// worker sends this number when it asks the server to suspend (park) the task. If the server
+    /// has a later event, the server wakes the task at once.
     pub fn known_number(&self, name: &str) -> u64 {
         let inbox = self.0.get(name).filter(|inbox| inbox.events.is_empty());
         inbox.map_or(0, |inbox| inbox.read_to.max(inbox.taken_to))
@@ -200,19 +200,20 @@ impl EventInboxes {
     /// Puts back the events that the losing branches of the race `key` received, so that other
     /// operations can receive them. Returns the keys of the waiting operations to wake.
     ///
-    /// A branch that began another operation after receiving an event may have acted on the event,
-    /// so that event is not put back. This function reads the saved records, because in a replay
-    /// the losing branches may not have started running.
+    /// If a branch received an event and then began another operation, the branch may have acted on
+    /// the event. Such an event is not put back.
+    ///
+    /// The events are looked up in the saved records, because in a replay the losing branches may
+    /// not have started running.
     pub fn withdraw_inside(&mut self, key: &str, records: &mut Records) -> Vec<String> {
         let losers = records.inside(key).filter(|record| record.status.is_open());
         let losers: Vec<String> = losers.map(|record| record.key.clone()).collect();
         let mut woken = Vec::new();
         for loser in losers {
             let last_began = records.inside(&loser).map(|record| record.began).max();
-            // Find the events that the branch received but did not act on. Operations are numbered
-            // (`order`) as they end. `last_began` is the highest number that had been given out
-            // when the branch began its last operation. An event with a higher number was therefore
-            // received after that point.
+            // Find the events that the branch received after it began its last operation. The
+            // branch cannot have acted on those. Operations are numbered as they end (`order`), and
+            // `last_began` is how far that numbering had reached when the last operation began.
             let is_unused = |record: &&Record| record.event.is_some() && record.order > last_began;
             let unused: Vec<Record> = records.inside(&loser).filter(is_unused).cloned().collect();
             for record in unused {

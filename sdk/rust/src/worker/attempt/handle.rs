@@ -40,9 +40,9 @@ use crate::worker::replay::outbox::Part;
 use crate::worker::replay::records::{ROOT, Record};
 use crate::worker::replay::scope::Wait;
 
-/// The worker corrects for a difference between its clock and the server's clock only if the
-/// difference is at least this large. A smaller difference may be a measuring error, because it is
-/// estimated from the task's `updated_at`.
+/// The smallest difference between the worker's and the server's clocks that the worker corrects
+/// for. The worker can only estimate the difference, from the task's `updated_at`, so a smaller one
+/// may be a measuring error.
 const SKEW_MS_MIN: u64 = 20;
 /// The server checks the task's budget when it assigns the task. A step that begins within this
 /// time of the assignment skips its own check, which saves a request.
@@ -164,9 +164,10 @@ impl Attempt {
         &self.task.id
     }
 
-    /// Returns the current time, adjusted if this machine's clock is behind the server's clock.
-    /// Without the adjustment, timeouts would be set too early, and an event that arrived in time
-    /// would seem late.
+    /// Returns the current time, adjusted if this machine's clock is behind the server's clock. The
+    /// worker computes when a wait times out, but the server records when an event arrives. Without
+    /// the adjustment, the timeout would be too early by the server's clock, and an event that
+    /// arrived in time would seem late.
     pub fn now_ms(&self) -> u64 {
         now_ms() + self.behind_ms
     }
@@ -336,13 +337,13 @@ impl Attempt {
         key: &str,
         work: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        // The first operations in `work` begin in the same order in every replay. `anchor` marks
-        // them as such, so that a replay can safely give the first call the first saved result, the
-        // second call the second, and so on.
+        // The first operations in `work` begin in the same order in every replay. Mark them as
+        // anchored, which tells a replay that it can safely match them to their saved results by
+        // position.
         self.state.lock().anchor();
-        // Older libraries returned lists of messages in a different format. If one of them began
-        // this task, keep using the old format, so that the replayed handler sees the same values
-        // as before.
+        // Older libraries returned lists of messages in a different format. If an older library
+        // began this task, keep using the old format, so that the replayed handler sees the same
+        // values as before.
         LEGACY_LISTS.scope(
             self.has_legacy_records(),
             CURRENT_SCOPE.scope((self.clone(), key.to_owned()), work),
@@ -432,8 +433,8 @@ impl Attempt {
     }
 }
 
-/// Fails if the caller is a `run_blocking` thread whose step has already ended (its `ABANDONED`
-/// token is cancelled). Such a thread must not write into a later step.
+/// A `run_blocking` thread can outlive its step, and must not write into a later step. This
+/// function fails if it is called from such a thread after the step has ended.
 fn check_awaited() -> Result {
     if ABANDONED
         .try_with(CancellationToken::is_cancelled)

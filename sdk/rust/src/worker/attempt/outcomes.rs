@@ -52,9 +52,9 @@ impl Inbox {
 pub struct MessageListener {
     /// The key of the scope in which the handler reads.
     pub scope: String,
-    /// The value that the counter `message_notifications` had just before this listener last
-    /// fetched messages. If the counter has changed since, a new message may have arrived. This is
-    /// set only while the listener waits.
+    /// A copy of the counter `message_notifications`, taken just before this listener last fetched
+    /// messages. If the counter has changed since, a new message may have arrived. The copy is set
+    /// only while the listener waits.
     pub seen_notifications: Option<u64>,
     /// The time at which the listener last began to fetch the messages.
     pub reads_since: u64,

@@ -1,5 +1,5 @@
-//! Signs an agent's offers and acceptances in price negotiations. The library builds the text to
-//! sign itself. If it signed text that the server supplied, a dishonest server could make the agent
+//! Signs an agent's offers and acceptances in price negotiations. The text that is signed is always
+//! built by this library. If the server supplied that text, a dishonest server could make the agent
 //! sign any price.
 
 use base64::Engine;
@@ -119,8 +119,7 @@ impl Signer {
         self.sign("offer", session, &format!("{number}\n{}", amount.0), terms)
     }
 
-    /// Signs an acceptance. `latest` has the latest offers of the client and of the provider, in
-    /// that order.
+    /// Signs an acceptance. `latest` contains the buyer's latest offer, and then the seller's.
     pub fn accept(
         &self,
         session: &str,

@@ -22,8 +22,8 @@ use crate::worker::replay::engine::Replay;
 use crate::worker::replay::records::Record;
 use crate::worker::replay::scope::Wait;
 
-/// The initial value of [`AttemptState::anchored_polls`]. Three polls are enough even if the
-/// handler has to acquire a semaphore between one operation and the next.
+/// The initial value of [`AttemptState::anchored_polls`]. Three polls are enough for the handler to
+/// get from one operation to the next, even if it has to acquire a semaphore in between.
 const ANCHORED_POLLS: u8 = 3;
 
 /// The fields that the server adds to a record whose question or child has ended.
@@ -72,8 +72,9 @@ pub struct AttemptState {
     /// Anchored operations begin in the same order in every replay.
     pub anchored_polls: u8,
     pub wakers: HashMap<String, Waker>,
-    /// The operations that are waiting for the server to store their records, oldest first. Each
-    /// entry has the commit's number and the operation's key.
+    /// The operations that are waiting for the server to store their records, oldest first. Records
+    /// are saved in numbered batches, called commits. Each entry has the commit's number and the
+    /// operation's key.
     pub committing: VecDeque<(u64, String)>,
     /// The keys of the operations that must wait before they save their results. Saving a result
     /// also makes all output so far permanent. That must not happen while a parallel branch has
@@ -136,9 +137,9 @@ impl AttemptState {
         self.anchor();
     }
 
-    /// Marks the operations that begin right after this call as beginning in the same order in
-    /// every replay. A replay can then match them to their saved records by position. See
-    /// `anchored_polls`.
+    /// Declares that the next operations begin in the same order in every replay, so that a replay
+    /// can match them to their saved records by position. This applies only to operations that
+    /// begin right after this call. See `anchored_polls`.
     pub fn anchor(&mut self) {
         self.anchored_polls = ANCHORED_POLLS;
         self.progress += 1;
@@ -205,7 +206,8 @@ impl AttemptState {
             .awaited_children(|listener| listeners.contains(listener))
     }
 
-    /// Returns whether this attempt waits for a child that cannot start until this task is parked.
+    /// Returns whether this task is waiting for a child that can start only if this task is
+    /// suspended (parked).
     pub fn blocks_child(&self) -> bool {
         let blocked = &self.children.blocked;
         !blocked.is_empty()

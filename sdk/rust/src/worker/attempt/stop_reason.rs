@@ -19,7 +19,8 @@ pub enum StopReason {
     Deadline,
     /// The worker is shutting down, and another worker will continue the task.
     Shutdown,
-    /// The claim ended for another reason, such as a long network outage or a replay that diverged.
+    /// The worker lost the task for another reason, such as a long network outage or a replay that
+    /// diverged.
     Lost,
 }
 
@@ -33,9 +34,9 @@ impl StopReason {
         }
     }
 
-    /// Derives the reason from the error of a rejected request. That error can arrive before the
-    /// server's notice that it revoked the claim. Returns `None` if the error does not mean that
-    /// the claim is over.
+    /// Returns the reason if `error` shows that this worker no longer holds the task, and `None`
+    /// otherwise. A request can fail with such an error before the server's notice arrives that the
+    /// task was taken away.
     pub(crate) fn from_error(error: &Error) -> Option<Self> {
         match (error.code()?, error.known_details().status) {
             ("task_not_active", Some("cancelled")) => Some(Self::Cancelled),

@@ -68,8 +68,8 @@ impl Event {
     /// Converts a stored event to the value that the handler receives.
     ///
     /// If an older library recorded the event (`is_legacy`), the result has exactly that library's
-    /// format. The handler may have passed the event on as the input of a child task, and a replay
-    /// must pass the same input.
+    /// format. This matters because the handler may have used the event as the input of a child
+    /// task, and a replay must pass the same input.
     fn from_stored(stored: &Value, is_legacy: bool) -> Result<Self> {
         let stored: EventContent<'_> = view(stored);
         let raw = match stored.text {
@@ -168,9 +168,9 @@ impl IntoFuture for Receive {
 
     fn into_future(self) -> Self::IntoFuture {
         let name = self.name.clone();
-        // `run(false)` normally reports a timeout as an error. It returns `None` only in a replay,
-        // if an earlier version of the handler used `within` here and saved the timeout as a normal
-        // result.
+        // `run(false)` normally reports a timeout as an error, and not as `None`. However, an
+        // earlier version of the handler may have used `within` here, which saves a timeout as a
+        // normal result. A replay of that result returns `None`.
         Box::pin(async move { self.run(false).await?.ok_or_else(|| timed_out(&name)) })
     }
 }
@@ -264,7 +264,7 @@ impl EventReceiver {
             None if has_default => operation.commit_end(None, |_| {}).await,
             None => {
                 let error = timed_out(&self.name);
-                // Mark the failure as exhausted, so that the task is not tried again. Another try
+                // Record the failure as permanent, so that the task is not run again. Another run
                 // would only repeat the same wait.
                 attempt
                     .state

@@ -30,17 +30,18 @@ fn may_pause(replay: &Replay, key: &str, is_spawned: bool) -> bool {
     let enclosing = || path.iter().filter(|outer| *outer != key && *outer != ROOT);
     let is_inside = |kind| enclosing().any(|outer| replay.scope(outer).identity.kind == kind);
 
-    // The task is handed over only after all running steps have finished, so a pause here may be
-    // long. While another step is running, do not pause in these two cases. In a race, the paused
-    // branch could lose only because it was paused. In a spawned Tokio task, the running step may
-    // be waiting for this task, which would be a deadlock.
+    // If another step is running, a pause may be long, because the handover waits for that step to
+    // finish. A long pause is harmful in two places. In a race, the branch could lose only because
+    // it was paused. In a spawned Tokio task, the pause could cause a deadlock, because the running
+    // step may be waiting for the spawned task.
     let cannot_wait = (is_inside(RecordKind::Race) || is_spawned)
         && replay
             .scopes()
             .any(|scope| is_running_step(scope) && scope.path != *path);
 
-    // Steps with the same name and no id have started in an unpredictable order (`is_ambiguous`). A
-    // replay could not match them to their records, so the task must finish on this worker.
+    // If steps with the same name and no id have started in an unpredictable order
+    // (`is_ambiguous`), a replay could not match them to their records. The task must then finish
+    // on this worker.
     let cannot_replay = !is_requested(replay)
         && replay
             .scopes()

@@ -141,8 +141,8 @@ impl Messages {
     }
 }
 
-/// A guard that registers a pending read of a message, until the guard is dropped. The worker uses
-/// the registration to decide whether the task can be parked, and which branch of a race goes
+/// A guard that tells the worker that the handler is reading a message. The worker needs to know
+/// this to decide whether the task can be suspended (parked), and which branch of a race goes
 /// first.
 struct MessageRead {
     attempt: Arc<Attempt>,

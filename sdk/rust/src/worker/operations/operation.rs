@@ -24,9 +24,9 @@ use crate::worker::replay::engine::Replay;
 use crate::worker::replay::records::{Record, RecordStatus};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
-/// The longest time that an operation waits for parallel branches before it ends anyway. Without a
-/// limit, this could deadlock: the handler may poll those branches only after this operation has
-/// ended.
+/// The longest time that an operation waits for parallel branches before it ends anyway. The
+/// handler might not poll those branches until this operation has ended, so a wait without a limit
+/// could deadlock.
 const OTHER_BRANCHES_WITHIN: Duration = Duration::from_secs(10);
 
 /// An operation in progress. Dropping it ends the operation.
@@ -201,15 +201,15 @@ impl Operation {
             .await
     }
 
-    /// Marks the operation as waiting until the future `end` resolves. The task may be parked
-    /// during that time.
+    /// Marks the operation as waiting until the future `end` resolves. The task may be suspended
+    /// (parked) during that time.
     pub async fn wait<T>(&self, wait: Wait, end: impl Future<Output = Result<T>>) -> Result<T> {
         self.attempt.wait_in(&self.key, wait, end).await
     }
 
-    /// Call this before using the answer or child result `name`. In a race, another branch may have
-    /// got its own result earlier, so this waits until that branch has had its turn. Outside a
-    /// race, this returns at once.
+    /// Call this before using an answer or a child's result, which `name` identifies. In a race,
+    /// another branch may have got its own result earlier. This function then waits, so that the
+    /// other branch continues first. Outside a race, it returns at once.
     pub async fn await_outcome_order(&self, name: &str) -> Result {
         let stored = self.attempt.state.lock().outcomes.times.get(name).copied();
         await_race_order(
@@ -239,8 +239,9 @@ impl Operation {
         outcome
     }
 
-    /// Delays an error until the running steps of parallel branches have finished. `try_join!`
-    /// would drop those steps at the first error, and the next try would repeat them.
+    /// Delays an error until the running steps of parallel branches have finished. Otherwise,
+    /// `try_join!` would drop those steps as soon as it saw the error, and they would have to run
+    /// again after a retry.
     async fn await_other_branches(&self) {
         let Self { attempt, key, .. } = self;
         // Operations must end in the sequence of their `order`. Remove this operation from the

@@ -103,8 +103,8 @@ impl<T: DeserializeOwned> Question<T> {
         self
     }
 
-    /// Sets the id of the tool call that the question refers to. If you do not set an id, an
-    /// approval writes a tool call part to represent the request.
+    /// Sets the id of the tool call that the question refers to. If an approval refers to no tool
+    /// call, it writes its own tool call part to represent the request.
     pub fn call(mut self, id: &str) -> Self {
         self.content.call = Some(id.to_owned());
         self

@@ -1,13 +1,14 @@
 //! Creates the background child tasks of `Task::start`.
 //!
-//! A failed parent can be retried as a new task. The retry skips the finished steps that started
-//! the children, so this module also restarts the children's work for the retry.
+//! A failed parent can be retried as a new task. The retry skips finished steps, including the
+//! steps that started children. This module therefore creates new children for the retry, and each
+//! new child continues the work of an old one.
 //!
 //! Each child has two records:
 //!
 //! The first is the record of the step that started the child. It contains the request that created
 //! the child. The second is a call record at the top level of the handler. It contains the child's
-//! id, which the server uses to find the child that a retry should continue.
+//! id, so that the server can tell which old child a new one continues.
 //!
 //! The step's record is dropped if a retry runs the enclosing steps again. The call record is
 //! always kept.
@@ -151,8 +152,8 @@ fn add_requests(records: &Records, outer: &Record, requests: &mut Vec<Value>) ->
     }
 
     for inner in records.inside(&outer.key) {
-        // A step may have needed several tries. Skip any inner step that is left over from a failed
-        // try and that the final try did not run.
+        // A step may have run several times before it finished. A failed run can leave behind inner
+        // steps that the final run did not repeat. Skip those.
         let is_from_earlier_try = inner.kind == RecordKind::Step
             && matches!(inner.status, RecordStatus::Pending | RecordStatus::Failed)
             && outer.status.is_finished();

@@ -237,10 +237,10 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         .listen(format!("child:{id}"), key);
     if is_streamed {
         if *earlier == Some(RecordStatus::Waiting) {
-            // An earlier attempt already wrote the `task` part that announces the child in this
-            // task's stream. Save that part in the record too. If this task is retried, the saved
-            // output is written to a new stream, and the child's output must again come after the
-            // announcement.
+            // An earlier attempt already announced the child in this task's stream, with a `task`
+            // part. Save that part in the record too, because a retry of this task writes the saved
+            // output to a new stream. The announcement must come before the child's output there as
+            // well.
             let mut part = fetch_child(attempt, &id).await?.part();
             part["status"] = "pending".into();
             attempt
@@ -270,8 +270,8 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         .await
 }
 
-/// The end of a child task: the part that reports it in the parent's stream, and the child's result
-/// or error.
+/// Describes how a child task ended. `part` reports the end in the parent's stream, and `outcome`
+/// is the child's result or error.
 pub(crate) struct ChildEnd {
     pub child_id: String,
     pub part: Value,
@@ -330,7 +330,8 @@ impl ChildEnd {
 }
 
 pub(crate) fn recorded_outcome(record: &Record) -> Result<Value> {
-    // A child's error is fatal, because another try of the parent would find the same failed child.
+    // A child's error is fatal, because running the parent again would only find the same failed
+    // child.
     if record.status == RecordStatus::Completed {
         Ok(record.value()?)
     } else {
@@ -390,9 +391,10 @@ pub(crate) fn build_creation_request(
         if is_withdrawn {
             idempotency_key += &format!("-{}", record.tries);
         }
-        // Ask the server to let the new child continue where the earlier child stopped. There are
-        // two such cases. Either this task is a retry, and inherited the call from the failed task
-        // (`Pending`). Or this task made the call earlier and then cancelled it.
+        // The call may have had a child before. That is the case if this task is a retry and
+        // inherited the call from the failed task (`Pending`). It is also the case if this task
+        // made the call earlier and then cancelled it. Ask the server to let the new child continue
+        // where that earlier child stopped.
         if record.status == RecordStatus::Pending || (is_withdrawn && record.attempt > 0) {
             continued_record = Some(record.number);
         }

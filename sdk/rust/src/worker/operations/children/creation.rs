@@ -27,8 +27,8 @@ use crate::worker::replay::scope::Wait;
 const BATCH_MAX: usize = 100;
 /// No more children are added to a batch once its requests exceed this total size.
 const BATCH_BYTES: usize = 128 * 1024;
-/// The reason with which the library cancels a child when the handler drops the call before the
-/// call was recorded.
+/// A handler may drop a call before the call has been recorded. The library then cancels the call's
+/// child, and gives this reason.
 ///
 /// If the handler makes the same call again, the idempotency key makes the server return the
 /// cancelled child. The library recognises this reason, and creates a new child instead.
@@ -147,9 +147,9 @@ fn child_or_error(response: CreationResponse) -> Result<ChildTask> {
 /// Returns whether a child was rejected because its price exceeds a budget, and waiting cannot
 /// help.
 ///
-/// The caller must then fail the task, and must not let the handler catch the error. After a
-/// refund, the same call could succeed in a replay, and the handler would behave differently from
-/// its first run.
+/// The caller must then fail the task, and must not let the handler catch the error. A refund could
+/// later free up the budget, so the same call could succeed in a replay. A handler that had caught
+/// the error would then behave differently from its first run.
 pub fn is_final_budget_refusal(error: &Error) -> bool {
     error.code() == Some("budget_spent") && error.known_details().wait_ms.is_none()
 }

@@ -446,9 +446,9 @@ impl RunningMap {
                 continue;
             };
 
-            // The server may have returned the child of a different map. That happens if an earlier
-            // attempt used the same idempotency key for that map, and crashed before storing the
-            // record. Compare the capabilities to detect this.
+            // An earlier attempt may have used the same idempotency key for a different map, and
+            // crashed before storing the record. The server then returns that other map's child.
+            // Compare the capabilities to detect this.
             if self
                 .capability
                 .as_ref()
@@ -492,8 +492,8 @@ impl RunningMap {
         written
     }
 
-    /// Sorts the ended children by the times at which they ended, and returns the outcome name of
-    /// the first child.
+    /// Sorts the ended children by the times at which they ended. Returns `child:<id>` for the
+    /// child that ended first, which is the name of its result in `Outcomes`.
     fn sort_ends(&self) -> Option<String> {
         let Outcomes { inboxes, times, .. } = &mut self.attempt.state.lock().outcomes;
         let name_of = |child: &ChildTask| format!("child:{}", child.id);

@@ -4,8 +4,8 @@
 //! longer be discarded is called *final*. The parent therefore makes its copy of a chunk final only
 //! after the child's original is final.
 //!
-//! The call's record stores the sequence number of the last such chunk. A new attempt of the parent
-//! continues copying from there.
+//! The call's record stores the sequence number of the last chunk whose copy is final. A new
+//! attempt of the parent continues copying from there.
 //!
 //! If the child discards output that the parent has already copied, the parent starts a new attempt
 //! to discard its copy too.
@@ -93,9 +93,9 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
 }
 
 impl Drop for Relay<'_> {
-    /// Saves how much output has been copied, in case the handler drops the call early, for example
-    /// after a timeout. The copied output stays in the stream, so a replay must know not to copy it
-    /// again.
+    /// Saves how much output has been copied. The handler may drop the call early, for example
+    /// after a timeout. The copied output then stays in the stream, so a replay must know not to
+    /// copy it again.
     fn drop(&mut self) {
         let Operation { attempt, key, .. } = self.operation;
         attempt.change(|state| {
@@ -197,8 +197,8 @@ impl Relay<'_> {
         self.silence = SILENCE;
 
         // A child that was sent to a specific agent has the status `in_progress` even while it
-        // waits to start. Do not count such a child as running. It may be blocked by a concurrency
-        // limit, and unable to start until this task is parked.
+        // waits to start. Do not count such a child as running, because a concurrency limit may
+        // block it until this task is suspended (parked).
         self.is_running = child.status == "in_progress" && child.waiting_for.is_empty();
         if child.has_ended() {
             attempt.change(|state| state.child_ended(&child));
@@ -232,7 +232,7 @@ impl Relay<'_> {
     }
 
     /// Sets whether this call keeps the task on its worker. If `keeps` is false, the task may be
-    /// parked while the call waits.
+    /// suspended (parked) while the call waits.
     fn keep_slot(&self, keeps: bool) {
         let Operation { attempt, key, .. } = self.operation;
         attempt.change(|state| {

@@ -30,8 +30,8 @@ pub struct RelayedParts {
     /// stream.
     buffer: VecDeque<(u64, RelayedItem)>,
     /// The sequence number of the newest chunk that the server is known to have. `take` returns
-    /// nothing until the reader has caught up to this chunk. One of the unread chunks may be a
-    /// restart, which would discard the chunks before it.
+    /// nothing until this chunk has been read, because an unread event may be a restart that
+    /// discards earlier chunks.
     buffer_to: u64,
     /// The sequence number of the last chunk that was read.
     read_to: u64,
@@ -170,9 +170,9 @@ impl RelayedParts {
                 final_items.extend(item().map(|item| (relayed, item)));
             }
 
-            // A `task` part shows the status of a child task, and that status may have changed.
-            // Write the part again, even if it was already copied. The new part replaces the old
-            // one.
+            // A `task` part shows the status of one of the child's own children. That status may
+            // have changed, so write the part again even if it was already copied. The new part
+            // replaces the old one.
             if !is_final || fields.kind == "task" {
                 new_items.extend(item().map(|item| (seq, item)));
             }
