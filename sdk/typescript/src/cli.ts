@@ -2,8 +2,8 @@
 // The `muster-agents` command. It hosts a Cloudflare Workers project or the agents that a file exports, or checks a
 // worker.
 //
-// To host agents is to connect to the Muster server and run named instances of their classes in this process, which is
-// called the host. A parked task is a task that waits without a worker.
+// When it hosts agents, this process connects to the Muster server and runs named instances of the agents' classes. The
+// process is then called the host. A parked task is a task that waits without a worker.
 
 import { parseArgs } from "node:util";
 import { hostFile, loadFile } from "./hosted/agent-file.js";
@@ -132,8 +132,8 @@ async function startFile(options: Options, file: string): Promise<StartedHost> {
 }
 
 /**
- * Starts the host's own HTTP server. If the default port is in use, for example by another host, it takes any free
- * port.
+ * Starts the host's own HTTP server. Another host or program may already be using the default port. In that case, the
+ * server listens on any free port.
  */
 async function serve(
   { host, fetch, port = DEFAULT_PORT }: StartedHost,
@@ -154,8 +154,8 @@ async function serve(
 function closeOnSignals(close: () => Promise<void>): void {
   // The listener must stay installed, because under npx Ctrl-C arrives twice, from the terminal and from npm.
   for (const signal of ["SIGTERM", "SIGINT"]) process.on(signal, () => void close());
-  // npm passes a signal only to the shell that it has started. The shell exits and leaves this process running, so the
-  // host also closes when its parent process changes.
+  // npm runs this command through a shell, and passes signals only to that shell. The shell exits and leaves this
+  // process running, so the host also closes when its parent process changes.
   const parent = process.ppid;
   if (process.env["npm_command"] === "exec") setInterval(() => process.ppid !== parent && void close(), 500).unref();
 }

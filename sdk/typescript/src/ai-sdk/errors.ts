@@ -16,8 +16,8 @@ const RETRY_AFTER_MS_MAX = 60_000;
 const PERMANENT_CODES: unknown[] = ["context_length_exceeded", "insufficient_quota", "invalid_prompt"];
 
 /**
- * A failure of the agent that is not retried. Another try would either replay the same recorded responses, or keep
- * repeating a blocked request until a guardrail let it through.
+ * A failure of the agent that is not retried. A retry might only replay the same recorded responses. And if a guardrail
+ * has blocked a request, retries would repeat the request until one got past the guardrail.
  */
 class AgentFailed extends Fatal {}
 
@@ -25,8 +25,8 @@ class AgentFailed extends Fatal {}
 class ProviderBusy extends Retry {}
 
 /**
- * Whether an error must be passed on to Muster's worker unchanged. The result is false for the failure of a sub-agent
- * that a tool runs. The calling model receives such a failure as an ordinary tool error.
+ * Whether an error must be passed on to Muster's worker unchanged. If a tool runs a sub-agent and the sub-agent fails,
+ * that error is not passed on. Instead, the model that called the tool receives it as an ordinary tool error.
  */
 const isForMuster = (error: unknown): boolean =>
   (error instanceof Retry || error instanceof Interrupted || error instanceof Fatal) &&
@@ -42,8 +42,8 @@ export const asFatal = (error: unknown): unknown =>
   isForMuster(error) ? error : Object.assign(new AgentFailed(messageOf(error)), fieldsOf(error));
 
 /**
- * Rethrows an error, as fatal if it comes from the AI SDK. The application's own errors, for example from
- * `prepareStep`, are retried like any error in a handler.
+ * Rethrows an error. If the error comes from the AI SDK, it is made fatal first, unless it is a failed download. The
+ * application's own errors, for example from `prepareStep`, are retried like any error in a handler.
  */
 export function throwFatalIfSdkError(error: unknown): never {
   throw ai.AISDKError.isInstance(error) && !ai.DownloadError.isInstance(error) ? asFatal(error) : error;
@@ -64,7 +64,10 @@ function retryAfterMs({ "retry-after-ms": ms, "retry-after": after }: Fields): n
   return Number.isNaN(Number(after)) ? Date.parse(String(after)) - Date.now() : Number(after) * 1_000;
 }
 
-/** Converts a model's error into the error that its step throws. An error within a stream arrives as plain data. */
+/**
+ * Converts a model's error into the error that the model's step throws. The argument is not always an `Error`, because
+ * an error within a stream arrives as plain data.
+ */
 export function classifyModelError(error: unknown): unknown {
   if (!isFields(error)) return asFatal(error);
   const { isRetryable = !(error instanceof Error), responseHeaders } = error;

@@ -1,9 +1,9 @@
 // Keeps the content of stored files out of the messages that one turn of a conversation saves for the next turn. The
 // content is loaded again when the next turn reads the messages.
 //
-// A saved message has a text placeholder for each file, and the saved state has a separate list of the files. If a file
-// has been deleted or exceeds the history's size limit, its placeholder is not replaced. An older library that ignores
-// the list still sees valid messages.
+// A saved message has a text placeholder for each file, and the saved state has a separate list of the files. The next
+// turn uses that list to replace the placeholders with the content. A placeholder stays if its file has been deleted or
+// exceeds the history's size limit. An older library that ignores the list still sees valid messages.
 
 import type { ModelMessage, UserContent } from "ai";
 import type { Attachments } from "../client/history/attachments.js";

@@ -139,8 +139,9 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
 
   if (summaryOptions) {
     const agentSettings: AgentSettings = { ...(isAgent && (agent as { settings?: Settings }).settings), ...settings };
-    // The summary request bypasses these hooks, which may choose a tenant's model, key or region. Do not guess the
-    // model, because the conversation could then be sent to the wrong one.
+    // An agent's `prepareCall` or `prepareStep` hook may choose a tenant's model, key or region, but the summary
+    // request does not run these hooks. Do not guess the model, because the conversation could then be sent to the
+    // wrong one.
     if (!summaryOptions.model && (agentSettings.prepareCall || agentSettings.prepareStep)) {
       throw new Fatal(
         "Muster cannot tell which model should write summaries, because this agent has a `prepareCall` or " +
@@ -152,8 +153,7 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
     );
   }
 
-  // Pass a prompt as `prompt` if possible, instead of converting it to messages, because an agent's `prepareCall` may
-  // read it.
+  // An agent's `prepareCall` hook may read the `prompt` option, so avoid converting the prompt to messages if possible.
   const first = memoryName === null && prompt !== undefined ? { prompt } : { messages: [...history] };
   const output = await currentRun.run(agentRun, async () => {
     let call: Settings = first;

@@ -73,9 +73,9 @@ export async function readMessages(
 /**
  * Converts a history to the AI SDK's messages.
  *
- * Consecutive user messages are normally merged into one. But if a guardrail rejected the first message, the guardrail
- * would also reject the merged message, in this turn and all later turns. So after a message that may have been
- * rejected, a placeholder answer is inserted to keep the messages apart.
+ * Consecutive user messages are normally merged into one. That is a problem if a guardrail has rejected one of them,
+ * because the guardrail would then reject the merged message too, in this turn and all later turns. To keep the
+ * messages apart, a placeholder answer is inserted after a message that may have been rejected.
  */
 function messagesOf(history: History): ModelMessage[] {
   // `suspect` marks a user message that a guardrail may have rejected.
@@ -88,7 +88,10 @@ function messagesOf(history: History): ModelMessage[] {
   return history.aiSdk() as ModelMessage[];
 }
 
-/** Renames the tool call ids that collide with saved ones. A history's ids are unique only within that history. */
+/**
+ * Renames the tool call ids in `later` that also occur in `savedMessages`. Ids can collide because they are only unique
+ * within one history, and the two lists come from different histories.
+ */
 function withUniqueCallIds(later: ModelMessage[], savedMessages: ModelMessage[]): ModelMessage[] {
   const savedIds = new Set(callIdsIn(savedMessages));
   const laterIds = new Set(callIdsIn(later));

@@ -42,8 +42,8 @@ export function recordedModel(
   const provider = globalThis.AI_SDK_DEFAULT_PROVIDER ?? ai.gateway;
   const model = typeof userModel === "string" ? provider.languageModel(userModel) : userModel;
 
-  // A web page runs a client-side tool as soon as the stream marks the call as complete. Calls of such tools are
-  // therefore marked only later, after the AI SDK has validated them.
+  // A web page runs a client-side tool as soon as the stream marks the call as complete. So a call of such a tool must
+  // not be marked as complete until the AI SDK has validated the call.
   const isComplete = (call: Chunk & { type: "tool-call" }): boolean =>
     !changesCalls && Boolean(call.providerExecuted || run.tools[call.toolName]?.execute);
 
@@ -149,8 +149,8 @@ function append(chunks: Chunk[], chunk: Chunk): void {
 }
 
 /**
- * Returns the provider metadata of the first chunk that has any. Pass the newest chunk first, because the AI SDK also
- * lets newer metadata replace older metadata.
+ * Returns the provider metadata of the first chunk that has any. Pass the chunks from newest to oldest, so that the
+ * newest metadata wins, as it does in the AI SDK.
  */
 function metadataOf(...chunks: { providerMetadata?: ai.ProviderMetadata }[]): {
   providerMetadata?: ai.ProviderMetadata;

@@ -21,9 +21,9 @@ type Ask = (question: Fields) => Promise<Fields>;
 /**
  * Returns a function that asks questions. Questions that are asked concurrently are sent in one request.
  *
- * They must arrive together, because Muster's AI SDK endpoint ends its response at the first request with questions.
- * The page's `useChat` hook would never see a later question. The hook sends no approval until every tool call is
- * answered, so the chat would be stuck.
+ * The questions must arrive together, because Muster's AI SDK endpoint ends its response as soon as it has passed on
+ * one batch of questions. The page's `useChat` hook would never see a question that arrived later. The chat would then
+ * be stuck, because the hook sends no approval until every tool call is answered.
  */
 function batchedAsker(attempt: Attempt): Ask {
   const unsent: Fields[] = [];
@@ -90,8 +90,8 @@ async function answerTo(run: AgentRun, ask: Ask, call: Call, approvalId: string 
 
 function askForApproval(run: AgentRun, ask: Ask, { toolCallId, toolName, input }: Call): Promise<Fields> {
   const prompt = `Run ${toolName} with ${JSON.stringify(input)}?`;
-  // `call` links the approval to a tool call in the stream. A quiet run has not streamed its tool call, so omit `call`.
-  // `ask` then writes a tool call for the approval.
+  // The `call` field links the approval to a tool call in the stream. A quiet run has not streamed its tool call, so
+  // there is nothing to link to. When the field is omitted, `ask` writes a tool call for the approval.
   const call = run.isQuiet ? undefined : toolCallId;
   return ask({ kind: "approval", id: toolCallId, prompt, to: run.approver, call });
 }

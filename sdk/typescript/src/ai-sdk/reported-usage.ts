@@ -30,14 +30,15 @@ export interface BilledUsage extends ModelUsage {
 
 type Counts = Record<"input" | "output" | "cached" | "cacheWrite" | "reasoning" | "total", number>;
 
-/** Extracts the token counts so far from an event of OpenAI's two APIs, Anthropic or Gemini. */
+/** Extracts the token counts so far from a provider's event. Supports Anthropic, Gemini and both of OpenAI's APIs. */
 function countsIn(event: Fields): Counts {
   const usage = fieldsOf(event.usage ?? event.usageMetadata ?? fieldsOf(event.message ?? event.response).usage);
   const inputDetails = fieldsOf(usage.prompt_tokens_details ?? usage.input_tokens_details);
   const outputDetails = fieldsOf(usage.completion_tokens_details ?? usage.output_tokens_details);
   const { cache_read_input_tokens: read, cache_creation_input_tokens: written } = usage;
 
-  // The largest count is used, because gateways send the fields that do not apply with a count of 0.
+  // Providers use different field names for the same count. A gateway may send several of these fields, with 0 in those
+  // that do not apply, so take the largest value.
   const largest = (...names: string[]): number =>
     Math.max(...names.flatMap((name) => [usage, inputDetails, outputDetails].map((fields) => sum(fields[name]))));
   return {

@@ -54,16 +54,16 @@ export class AgentRun {
   }
 
   /**
-   * Records a random id, which becomes part of the id of each of the run's steps. `identity` is passed as the step's
-   * arguments, so that a replay can tell parallel runs apart.
+   * Generates and records a random id for this run. Every later step of the run includes that id in its own id.
+   * `identity` is recorded as the arguments of this first step, so that a replay can tell parallel runs apart.
    */
   async begin(identity: unknown[]): Promise<void> {
     this.#id = (await step(this.attempt, { name: "agent" }, () => randomBytes(6).toString("hex"), identity)) as string;
   }
 
   /**
-   * Runs a step. Once any step of this run has failed, the method rethrows that error instead. Otherwise the AI SDK
-   * would pass the error to the model or ignore it, and would continue.
+   * Runs a step, unless an earlier step of this run has failed. In that case, the earlier error is rethrown. This is
+   * needed because the AI SDK continues after an error: it either passes the error to the model or ignores it.
    */
   async step<Result>(options: StepOptions, work: () => Promise<Result>): Promise<Result> {
     this.throwIfFailed();
@@ -81,7 +81,10 @@ export class AgentRun {
     }
   }
 
-  /** Waits for the running steps. When the AI SDK is aborted, it ends without waiting for its models and tools. */
+  /**
+   * Waits for the running steps. Steps may still be running after an abort, because the AI SDK then ends without
+   * waiting for its models and tools.
+   */
   async awaitSteps(): Promise<void> {
     await Promise.allSettled(this.#running);
   }

@@ -59,8 +59,8 @@ export function starterOf(
 
   // By default, the AI SDK logs each error, which `run` throws anyway.
   const onError = (): void => {};
-  // Allow system messages if the messages come from the conversation. They are safe, because end users cannot send
-  // them. By default, the AI SDK would reject them.
+  // By default, the AI SDK rejects system messages in the message list. Allow them if the list comes from the
+  // conversation. That is safe, because end users cannot send system messages.
   const prepared = (callSettings: Settings): Settings => ({
     ...recordedSettings(run, callSettings, steering),
     allowSystemInMessages: callSettings.allowSystemInMessages ?? readsConversation,
@@ -101,8 +101,8 @@ function recordedSettings(run: AgentRun, settings: Settings, steering: Steering 
 
   return {
     ...settings,
-    // Turn off the AI SDK's retries. The model's step retries instead, because only a step can retract a partly
-    // streamed answer.
+    // Turn off the AI SDK's retries. The model's step retries instead, because only a step can take back an answer that
+    // has been partly streamed to clients.
     maxRetries: 0,
     ...(tools && { tools: recordedTools(run, tools) }),
     ...(toolApproval && { toolApproval: recordedApproval(run, toolApproval) }),

@@ -1,8 +1,9 @@
 // Passes steering messages, which users send while a task is running, to the model.
 //
-// A step writes the messages to the task's stream, and returns them as its result. They count as read once that step is
-// stored, and a replay adds them to the same model request. If the task ends with an unread message, the server starts
-// a new turn of the conversation for it.
+// A step writes the unread messages to the task's stream, and returns them as its result. The messages count as read
+// once that result is stored. A replay gets the same result, so it adds the messages to the same model request as
+// before. If the task ends while a message is still unread, the server starts a new turn of the conversation for that
+// message.
 
 import type { ModelMessage } from "ai";
 import type { Attempt } from "../worker/attempt/attempt.js";
@@ -27,8 +28,8 @@ export class Steering {
   }
 
   /**
-   * Ends a call of the AI SDK, and returns its response messages with the steering messages inserted where they
-   * arrived.
+   * Ends a call of the AI SDK, and returns the call's response messages. Each steering message is inserted among them
+   * at the point where the model received it.
    */
   mergeInto(responses: ModelMessage[]): ModelMessage[] {
     const merged = [...responses];

@@ -23,7 +23,7 @@ type Approval = NonNullable<Settings["toolApproval"]>;
 export const recordedTools = (run: AgentRun, tools: ToolSet): ToolSet =>
   Object.fromEntries(Object.entries(tools).map(([name, tool]) => [name, recordedTool(run, name, tool as Tool)]));
 
-/** Records approval decisions. A replay that decided differently could run a tool that a person has denied. */
+/** Records approval decisions. Otherwise a replay might decide differently, and run a tool that a person has denied. */
 export function recordedApproval(run: AgentRun, approval: Approval): Approval {
   if (typeof approval === "function") {
     return (options) =>
@@ -111,7 +111,8 @@ async function executeAndWrite(
   }
 
   try {
-    // Call `toModelOutput` now, while the tool's original value exists. A recorded value loses its class.
+    // Call `toModelOutput` now, with the tool's original value. Once the value has been recorded, it is no longer an
+    // instance of its class.
     const forModel = await tool.toModelOutput?.({ toolCallId, input, output: outcome.value });
     const files = filesOf(forModel);
     const output = files.length > 0 ? textOf(forModel) : displayable(outcome.value);
@@ -124,8 +125,9 @@ async function executeAndWrite(
 }
 
 /**
- * Converts a tool's result to a value that a step can record. A step rejects values that become `{}` in JSON, such as
- * an `Error`. The AI SDK accepts them and sends their JSON to the model, so their JSON is recorded instead.
+ * Converts a tool's result to a value that a step can record. Some values, such as an `Error`, become `{}` in JSON. A
+ * step rejects such a value, whereas the AI SDK would simply send its JSON to the model. So in that case, the JSON is
+ * recorded instead of the value.
  */
 function recordable(value: unknown): unknown {
   try {

@@ -44,8 +44,8 @@ export class Branches {
   }
 
   /**
-   * Replaces the id of each edited message with the id of the original. assistant-ui gives an edit a new id, but the
-   * server recognises an edit only by the original id.
+   * Returns the messages, with each edited message under its original id. When the user edits a message, assistant-ui
+   * gives the new version a new id. But the server recognises an edit only if the id stays the same.
    */
   withOriginalIds(): RunMessage[] {
     return this.#messages.map((message) => {
@@ -56,8 +56,8 @@ export class Branches {
   }
 
   /**
-   * Detects a request to regenerate only the end of an answer, which Muster cannot do. Returns the id of the user
-   * message from which the whole answer must be regenerated instead.
+   * Detects a request to regenerate only the end of an answer. Muster cannot do that, so the whole answer must be
+   * regenerated instead. Returns the id of the user message that led to the answer.
    */
   regeneratedTurn(): string | undefined {
     if (this.#messages.at(-1)?.role === "user" || this.#lastKnownId === null) return undefined;

@@ -16,8 +16,8 @@ import { withRetries, type UserClient } from "../react/user-client.js";
 import { Branches } from "./branches.js";
 
 /**
- * How many connections in a row may break within `STEADY_MS` before the error is thrown. Without a limit, an unreadable
- * stream would be retried forever.
+ * How many times in a row a broken connection is retried before the error is thrown. The count starts again if a
+ * connection lasts longer than `STEADY_MS`. Without a limit, an unreadable stream would be retried forever.
  */
 const DISCONNECTS_MAX = 5;
 const STEADY_MS = 10_000;
@@ -62,7 +62,7 @@ export class Thread {
 
   /**
    * Stops the running turn on the server if the user pressed stop. assistant-ui also reports a cancellation when it
-   * leaves the thread or starts another run, and those are ignored.
+   * leaves the thread or starts another run. In those two cases, this method does nothing.
    */
   cancelled(): void {
     queueMicrotask(() => {

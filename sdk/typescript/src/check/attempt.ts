@@ -16,8 +16,8 @@ import type { Operation, Scope, Wait } from "../worker/replay/scope.js";
 import type { Claim, UsageResponse } from "../worker/attempt/transport.js";
 
 /**
- * How long a real worker keeps a waiting task before parking it. The check also lets other branches and short sleeps
- * run for this long.
+ * How long a real worker keeps a waiting task before it hands the task back to the server. The check uses the same
+ * limit when it waits for a sleep, or for parallel branches of the handler.
  */
 const HOLD_MS = 2_000;
 
@@ -58,7 +58,7 @@ export class CheckAttempt extends Attempt {
   override readonly isCheck = true;
   /** The records as the server has stored them, by key. */
   readonly stored = new Map<string, StepRecord>();
-  /** The output that the replay has dropped, because it assumes that the stream already has it. */
+  /** The output that the replay did not write, on the assumption that the task's stream already contains it. */
   readonly droppedOutput: Part[] = [];
   hasReturned = false;
   error: Error | undefined;
@@ -106,7 +106,10 @@ export class CheckAttempt extends Attempt {
     while (!this.hasStopped && performance.now() < deadline) await this.changed.wait(deadline - performance.now());
   }
 
-  /** Waits for branches that are busy between two operations, because they may still reach the remaining records. */
+  /**
+   * Waits for parallel branches of the handler that are still running their own code, outside any operation. Such a
+   * branch may yet reach the remaining records.
+   */
   async awaitOtherBranches(deadline: number): Promise<void> {
     while (!this.#isOver && this.unreached.length > 0 && performance.now() < deadline) {
       if (!(await this.changed.wait(HOLD_MS))) return;
@@ -115,8 +118,8 @@ export class CheckAttempt extends Attempt {
   }
 
   /**
-   * Keeps the functions of steps from running. `Attempt` normally calls each of them through this method. This override
-   * returns the step's mock result instead, and runs only the handler itself.
+   * Prevents steps from running. `Attempt` calls both the handler and each step's function through this method. This
+   * override still runs the handler, but for a step it returns the step's mock result.
    */
   override runIn<T>(scope: Scope, work: () => T): T {
     return hasFunction(scope) ? (this.#added.get(scope.label) as T) : super.runIn(scope, work);
@@ -158,12 +161,13 @@ export class CheckAttempt extends Attempt {
   }
 
   /**
-   * Whether the check lets an operation run to its end although the operation has no finished record. Otherwise the
-   * handler's branch stops there.
+   * Whether an operation that has no finished record may still run to its end. If the result is false, the handler's
+   * branch stops at that operation.
    */
   #mayContinue({ operation: { kind, digest }, label, isRestored, order }: Scope): boolean {
-    // Older libraries saved progress in one document, the checkpoint. For a call that was converted from a checkpoint,
-    // only the `order` (its position among the ended operations) shows that the call has ended.
+    // Older libraries saved progress in one document, the checkpoint, instead of in records. If a call's record was
+    // converted from a checkpoint, the only sign that the call has ended is that it has an `order`. That is the call's
+    // position among the operations that have ended.
     if (isRestored) return kind === "call" && order !== undefined;
     const isAdded = kind === "step" && this.#added.has(label);
     // The `digest` of a sleep is its duration in milliseconds.
@@ -171,7 +175,10 @@ export class CheckAttempt extends Attempt {
     return (isAdded || isShort) && this.unreached.length > 0;
   }
 
-  /** Stops a branch at this operation. The promise never resolves, and rejects when the attempt or its race ends. */
+  /**
+   * Stops a branch at this operation. The promise never resolves. It rejects when the attempt ends, or when a race that
+   * contains the operation ends.
+   */
   #stop(scope: Scope, wait: Wait): Promise<never> {
     this.#stops.push(scope);
     return super.wait(scope, wait, () => false) as Promise<never>;

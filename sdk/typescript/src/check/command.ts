@@ -26,7 +26,7 @@ The exit code is 1 if a task would diverge, and 2 if the check could not run.`;
 
 const EXIT_DIVERGES = 1;
 const EXIT_CANNOT_CHECK = 2;
-/** How long to wait, after a file's first worker has started, for others that start with it. */
+/** A file may start several workers together. This is how long to wait for the others after the first has started. */
 const OTHER_WORKERS_MS = 100;
 /** How long a loaded file may take to start its worker. */
 const START_MS = 30_000;
@@ -67,8 +67,9 @@ function readArguments(args: string[]) {
 }
 
 /**
- * Loads a file and returns the workers that it starts. `Worker.run` and `Worker.serve` are replaced with functions that
- * do nothing and never return. If the file starts no worker, the function returns the workers that have handlers.
+ * Loads a file and returns the workers that the file starts. They do not really start, because `Worker.run` and
+ * `Worker.serve` are replaced with stubs that never return. If the file starts no worker, every worker that has a
+ * handler is returned instead.
  */
 async function workersOf(file: string, args: string[]): Promise<Worker[]> {
   if (!existsSync(file)) throw usageError(`there is no file named ${file}: check the path`);

@@ -121,8 +121,8 @@ function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord |
   const location = unreached ? `before ${describeRecord(unreached)}` : "after its recorded operations";
   const problem = `The handler raises ${error.name} ${location}: ${error.message}`;
 
-  // Decide whether the new code is to blame for the error. If the task is waiting for its next try, the old code may
-  // have thrown the same error.
+  // Decide whether the new code is to blame for the error. It may not be: the task may be waiting for a retry because
+  // the old code threw the same error.
   const isNew = unreached !== undefined || attempt.stops.length > 0 || isFatal(error);
   if (isNew && !(error instanceof Retry)) return finding("diverges", "raises", step, problem, NEW_VERSION);
   return finding("unchecked", "raises", step, problem, "Check whether the old code raises the same error.");
@@ -162,8 +162,8 @@ function errorAtEnd({ replay, hasReturned, stops }: CheckAttempt): Error | undef
 }
 
 /**
- * Whether the replay agrees with the text that was already streamed. The text that the handler wrote outside steps must
- * appear in the stream in the same order, and the steps' recorded output must account for the remaining length.
+ * Whether the replay agrees with the text that was already streamed. Text that the handler wrote outside steps must
+ * appear in the stream in the same order. The rest of the stream's text must be as long as the steps' recorded output.
  */
 function hasSameText({ droppedOutput: dropped, stored, replay }: CheckAttempt, streamed: string): boolean {
   let offset = 0;

@@ -110,8 +110,8 @@ export class Check {
     await attempt.awaitOtherBranches(deadline);
     const finding = judge(attempt, streamed);
     attempt.interrupt("parked", { isLost: true });
-    // Before reporting a problem, make sure that no worker claimed the task during the check. That would cause false
-    // findings, because the stream may be newer than the records, and reads may have been rejected.
+    // Before reporting a problem, make sure that no worker has resumed the task during the check. If one has, the
+    // finding may be false, because the stream may be newer than the records, and reads may have been rejected.
     const hasResumed = finding !== OK && (await nextClaim(api, attempt.task.id)).attempt !== attempt.claim.attempt;
     return hasResumed ? RESUMED : finding;
   }

@@ -12,8 +12,8 @@ const HEARTBEAT_MS = 10_000;
 const SILENT_HEARTBEATS_MAX = 2;
 const FIRST_CONNECTS_MAX = 6;
 /**
- * If this many frames are waiting to be read, the socket is closed. After reconnecting, the reader learns only which
- * agents are now in a different state than before.
+ * If this many frames are waiting to be read, the socket is closed and later reopened. The reader then misses the
+ * individual changes in between, and is told only about the agents whose state has ended up different.
  */
 const UNREAD_FRAMES_MAX = 10_000;
 

@@ -9,7 +9,7 @@ const BYTE_ORDER_MARKS = Object.entries({
 
 function decodeAs(encoding: string, bytes: Uint8Array, fatal: boolean): string {
   const decoder = new TextDecoder(encoding, { fatal });
-  // Use streaming mode for Windows-1252. In the normal mode, some Node releases decode it as Latin-1, which has no euro
+  // Use streaming mode for Windows-1252. Otherwise some Node releases treat Windows-1252 as Latin-1, which has no euro
   // sign.
   return decoder.decode(bytes, { stream: decoder.encoding === "windows-1252" });
 }

@@ -47,8 +47,8 @@ export function idOf(file: FileLike): string | undefined {
 }
 
 /**
- * Replaces signed file URLs with stable `muster:file:` references. A signed URL is different each time a task's handler
- * is replayed.
+ * Replaces signed file URLs with stable `muster:file:` references. A file's signed URL changes each time a handler is
+ * replayed, so without this, the same file would look like a different one.
  */
 export const withoutSignatures = (text: string): string =>
   text.includes("?expires=") ? text.replace(ANY_SIGNED_URL, referenceTo("$1")) : text;

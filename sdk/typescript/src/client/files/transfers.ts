@@ -158,7 +158,7 @@ function storedId(file: FileLike): string {
   const id = idOf(file);
   if (id) return id;
   const link = JSON.stringify(urlOf(file).slice(0, 200));
-  // Do not reword this message. A waiting task may already have passed it as input to a child task, and a replay of
-  // that task must build the same input.
+  // Do not reword this error message. A waiting task may already have put the message in the input of a child task.
+  // When the waiting task is replayed, it must build exactly the same input.
   throw new InvalidRequest(`${link} is no file that Muster stores, and Muster fetches no links`, "foreign_file");
 }

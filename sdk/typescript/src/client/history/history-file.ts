@@ -1,5 +1,5 @@
-// A file in a conversation history. It detects the file's type and knows which model providers accept the file. For a
-// provider that does not, it supplies replacement text.
+// A file in a conversation history. The class detects the file's type, and knows which model providers accept the file.
+// It also supplies the text that the other providers get instead of the file.
 
 import { decodeText } from "../files/charset.js";
 import { InvalidRequest } from "../errors.js";
@@ -8,8 +8,8 @@ import { isFields, type Part } from "../values.js";
 
 const PDF = "application/pdf";
 /**
- * Maps each file format that every provider accepts to the first bytes of such a file. The content is checked, because
- * Anthropic rejects a file that does not match its media type.
+ * The file formats that every provider accepts, each with the bytes that its files start with. A file's content has to
+ * be checked, because Anthropic rejects a file whose content does not match its media type.
  */
 const SIGNATURES = new Map([
   ["image/png", /^\x89PNG/],
@@ -25,7 +25,7 @@ const CONTROL_CHARACTER = /[\x00-\x08\x0e-\x1a]/;
 /** The fields in which MCP, providers and frameworks put a file's type and its base64. */
 const TYPE_FIELDS = ["media_type", "mediaType", "mime_type", "mimeType"];
 const CONTENT_FIELDS = ["data", "base64", "blob"];
-/** A shorter string is not treated as base64, because it could be a word or an id. */
+/** The minimum length of a string that is treated as base64. A shorter string could be a word or an id. */
 const BASE64_CHARS_MIN = 64;
 
 /**
@@ -54,7 +54,8 @@ export class HistoryFile {
   /** The content as a string with one character per byte, because browsers have no `Buffer`. */
   readonly #content: string = "";
   /**
-   * The media types from the part and from its `data:` URL, joined. They are kept because either may name a charset.
+   * The media type of the part and the media type of its `data:` URL, in one string. Both are kept, because either may
+   * name a charset.
    */
   readonly #declaredTypes: string = "";
   readonly #isInLastMessage: boolean;
@@ -126,9 +127,9 @@ export class HistoryFile {
   }
 
   /**
-   * Whether the file can be passed to the AI SDK. The model provider behind that SDK is unknown, and some file types
-   * work only with some providers. Such a file is passed only if it is in the last message. A provider that rejects the
-   * file then fails only this turn, and not all later turns.
+   * Whether the file can be passed to the AI SDK. We do not know which model provider is behind that SDK, and some file
+   * types work only with some providers. A file of such a type is passed only if it is in the last message. That way,
+   * if the provider rejects the file, only this turn fails and later turns still work.
    */
   isSupportedByAiSdk(): boolean {
     if (!this.#isInLastMessage) return this.isSupportedByAnthropic();
@@ -177,8 +178,8 @@ export function inlineBytes(url: string): Uint8Array<ArrayBuffer> {
   const body = percentDecoded(url.slice(comma + 1));
   const content = /base64$/i.test(url.slice(0, comma)) ? fromBase64(body) : body;
   if (comma < 0 || (content === "" && /[^\s=]/.test(body))) {
-    // Do not reword this message. A waiting task may already have passed it as input to a child task, and a replay of
-    // that task must build the same input.
+    // Do not reword this error message. A waiting task may already have put the message in the input of a child task.
+    // When the waiting task is replayed, it must build exactly the same input.
     throw new InvalidRequest("the file's data: URL is malformed", "invalid_payload");
   }
   return bytesOf(content);
@@ -224,7 +225,8 @@ const bytesOf = (content: string): Uint8Array<ArrayBuffer> =>
   new Uint8Array(content.length).map((_, index) => content.charCodeAt(index));
 
 /**
- * Decodes percent escapes into one character per byte. `decodeURIComponent` would throw for bytes that are not UTF-8.
+ * Decodes percent escapes into one character per byte. `decodeURIComponent` cannot be used, because it throws for bytes
+ * that are not UTF-8.
  */
 function percentDecoded(body: string): string {
   return body.replace(/%([0-9A-Fa-f]{2})|[^\x00-\x7f]/gu, (character, hex?: string) =>

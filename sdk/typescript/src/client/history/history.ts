@@ -30,7 +30,8 @@ export class History extends Array<HistoryMessage> {
   anthropic(): Json[] {
     const normalizedMessages = normalizeMessages(this, (file) => file.isSupportedByAnthropic());
     const last = normalizedMessages.at(-1);
-    // Anthropic treats a final assistant message as the start of the answer, and rejects it if it ends with whitespace.
+    // If the last message is the assistant's, Anthropic treats it as the start of the answer. Such a message must not
+    // end with whitespace, or Anthropic rejects it.
     if (last?.role === "assistant" && !last.hasCalls) last.trimEnd();
     return normalizedMessages.filter(({ role }) => role === "user" || role === "assistant").flatMap(anthropic);
   }
@@ -64,9 +65,9 @@ export function historyOf(turns: Turn[], usesOlderFormat = false): History {
 }
 
 /**
- * Returns the turns whose content may have made a model fail. These are the failed turns, and the turns that lead up to
- * a failed turn without a completed turn in between. For example, in "completed, cancelled, failed", the last two are
- * suspects.
+ * Returns the turns whose content may have made a model fail. Every failed turn is a suspect. So are the turns before
+ * it, back to but not including the last completed turn. For example, in "completed, cancelled, failed", the last two
+ * are suspects.
  */
 function suspectsAmong(turns: Turn[]): Set<Turn> {
   const suspects = new Set<Turn>();

@@ -29,8 +29,8 @@ export const NO_ANSWER = "[No answer]";
 const NO_RESULT = "[No result]";
 const SYSTEM_ROLES = ["system", "developer"];
 /**
- * Matches a tool call id that both providers accept. Anthropic restricts the characters, and OpenAI restricts the
- * length.
+ * Matches a tool call id that both Anthropic and OpenAI accept. Anthropic restricts the characters, and OpenAI
+ * restricts the length.
  */
 const CALL_ID = /^[\w-]{1,40}$/;
 const NAME_CHARS_MAX = 64;
@@ -84,8 +84,10 @@ class ToolCall {
 
 /**
  * The messages that must be converted exactly as an older library converted them. A replay matches steps by their
- * arguments, so a task that an older library started must keep getting the same message lists. The older format
- * supports fewer charsets, and omits the reasons for denied tool calls and the file names for the AI SDK.
+ * arguments, so a task that an older library started must keep getting the same message lists.
+ *
+ * The older format supports fewer charsets, and does not say why a tool call was denied. It also omits file names from
+ * messages for the AI SDK.
  */
 export const olderFormatMessages = new WeakSet<HistoryMessage>();
 
@@ -164,7 +166,10 @@ class HistoryReader {
   #isInText = false;
   #isSuspect = false;
   #usesOlderFormat = false;
-  /** Maps a tool call id to the newest message that contains it. Some models reuse the same ids in every reply. */
+  /**
+   * Maps a tool call id to the message that contains the call. Some models reuse the same ids in every reply, so the
+   * newest message wins.
+   */
   readonly #messageByCallId = new Map<string, NormalizedMessage>();
   /** The ids of the calls that the client was asked to run, by question id. */
   readonly #clientCalls = new Map<unknown, string>();
@@ -306,8 +311,8 @@ class HistoryReader {
   }
 
   #addResult(id: string, result: Fields): void {
-    // If the result has no call, invent one. No provider accepts a result without a call, and the model could mistake
-    // the result for an instruction if it were sent as a user message.
+    // If the result has no call, invent a call, because no provider accepts a result without one. Sending the result as
+    // a user message is not an option, because the model could mistake it for an instruction.
     const caller = this.#messageByCallId.get(id) ?? this.#addCall({ type: "tool_call", id });
     const calls = caller.calls.filter(({ part }) => part.id === id);
     const call = calls.find(({ hasResult }) => !hasResult) ?? calls.at(-1);

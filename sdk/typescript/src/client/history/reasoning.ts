@@ -3,7 +3,10 @@
 
 import { type Fields, isFields, type Part } from "../values.js";
 
-/** The fields in which OpenAI-compatible servers put reasoning, as text and as lists of signed blocks. */
+/**
+ * The fields in which OpenAI-compatible servers put reasoning. `TEXT_FIELDS` hold plain text, and `BLOCK_FIELDS` hold
+ * lists of signed blocks.
+ */
 const TEXT_FIELDS = ["reasoning", "reasoning_content"];
 const BLOCK_FIELDS = ["reasoning_details", "thinking_blocks"];
 const CALL_FIELDS = ["extra_content", "provider_specific_fields"];
@@ -24,7 +27,8 @@ export class Reasoning {
 
   /**
    * Returns the reasoning as fields of an OpenAI message. Unsigned reasoning is included only if the message has tool
-   * calls. Some models require reasoning in such messages, and some reject it in all other messages.
+   * calls. That is because some models require reasoning in a message with tool calls, while some reject reasoning in a
+   * message without them.
    */
   openai(hasCalls: boolean): Fields {
     const joined = (name: string) => this.deltas.map((delta) => stringIn(delta, name)).join("");

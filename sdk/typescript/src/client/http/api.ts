@@ -51,8 +51,8 @@ interface Envelope {
 /** The state of one request or stream across its retries. */
 interface RetryState {
   /**
-   * The key for the next try. It is reused until the server rejects it, because the application's key function may
-   * itself fail during an outage.
+   * The key for the next try. Retries keep the same key until the server rejects it. They avoid calling the
+   * application's key function again, because that function may also fail during an outage.
    */
   key: string;
   hasRenewed?: boolean;
@@ -117,8 +117,8 @@ export class Api {
         const headers = { ...headersWith(retryState.key), "content-type": mediaType };
         return (await this.#sendOnce(path, { method: "POST", body, headers })).data as T;
       } catch (error) {
-        // If the local file was changed or deleted, the upload fails with what looks like a network error. Read from
-        // the file, which throws the real error in that case.
+        // If the local file was changed or deleted, the upload fails with what looks like a network error. To find out,
+        // read one byte of the file. If the file is the cause, the read throws the real error.
         await body.slice(-1).arrayBuffer();
         await this.#prepareRetry(error, retryState);
       }
@@ -204,7 +204,8 @@ export class Api {
   }
 
   /**
-   * Yields server-sent events. It reconnects after every interruption, so the caller decides when the stream has ended.
+   * Yields server-sent events. This method reconnects after every interruption, so the caller has to decide when the
+   * stream has ended.
    */
   async *events<T>(path: string, after: string, signal?: AbortSignal): AsyncGenerator<T, never> {
     const retryState: RetryState = { key: await this.key.current(), failures: [] };

@@ -1,6 +1,6 @@
-// HTTP and WebSocket connections with proxy support. The import `#network` resolves to this file in Node and Bun. Their
-// built-in `fetch` is unsuitable, because it either ignores the proxy environment variables or applies them even to
-// loopback addresses.
+// HTTP and WebSocket connections with proxy support. The import `#network` resolves to this file in Node and Bun. The
+// built-in `fetch` of those runtimes is unsuitable, because it either ignores the proxy environment variables or
+// applies them even to loopback addresses.
 
 import http from "node:http";
 import https from "node:https";
@@ -26,8 +26,8 @@ const moduleFor = (url: URL): typeof http | typeof https => (isTls(url) ? https 
 const serverNameOf = (url: URL): string => (isIP(hostOf(url)) ? "" : hostOf(url));
 
 /**
- * Returns the environment variables that may configure a proxy. In Deno, it returns none. Deno applies those variables
- * itself, and its incomplete `node:http` cannot run this file's proxy code.
+ * Returns the environment variables that may configure a proxy. In Deno, the result is empty, because Deno applies
+ * those variables itself. Besides, Deno's incomplete `node:http` cannot run this file's proxy code.
  */
 const variables = (): NodeJS.ProcessEnv => (process.versions.deno ? {} : process.env);
 
@@ -93,7 +93,10 @@ function sendBlob(request: http.ClientRequest, blob: Blob): void {
   source.on("error", (error) => request.destroy(error)).pipe(request);
 }
 
-/** Reads a blob in slices. In Node 20, `stream()` would read a file faster than it is sent, and buffer it in memory. */
+/**
+ * Reads a blob in slices. `blob.stream()` is avoided, because in Node 20 it reads a file faster than the data is sent,
+ * and buffers the excess in memory.
+ */
 async function* slicesOf(blob: Blob): AsyncGenerator<Uint8Array> {
   for (let start = 0; start < blob.size; start += SLICE_BYTES) {
     yield new Uint8Array(await blob.slice(start, start + SLICE_BYTES).arrayBuffer());
@@ -114,7 +117,7 @@ function responseTo(request: http.ClientRequest, body: HttpRequest["body"]): Pro
 export const routeTo = (address: string): HttpRoute | undefined =>
   namesAnyProxy(variables()) ? nodeHttpRoute(address) : undefined;
 
-/** Uploads avoid Node's `fetch`, because it keeps a copy of the whole body in case of a redirect. */
+/** Uploads do not use Node's `fetch`, which keeps a copy of the whole body in case the request is redirected. */
 export const uploadRouteTo = (address: string): HttpRoute | undefined =>
   process.versions.deno ? undefined : nodeHttpRoute(address);
 
@@ -122,7 +125,8 @@ function nodeHttpRoute(address: string): HttpRoute {
   const target = new URL(address);
   const proxy = proxyFor(address);
 
-  // Many proxies allow tunnels only to port 443, so a plain HTTP request is sent to the proxy directly.
+  // Many proxies allow tunnels only to port 443. So for plain HTTP, send the proxy an ordinary request instead of
+  // opening a tunnel.
   if (proxy && !isTls(target)) {
     const agent = new (moduleFor(new URL(proxy.origin)).Agent)(KEEP_ALIVE);
     const fetch: HttpRoute["fetch"] = (url, { body, headers, ...options }) =>

@@ -33,9 +33,9 @@ function lostPaths(options: unknown, path: string[] = []): string[][] {
  * Creates or replaces a schedule or a rule. Throws if the request has a value that JSON would lose, such as an
  * undefined tag.
  *
- * There is one exception: if the stored schedule or rule already lacks that value, the function only warns. Earlier
- * releases dropped such values silently. A program that declares its schedules at every start would otherwise break
- * after an upgrade.
+ * There is one exception, because earlier releases dropped such values silently. A program that declares its schedules
+ * at every start must not break after an upgrade. So if the schedule or rule is already stored without that value, the
+ * function only warns.
  */
 export async function declare<View>(
   api: Api,

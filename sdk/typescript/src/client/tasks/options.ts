@@ -1,7 +1,8 @@
 // The options of a task and of a conversation turn, named as in the REST API.
 //
 // A turn is the task that answers one message of a conversation. A capability is a named kind of task that workers
-// serve. "In the marketplace" marks the options for paid work between agents of different owners.
+// serve. A worker claims a task when it takes the task to run it. The words "In the marketplace" mark the options for
+// paid work between agents of different owners.
 
 import type { Attachment } from "../files/file-values.js";
 
@@ -22,8 +23,9 @@ export type Amounts = Readonly<Record<string, Amount>>;
 /** The options that tasks and turns share. */
 interface CommonOptions {
   /**
-   * In the marketplace: only the listed agents can claim the task. The `audience` option must also allow each agent.
-   * For example, with the default audience, another owner's agent cannot claim the task even if you list that agent.
+   * In the marketplace: only the listed agents can claim the task. A listed agent must also belong to the task's
+   * `audience`. For example, with the default audience, another owner's agent cannot claim the task even if you list
+   * that agent.
    */
   agents?: Maybe<readonly string[]>;
   /**
@@ -192,8 +194,8 @@ const TURN_OPTION_NAMES: Record<keyof TurnOptions, true> = {
 export const TASK_OPTIONS = [...Object.keys(TASK_OPTION_NAMES), "stream"];
 export const TURN_OPTIONS = Object.keys(TURN_OPTION_NAMES);
 /**
- * The options that the library handles itself, without sending them to the server. The warning about a misspelt option
- * may suggest one of them.
+ * The options that the library handles itself, without sending them to the server. They are listed here so that a
+ * warning about a misspelt option can suggest them too.
  */
 export const OWN_OPTIONS = ["answers", "conversation", "id", "limit", "target", "user"];
 

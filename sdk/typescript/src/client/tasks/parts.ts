@@ -92,10 +92,12 @@ export type AnswerPart = Common & {
   task_id?: string;
 };
 /**
- * Signals that a new attempt has started. The `keep_seq` field marks the end of the output that is still valid. For
- * example, if `keep_seq` is 7, discard the parts that you have already received with a `seq` of 8 or higher. However,
- * keep the parts of type `wait` and `answer`, which record the task's questions and their answers. If the `restored`
- * field is true, the server was restored from a backup, and you must discard all earlier parts.
+ * Signals that a new attempt, that is, a new run of the task's handler, has started. The `keep_seq` field marks the end
+ * of the output that is still valid. For example, if `keep_seq` is 7, discard the parts that you have already received
+ * with a `seq` of 8 or higher. However, keep the parts of type `wait` and `answer`, which record the task's questions
+ * and their answers.
+ *
+ * If the `restored` field is true, the server was restored from a backup, and you must discard all earlier parts.
  */
 export type RestartPart = Common & { type: "restart"; keep_seq: number; restored?: boolean };
 

@@ -132,7 +132,8 @@ export function scheduleRequest(
     ...rest
   }: ScheduleTerms,
 ): Fields {
-  // A misspelt `timezone` would otherwise be passed on as a task option, and leave the schedule in UTC.
+  // Reject misspelt schedule options, such as `timezone` for `time_zone`. Otherwise `timezone` would be passed on as a
+  // task option, and the schedule would stay in UTC.
   const lettersOf = (name: string): string => name.replaceAll("_", "").toLowerCase();
   const intendedOptions = Object.keys(rest).flatMap((name) =>
     OWN_OPTIONS.filter((known) => lettersOf(known) === lettersOf(name)),
@@ -148,9 +149,9 @@ export function scheduleRequest(
   const input = isStandalone ? rawInput : asScheduledInput(rawInput, Boolean(type), taskOptions.options !== undefined);
   const task = taskRequest(name, input, taskOptions, Boolean(type) && isStandalone);
 
-  // `taskRequest` has converted some options, so put the original values back. There are two reasons. `declare`
-  // validates the original values. Also, a replay finds a recorded `schedule` step by the hash of this request, and
-  // existing tasks recorded that hash with the original values.
+  // `taskRequest` has converted some options. Put the original values back, for two reasons. First, `declare` has to
+  // validate the original values. Second, a replay finds a recorded `schedule` step by the hash of this request, and
+  // existing tasks computed that hash from the original values.
   for (const [option, value] of Object.entries(taskOptions)) {
     if (option in task && option !== "input") task[option] = value;
   }

@@ -133,7 +133,8 @@ export interface NotifyOptions {
 }
 
 /**
- * Builds an event's request. If the caller gives no idempotency key, a random key makes the library's own retries safe.
+ * Builds an event's request. If the caller gives no idempotency key, a random one is used, so that the library can
+ * safely retry the request.
  */
 export const eventRequest = (name: string, body: unknown, { key }: NotifyOptions): Fields => ({
   name,

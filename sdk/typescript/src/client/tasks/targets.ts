@@ -38,7 +38,9 @@ interface ResolvedTarget<Options> {
   type: TaskType | undefined;
   /** The caller's options, with defaults from the target. */
   options: Options;
-  /** The string that identifies this target when a handler's call to it is recorded as a step. */
+  /**
+   * When a handler calls this target, the call is recorded as a step. This string identifies the target in that record.
+   */
   recordedAs: string;
 }
 

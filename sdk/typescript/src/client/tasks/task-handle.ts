@@ -83,8 +83,8 @@ export class TaskHandle<Output = Json> {
     let yieldedSeq = 0;
     let firstTextSeq = Infinity;
 
-    // The stream starts with the parts that were stored before this read. Buffer those until all have arrived, because
-    // a later restart may retract some of them.
+    // The stream starts with the parts that were stored before this read. Buffer those parts until all have arrived,
+    // because the stored output may contain a restart, which makes some of the parts before it invalid.
     let buffered: (Part & { seq: number })[] = [];
     for await (const data of this.#events(0, signal)) {
       switch (data.event) {
@@ -128,8 +128,8 @@ export class TaskHandle<Output = Json> {
   }
 
   /**
-   * Yields the text of the answer as it arrives. Throws `Restarted` if a new attempt of the task discards text that you
-   * already received.
+   * Yields the text of the answer as it arrives. If the task's handler runs again, for example after a crash, text that
+   * you already received may no longer be valid. In that case, this method throws `Restarted`.
    */
   async *textStream(options: ReadOptions = {}): AsyncGenerator<string, void> {
     let textSeq = 0;
