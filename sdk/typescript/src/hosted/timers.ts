@@ -15,9 +15,9 @@ export class Timers {
   readonly #instance: Instance;
   readonly #entries = new Map<string, TimerEntry>();
   /**
-   * The timers that fired and finished while a request to Muster was pending. A timer that is due immediately may
-   * finish before Muster's response to `add` arrives. This set stops `add` from putting that finished timer in the
-   * local copy.
+   * The timers that fired and finished while a change to the timers was waiting for Muster's response. A timer that is
+   * due immediately may finish before `add` gets its response. `add` checks this set, so that it does not put a
+   * finished timer in the local copy.
    */
   readonly #finishedRuns = new Set<string>();
   #isChanging = false;
@@ -94,7 +94,8 @@ export class Timers {
    * requests.
    */
   #change<T>(request: ServerRequest, apply: (response: T) => void): Promise<T> {
-    // The request is copied, because the agent's code may modify the payload while the request waits.
+    // The request may have to wait for earlier ones. Copy it now, because the agent's code may modify the payload in
+    // the meantime.
     const copy = JSON.parse(stringify("The timer", request)) as ServerRequest;
     const run = async () => {
       if (!this.#instance.isAlive) throw new Error("The agent has stopped");

@@ -1,8 +1,8 @@
-// A tunnel is a connection from this host to a Durable Object instance on any host. Its messages travel over the host's
-// connection to Muster.
+// A host is a process that runs Durable Object instances. A tunnel is a connection from this host to an instance on any
+// host.
 //
-// A host is a process that runs instances. All of a host's tunnels share that one connection, so each message carries
-// the number of its tunnel, in the field `s`.
+// The messages of all tunnels travel over the host's one connection to Muster. Each message therefore carries the
+// number of its tunnel, in the field `s`.
 
 import { Deferred } from "../deferred.js";
 import { decodeBytes, json, messageField } from "./encoding.js";
@@ -17,7 +17,10 @@ export interface Sink {
   close(code: number, reason: string): unknown;
 }
 
-/** The `url` in the `connect` event of a tunnel. No client's WebSocket can have this URL, so it identifies tunnels. */
+/**
+ * The `url` in the `connect` event of a tunnel. It tells tunnels apart from clients, because no client's WebSocket can
+ * have this URL.
+ */
 export const TUNNEL_URL = "muster:tunnel";
 /** The close code that asks a client to connect again. */
 export const RESTART = 1012;

@@ -1,5 +1,5 @@
-// Catches uncaught exceptions, such as those from a timer's callback or an unawaited promise. Otherwise an error in one
-// agent instance would end the process, and with it all other instances.
+// Catches uncaught exceptions, so that an error in one agent instance does not end the process and all other instances
+// with it. Such an exception can come from a timer's callback or from an unawaited promise.
 
 import { eventContexts } from "./context.js";
 

@@ -39,8 +39,8 @@ export class CatchUp<Message extends UIMessage> {
   /** Whether events may have been missed. If so, an answer may be streaming that this class does not know about. */
   #mayHaveMissed = false;
   /**
-   * The turns whose stream must be resumed. These are the unfinished turns, and also the newest turn if it has failed,
-   * because the error is available only from its stream.
+   * The turns whose stream must be resumed. These are mainly the unfinished turns. If the newest turn has failed, it is
+   * included too, because only its stream contains the error.
    */
   readonly #turns = new Map<string, Turn>();
   #wake = (): void => {};
@@ -142,8 +142,8 @@ export class CatchUp<Message extends UIMessage> {
 
   async #load(signal: AbortSignal, onLoaded: () => void): Promise<void> {
     const chat = this.#chat as Chat<Message>;
-    // Resume the stream only if an answer may be unfinished. Resuming replays the answer from its start, which the user
-    // should not see for an answer that has ended.
+    // Resuming replays an answer from its start, and the user should not see a finished answer being written again. So
+    // resume the stream only if an answer may be unfinished.
     const mustResume = this.#mayHaveMissed || this.#turns.size > 0;
     this.#isBehind = false;
     this.#mayHaveMissed = false;

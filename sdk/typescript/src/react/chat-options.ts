@@ -28,7 +28,9 @@ export interface ChatOptions<Message extends UIMessage = UIMessage> {
   sendAutomaticallyWhen: (chat: { messages: UIMessage[] }) => boolean;
 }
 
-/** The errors of requests that Muster has not accepted, as opposed to errors in an answer. @internal */
+/**
+ * The errors that occurred while sending a request to Muster. Errors in the answer's stream are not included. @internal
+ */
 export const sendErrors = new WeakSet<Error>();
 
 /**
@@ -102,8 +104,9 @@ function transportOf<Message extends UIMessage>(client: UserClient): ChatTranspo
       const messageIndex = messages.findIndex(({ id }) => id === messageId);
       const sent = messages.slice(messageIndex < 0 ? -2 : Math.min(messageIndex - messages.length, -2));
 
-      // A new message can be retried, because its id is an idempotency key. Answers can be retried, because the server
-      // ignores repeated answers. An edit or a regeneration cannot, because each request would create a new turn.
+      // A new message is safe to retry, because its id is an idempotency key. So are the user's answers to questions,
+      // because the server ignores repeated answers. An edit or a regeneration is not safe to retry, because each
+      // request would start a new task.
       const isSafeToRepeat = trigger === "submit-message" && messages[messageIndex]?.role !== "user";
       try {
         const { endpoint, id } = addressOf(client, chatId);

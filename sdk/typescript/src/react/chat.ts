@@ -126,8 +126,9 @@ function withSteer<Message extends UIMessage>(
   chatId: string,
   actions: Actions<Message>,
 ): Actions<Message> & Pick<LiveChat<Message>, "steer"> {
-  // `steer` waits until Muster has accepted all earlier messages. Otherwise it could overtake a message. It could also
-  // find no running turn yet, and then send a new message that interrupts the turn.
+  // `steer` waits until Muster has accepted all earlier messages, so that it cannot overtake one. If `steer` came
+  // first, it might find no running turn. It would then send its text as a new message, which would interrupt the turn
+  // of the earlier message.
   let earlierPosts: Promise<unknown> = Promise.resolve();
   function tracked(answered: Promise<void>): Promise<void> {
     earlierPosts = Promise.all([earlierPosts, whenPosted(chatId, answered)]);
@@ -181,7 +182,8 @@ export function useLiveChat<Message extends UIMessage, Helpers>(
   }, [client, id, sendMessage, regenerate, stop, clearError, catchUp]);
 
   const isDisconnected = chat.error instanceof Unavailable && !sendErrors.has(chat.error);
-  // After a lost connection, the reason why reconnecting fails is more useful than the original error.
+  // After a lost connection, prefer `live.error` to `chat.error`. It says why reconnecting fails, which is more useful
+  // than the original error.
   const failure = actionState.error ?? (isDisconnected ? undefined : chat.error);
   return {
     ...chat,

@@ -13,7 +13,10 @@ import { withRetries, type UserClient } from "./user-client.js";
 const PAGE_ITEMS = 20;
 const REQUEST_ITEMS_MAX = 100;
 const WAIT_MS = 25_000;
-/** The polling interval if the server does not support long polling, or another window is already using it. */
+/**
+ * The interval for plain polling. Plain polling is used if the server does not support long polling, or if another
+ * window is already long polling.
+ */
 const POLL_MS = 3_000;
 /** The minimum time between two requests. It also debounces typing in a search. */
 const GAP_MS = 200;
@@ -59,8 +62,8 @@ interface Locks {
 const INITIAL: ListState = { ...LOADING, conversations: [], hasMore: false, query: undefined };
 
 /**
- * Limits long polling to one conversation list per browser, if the server has no TLS. Without TLS, the browser uses
- * HTTP/1.1, which allows only six connections to the server for all windows together.
+ * If the server has no TLS, this function lets only one conversation list per browser use long polling. The reason is
+ * that a browser uses HTTP/1.1 for such a server, and then all its windows share only six connections.
  */
 function withLongPollLock<T>({ url }: UserClient, request: (mayWait: boolean) => Promise<T>): Promise<T> {
   const locks = (globalThis as { navigator?: { locks?: Locks } }).navigator?.locks;
@@ -123,8 +126,8 @@ async function follow(client: UserClient, query: Query, signal: AbortSignal, upd
   if (query.search) await pause(GAP_MS, signal);
   let revision: string | undefined;
   const report = (status: LiveStatus): void => {
-    // Forget the revision, so that the next request does not wait for a change. The error is then cleared as soon as
-    // Muster is reachable again.
+    // A request has failed. Forget the revision, so that the next request does not wait for a change. Its response then
+    // clears the error as soon as Muster is reachable again.
     revision = undefined;
     update({ ...status, query });
   };

@@ -5,7 +5,8 @@ import { backOff } from "../client/http/api.js";
 import { Unavailable } from "../client/errors.js";
 
 /**
- * Even a permanent error is retried after this long, because it may go away, for example when the user signs in again.
+ * The delay before a retry after a permanent error. Even such an error may go away, for example when the user signs in
+ * again.
  */
 const PERMANENT_ERROR_RETRY_MS = 60_000;
 

@@ -1,8 +1,8 @@
 // Merges a stream's chunks into complete parts, as the server does for a history.
 //
 // A part is one item of a task's output, such as text or a tool call. A chunk is a streamed fragment of a part, and
-// `seq` is its sequence number. When a new attempt of the task starts, the stream restarts, which retracts the previous
-// attempt's unfinished output.
+// `seq` is the chunk's sequence number. When a worker runs the task again, the stream restarts, and the unfinished
+// output of the previous run is discarded.
 
 import { type Fields, isFields, type Part } from "../client/values.js";
 

@@ -13,8 +13,8 @@ export interface TaskProgress {
   id: string;
   /**
    * The status of the task. Until the first output arrives, the field may show `pending` even though the handler has
-   * started. After the first output, the field shows `in_progress` until the task ends. Unlike the status in the REST
-   * API, this field does not return to `pending` when the task is parked.
+   * started. After the first output, the field shows `in_progress` until the task ends. This differs from the REST API,
+   * where the status returns to `pending` while the task is parked (waiting, without a worker).
    */
   status: TaskStatus;
   /** The answer's text so far. */
@@ -66,8 +66,8 @@ export class Progress {
   isComplete = false;
   isTruncated = false;
   /**
-   * Set if the server was restored from a backup and the task then continued. The value must be sent back to the server
-   * to resume the stream.
+   * A value from the server that must be sent back to resume the stream. It is set only if the task continued after the
+   * server was restored from a backup.
    */
   generation: number | undefined;
   #merger = new PartMerger();
@@ -110,8 +110,8 @@ export class Progress {
     this.isTruncated ||= truncated && !this.#history;
     if (more) return;
     this.#advance(status);
-    // An error also ends the stream. If the server has lost chunks, it sends an error even though the task is still
-    // running.
+    // The stream can end while the task is still running: if the server has lost chunks, it ends the stream with an
+    // error.
     this.isComplete = !isOpen(status) || error !== undefined;
     this.#result = result;
     this.#failure = error === undefined ? undefined : new TaskFailed(error);

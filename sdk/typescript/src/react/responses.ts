@@ -4,8 +4,8 @@ import { Conflict, InvalidRequest, type MusterError, NotFound, Unauthorized, Una
 import type { Fields } from "../client/values.js";
 
 /**
- * A longer silence means that the connection is dead. The server sends a comment on an idle event stream every 15
- * seconds, and answers a long poll after 25 seconds.
+ * If the server is silent for longer than this, the connection is considered dead. A working server is never silent for
+ * so long: it sends a comment on an idle event stream every 15 seconds, and answers a long poll after 25 seconds.
  */
 const SILENCE_MAX_MS = 40_000;
 const ERROR_CLASSES: Record<number, typeof MusterError> = {
@@ -38,7 +38,7 @@ export class PendingRequest {
 
   /** Sends the request, and returns whether the response has a body. Throws for an error response. */
   async send(init: RequestInit): Promise<boolean> {
-    // A browser's cache would make one tab's request wait for another tab's request to the same URL.
+    // Bypass the browser's cache. Otherwise one tab's request would wait for another tab's request to the same URL.
     const uncached = { ...init, cache: "no-store", signal: this.#connection.signal } as RequestInit;
     const response = await this.#withTimeout(fetch(this.#url, uncached));
     this.#response = response;

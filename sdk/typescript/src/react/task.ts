@@ -1,5 +1,5 @@
 // Implements `useTask`, which shows the live progress of a task and its descendants. The task's own output is streamed.
-// Its descendants are polled in rotation, because a connection for each would exhaust the browser's limit.
+// Its descendants are polled in rotation, because a browser allows too few connections to stream them all.
 
 import { useCallback, useMemo } from "react";
 import { pathOf } from "../client/http/api.js";

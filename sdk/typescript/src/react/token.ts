@@ -27,7 +27,10 @@ export class Token {
   readonly #key: Key;
   #cached: string | undefined;
   #renewalTime = Infinity;
-  /** The running call of the token function, shared by all requests that need a token meanwhile. */
+  /**
+   * The call of the token function that is in progress. All requests that need a token in the meantime share its
+   * result.
+   */
   #pendingFetch: Promise<string> | undefined;
 
   constructor(source: string | KeyFunction) {

@@ -9,8 +9,9 @@ const callsIn = (parts: UIMessage["parts"]): Call[] => parts.filter((part): part
 const isOpen = ({ state }: Call): boolean => state === "approval-requested" || state === "input-available";
 
 /**
- * Whether the user has answered the open questions, so that the page should send the answers. The AI SDK's own helper
- * is not used, because it also waits for tool calls that the worker has yet to run, and could wait forever.
+ * Whether the user has answered the open questions. If so, the page should send the answers. The AI SDK has its own
+ * helper for this, but that helper could wait forever, because it also waits for tool calls that the worker has yet to
+ * run.
  */
 export function hasAnswers(message: UIMessage | undefined): boolean {
   if (message?.role !== "assistant") return false;

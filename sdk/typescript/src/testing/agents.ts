@@ -31,7 +31,8 @@ async function actAs(operator: Api, user: string): Promise<Api> {
 }
 
 /**
- * Makes the default agent visible to other owners. `muster dev` hides it, and only its own owner can change that.
+ * Makes the default agent visible to other owners, because `muster dev` creates it hidden. Only the agent's owner may
+ * change that, so the request is sent as the owner.
  * @internal
  */
 export async function openToEverybody(operator: Api, key: string): Promise<void> {

@@ -1,8 +1,8 @@
 // `muster-agents/testing`: runs handlers in a test, on a real node that lasts as long as that test.
 //
-// A node is a Muster server process. `TestServer` starts one, and drives each task to its end. Whenever all tasks are
-// waiting without a worker (parked), it answers a question, sends an event, or advances the node's clock. The setting
-// `drills.enabled` turns on the test API for that clock.
+// A node is a Muster server process. `TestServer` starts one, and drives each task to its end. A task that is waiting
+// without a worker is called parked. Whenever all tasks are parked, `TestServer` answers a question, sends an event, or
+// advances the node's clock. To be able to advance the clock, it starts the node with the setting `drills.enabled`.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { isDeepStrictEqual } from "node:util";
@@ -66,9 +66,8 @@ export interface RunOptions extends SubmitOptions {
   answers?: unknown[] | ((question: Question) => unknown);
   /**
    * The events to send to the task, grouped by event name, as in `{ paid: [{ amount: 5 }] }`. Each list item is the
-   * body of one event. In this example, each call to `task.receive("paid")` receives the next item, even in a child
-   * task. If no item is left, the handler's `task.receive` call times out. If that call has no `timeoutMs`, the test
-   * fails.
+   * body of one event. Each call to `task.receive("paid")`, in the task or in a child task, then receives the next
+   * item. If no item is left, the call times out, or fails the test if it has no `timeoutMs`.
    */
   events?: Record<string, unknown[]>;
 }
@@ -489,7 +488,10 @@ export class TestServer {
     return { tasks, firstWakeMs: Math.min(firstWakeMs, dealEventMs) };
   }
 
-  /** Sends one event that a task of this run waits for. Returns whether there was one. */
+  /**
+   * If a task of this run is waiting for one of the `unsent` events, sends that event. Returns whether an event was
+   * sent.
+   */
   async #sendEvent(root: TaskHandle, parked: TaskRow[], unsent: Map<string, unknown[]>): Promise<boolean> {
     // Task ids sort by creation time, so a task with a lower id belongs to an earlier run.
     const ids = parked.map(({ id }) => id).filter((id) => id >= root.id);

@@ -1,5 +1,6 @@
-// The test kit's worker. It can replace steps with mocks, and simulate crashes. It also gives a task back to the server
-// (parks it) as soon as the task waits, so that a replay follows the wait. A short sleep does not park the task.
+// The test kit's worker. It can replace steps with mocks, and simulate crashes. As soon as a task waits, this worker
+// gives the task back to the server (parks it). After the wait, the handler therefore has to run again from the start,
+// which tests that it can resume. A short sleep does not park the task.
 //
 // The worker notes in `TestControls` what each task is waiting for. The test server uses those notes to decide how to
 // make the task continue.
@@ -132,7 +133,8 @@ export class TestWorker extends Worker {
   }
 
   /**
-   * Ignores the environment, because a deployment's variables must not make a test open a port or wait for a drain.
+   * Ignores the environment variables. Otherwise variables that are meant for a deployment could make a test open a
+   * port, or wait for running tasks at shutdown.
    * @internal
    */
   protected override settings(): WorkerSettings {
@@ -190,8 +192,9 @@ class TestConsumer extends Consumer {
   }
 
   /**
-   * Simulates a crash by dropping a request and interrupting the attempt. The task is then released, so that the test
-   * does not have to wait for the dead worker's claim to expire.
+   * Simulates a crash by dropping a request and interrupting the handler. After a real crash, the server would keep the
+   * task assigned to the dead worker until a timeout. The task is released here, so that the test does not have to wait
+   * for that.
    */
   #crash({ task_id, attempt: attemptNumber }: Fields, records: StepRecord[]): Promise<unknown> {
     const attempt = this.attemptAt(task_id as string);

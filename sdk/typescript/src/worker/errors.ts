@@ -54,7 +54,7 @@ export class Retry extends Error {
 
 /**
  * Throw this error to run the step or handler again after a delay. Unlike `Retry`, this error does not use up a try.
- * Use this error when a model provider reports a rate limit, for example.
+ * For example, throw it when a model provider reports a rate limit.
  */
 export class RetryLater extends Retry {
   override name = "RetryLater";
@@ -111,8 +111,8 @@ export function throwFatalIfPermanent(error: unknown): never {
 }
 
 /**
- * Marks a promise as handled. An operation may fail while the handler awaits another one, and Node would report that as
- * an unhandled rejection.
+ * Marks a promise as handled. An operation may fail while the handler is still awaiting a different one. Without the
+ * mark, Node would report that failure as an unhandled rejection.
  */
 export function awaitedLater<T>(operation: Promise<unknown>): Promise<T> {
   operation.catch(() => {});

@@ -1,13 +1,14 @@
-// An attempt is one run of a task's handler, from the claim until the task ends or is released. This class holds the
-// state that the handler's operations (steps, calls, sleeps and so on) share, and sends their output to the server.
+// An attempt is one run of a task's handler. It starts when the server assigns the task to this worker (the claim). It
+// lasts until the task ends, or until the worker gives the task back (releases it). This class holds the state that is
+// shared by the handler's operations, such as steps, calls and sleeps. It also sends their output to the server.
 //
 // The server stores the outcome of each operation in a record. If the task is interrupted, a new attempt runs the
 // handler from the start and reuses the recorded outcomes. This is called a replay. While an operation runs, its state
 // in memory is called its scope.
 //
-// A new attempt removes unfinished output from the task's stream. To keep its output, an operation commits: it sends
-// its changed records together with a marker (the `step` part). All output before the marker is then final, and is
-// never removed.
+// A new attempt removes unfinished output from the task's stream. An operation protects its output from this by sending
+// its changed records together with a marker (the `step` part). This is called a commit. All output before the marker
+// is final, and is never removed.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
@@ -32,10 +33,10 @@ import { type Action, type Claim, withStepName, type Transport, type UsageRespon
 /** A handler that writes without pausing yields to the event loop at this interval. */
 const YIELD_AFTER_MS = 10;
 /**
- * A replay matches steps to their records by name and start order. If a step's arguments do not fit its record, the
- * steps may have started in a different order this time. The step waits this long for other steps of the same name. If
- * another one starts, the steps are matched by their arguments instead. The attempt stops waiting like this after
- * `SAME_NAME_WAITS_MAX` waits have timed out.
+ * How long a step waits for another step of the same name to start. A replay normally matches steps to their records by
+ * name and start order. But if a step's arguments do not fit its record, the steps may be starting in a different order
+ * this time, so the step waits. If another one starts, the steps are matched by their arguments instead. After
+ * `SAME_NAME_WAITS_MAX` of these waits have timed out, the attempt's later steps do not wait.
  */
 const SAME_NAME_WAIT_MS = 1_000;
 const SAME_NAME_WAITS_MAX = 2;
@@ -197,7 +198,7 @@ export class Attempt {
     this.replay = new Replay({ records, checkpoint: checkpoint?.state }, this.replay.attempt, this.replay.now);
     this.inboxes.restore(this.replay.records);
     for (const { question, state, attempt, order } of this.replay.records.all()) {
-      // A record whose `attempt` is 0 was copied from the original task, of which this task is a retry.
+      // If this task is a retry, it has copies of the original task's records. In those copies, `attempt` is 0.
       if (!attempt) this.lastInheritedOrder = Math.max(this.lastInheritedOrder, order ?? 0);
       for (const id of [question, ...(state?.former_ids ?? [])]) this.questionIds.add(id);
       this.messageIds.add(state?.message);
@@ -215,7 +216,10 @@ export class Attempt {
     this.changed.notify();
   }
 
-  /** Aborts the handler. The supervisor then releases the task, unless `isLost` says that the claim is already gone. */
+  /**
+   * Aborts the handler, after which the supervisor releases the task. Pass `isLost` if this worker has already lost its
+   * claim, so that there is nothing to release.
+   */
   interrupt(reason: StopReason, { isLost = false } = {}): void {
     this.#isLost ||= isLost;
     const wasRunning = !this.hasEnded;
@@ -288,7 +292,7 @@ export class Attempt {
     try {
       // `false` says that the operation has not yet waited for other steps of the same name. See `#matchRecordLater`.
       const isMatched = replay.matchRecord(scope, false);
-      // All branches that start together must be registered before any of them writes output or ends.
+      // Yield here, so that all branches that start together are registered before any of them writes output or ends.
       await Promise.resolve();
       if (!isMatched) await this.#matchRecordLater(scope, isStartDeterministic);
       this.throwIfEnded(scope);
@@ -369,9 +373,9 @@ export class Attempt {
   }
 
   /**
-   * Writes output to the task's stream. Callers often do not await a write, so a programming mistake throws
-   * synchronously. If the attempt has ended, the method returns a rejected promise instead of throwing, because an
-   * exception could crash the callback that is writing.
+   * Writes output to the task's stream. A programming mistake throws synchronously, because callers often do not await
+   * a write and would miss a rejection. A write after the attempt has ended returns a rejected promise instead, because
+   * an exception could crash the callback that is writing.
    */
   write(output: Output): Promise<void> {
     let scope: Scope;
@@ -400,9 +404,9 @@ export class Attempt {
   async commit(scope: Scope, write: () => string[]): Promise<void> {
     if (!this.replay.mayCommit(scope)) {
       this.#blockedFromCommit.add(scope);
-      // This scope must wait until another branch has committed its unfinished output. But a replay makes operations
-      // end in their recorded order, so the other branch may itself be waiting for this scope. Clearing this scope's
-      // position in the order prevents that deadlock.
+      // This scope must wait until another branch has committed its unfinished output. That branch may in turn be
+      // waiting for this scope, because a replay makes operations end in their recorded order. To prevent a deadlock,
+      // take this scope out of that order.
       this.replay.setOrder(scope, undefined);
       this.#afterLeaving();
       await this.until(scope, () => {
@@ -455,8 +459,8 @@ export class Attempt {
   }
 
   /**
-   * Warns about operations in this scope that an earlier attempt recorded but this attempt never ran, such as a renamed
-   * step. Their records are flagged too.
+   * Warns if this attempt never ran some operations that an earlier attempt recorded in this scope. That happens, for
+   * example, when a step has been renamed. The method also flags the records of those operations.
    */
   reportUnreachedRecords(scope: Scope): void {
     const names = this.replay.flagUnreached(scope).map(({ name, key }) => `'${name || key}'`);

@@ -17,13 +17,13 @@ import type { Child } from "./outcomes.js";
 
 const BATCH_MAX = 100;
 /**
- * The size limit of one request that creates children. The child that takes the total over the limit is the last in the
- * batch.
+ * The size limit of one request that creates children. A batch can exceed the limit by its last child, because children
+ * are added until the limit is reached.
  */
 const BATCH_CHARS = 128 * 1024;
 /**
- * The cancellation reason for a child whose call was aborted before the child was recorded. If a later try finds a
- * child that was cancelled for this reason, it creates a new child.
+ * If a call is aborted before its child has been recorded, the child is cancelled with this reason. If the call runs
+ * again and finds a child with this reason, it creates a new child.
  */
 const ABANDONED_REASON = "its call was abandoned";
 /**
@@ -31,9 +31,9 @@ const ABANDONED_REASON = "its call was abandoned";
  */
 const WATCH_MS = 2_500;
 /**
- * A task that has been resumed makes its first check after this shorter delay. Parents that poll with short sleeps may
- * leave the worker before `WATCH_MS` has passed. Without an early check, such parents could keep the worker busy in
- * turns, and their children would never run.
+ * A task that has been resumed makes its first check after this shorter delay. A parent that polls with short sleeps
+ * may leave the worker before `WATCH_MS` has passed, and so would never make a check. Several such parents could then
+ * occupy the worker one after another, and their children would never run.
  */
 const FIRST_WATCH_MS = 100;
 /** How often a task that cannot be parked retries a child whose price did not fit the budget. */
@@ -210,7 +210,8 @@ export class Children {
   #startSending(): void {
     if (this.#isCreating || this.#queue.length === 0 || this.#capacity <= 0) return;
     this.#isCreating = true;
-    // Tell the supervisor that a request is being sent. It may be about to park the task, which would drop the request.
+    // Tell the supervisor that a request is being sent. Otherwise the supervisor might park the task now, and the
+    // request would be dropped.
     this.#attempt.changed.notify();
     // The microtask lets all calls that start together join the same batch.
     queueMicrotask(() => void this.#sendAll());

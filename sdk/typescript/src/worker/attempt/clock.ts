@@ -12,8 +12,9 @@ export const now = (): number => Date.now() + clockOffset.ms;
 const SKEW_MS_MIN = 20;
 
 /**
- * Returns a clock that is not behind the server's. Timeouts are compared with the server's timestamps, so on a slow
- * clock an event that arrived in time would seem late.
+ * Returns a clock that is not behind the server's. The worker computes a deadline from its own clock, but the server
+ * timestamps the events. If the worker's clock were behind, the deadline would be too early, and an event that arrived
+ * in time could seem late.
  */
 export function serverClock(claimedAt: unknown): () => number {
   const behindMs = Date.parse(String(claimedAt)) - now();

@@ -114,8 +114,8 @@ export class Outcomes {
   }
 
   /**
-   * Calls `refresh` in the background, and ignores errors. If the refresh fails, the task is eventually parked
-   * (released from the worker while it waits), and its next claim includes the outcomes.
+   * Calls `refresh` in the background. Errors are ignored, because the task is then eventually parked (released from
+   * the worker while it waits). The server includes the outcomes when it next assigns the task to a worker.
    */
   refreshSoon(): void {
     if (this.#listeners.size > 0) this.refresh().catch(() => {});

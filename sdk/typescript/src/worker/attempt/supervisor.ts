@@ -35,8 +35,8 @@ const SHORT_HOLD_MS = 20;
  */
 const CAPACITY_POLL_MS = 5_000;
 /**
- * A task that is parked to free its slot for a child sleeps this much longer with each attempt. If the task woke at
- * once, it would take the slot back before the child could start.
+ * A task that is parked to free its slot for a child must not wake at once, or it would take the slot back before the
+ * child could start. Its minimum sleep is therefore this value times the number of the attempt.
  */
 const YIELD_MS_PER_ATTEMPT = 1_000;
 const YIELD_MS_MAX = 30_000;
@@ -179,8 +179,8 @@ function awaitsBackoff({ replay: { working } }: Attempt): boolean {
 
 /**
  * Whether the task may be released while its handler listens for messages from the user. The release is allowed if a
- * child task needs this task's slot, or if the worker is shutting down. It is never allowed while a step is running,
- * even a step that is listening. The step may also be doing other work, which a replay would repeat.
+ * child task needs this task's slot, or if the worker is shutting down. It is never allowed while a step is running.
+ * Even a step that is listening may be doing other work too, and a replay would repeat that work.
  */
 function mayInterruptListeners(attempt: Attempt): boolean {
   const { working, listening } = attempt.replay;
@@ -193,7 +193,9 @@ function startTimeout(attempt: Attempt, ms: number): NodeJS.Timeout {
   return setTimeout(() => abortWith(attempt, new TimedOut(`the handler took longer than ${ms} ms`), "timed_out"), ms);
 }
 
-/** Fails this try of the task without waiting for the handler or its steps, which may never return. */
+/**
+ * Fails the current run of the handler. It does not wait for the handler or its steps, because they may never return.
+ */
 export function abortWith(attempt: Attempt, error: Error, reason: StopReason): void {
   if (attempt.hasEnded) return;
   for (const scope of attempt.replay.working) {
@@ -224,10 +226,9 @@ async function holdSlotUntilChange({ replay, changed, transport, outcomes, child
   if (await hasChanged(SHORT_HOLD_MS)) return true;
 
   const { waits } = replay;
-  // Three things decide here whether the task stays on the worker. If a child cannot start (`areBlocked`), the task is
-  // parked, because the child may need this slot. Otherwise, a call that is copying a child's live output (`keepsSlot`)
-  // keeps the task here. A failed step that has written output (`needsNewAttempt`) parks the task, because only a new
-  // attempt can remove that output.
+  // The first of these rules that applies decides. If a child cannot start (`areBlocked`), park the task, because the
+  // child may need this slot. If a call is copying a child's live output (`keepsSlot`), keep the task here. If a failed
+  // step has written output (`needsNewAttempt`), park the task, because only a new attempt can remove that output.
   if (!children.areBlocked && waits.some(({ keepsSlot }) => keepsSlot?.())) return hasChanged();
   if (children.areBlocked || waits.some(({ needsNewAttempt }) => needsNewAttempt)) return false;
   if (wakesSoon()) return hasChanged();
@@ -255,8 +256,8 @@ function park(attempt: Attempt, { waits, listensForMessages, blocksChild }: Park
     .map((name) => [name, attempt.inboxes.forName(name).knownNumber]);
 
   const { budgetWaitMs, hasQueued } = attempt.children;
-  // A wait with no question, event, timer or child belongs to a call whose child could not be created yet. Nothing
-  // would wake the task for such a wait, so it needs a timer.
+  // A call whose child could not be created yet has no question, event, timer or child to wait for. Nothing would wake
+  // the task for such a call, so set a timer.
   const awaitsCreation =
     tasks.length === 0 && waits.some(({ question, event, until }) => !question && !event && until === undefined);
   const lacksCapacity = awaitsCreation && (hasQueued || budgetWaitMs === 0);

@@ -1,5 +1,5 @@
-// The interface between an attempt (one run of a handler) and the server. The attempt receives a claim, which gives it
-// the exclusive right to run a task, and sends actions, such as writing output or completing the task.
+// The interface between an attempt (one run of a handler) and the server. The attempt receives a claim, which is the
+// exclusive right to run a task. It then sends actions to the server, such as writing output or completing the task.
 
 import { type Api, pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";

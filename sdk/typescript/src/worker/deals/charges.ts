@@ -17,15 +17,15 @@ import { replayOutcome, requestOperation, retryOrThrow } from "../operations/ste
 const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.provider_agent_id;
 
 /**
- * Throws unless the client has put the handler's price in escrow. The server normally rejects unpaid tasks, but this
- * task may have been submitted before the handler declared its price.
+ * Throws unless the client has put the handler's price in escrow. The server normally rejects unpaid tasks itself. This
+ * check is still needed, because a task may have been submitted before the handler declared its price.
  */
 export function requirePrice(attempt: Attempt, price: bigint): void {
   const { task, replay } = attempt;
   // No payment is due in a dry run (`muster-agents check`), or if a negotiated agreement covers the task.
   if (attempt.isCheck || task.agreement_id || isOwnTask(attempt)) return;
 
-  // The task has already recorded work, so it keeps its original price even if the handler's price has gone up since.
+  // A task that has already recorded work keeps its original price, even if the handler's price has gone up since.
   if (task.escrow === "held" && replay.records.inside(ROOT).length > 0) return;
 
   const escrowed = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;

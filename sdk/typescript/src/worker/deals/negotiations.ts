@@ -109,8 +109,8 @@ export async function negotiate(attempt: Attempt, agent: AgentTarget, options: N
       await receiveDeal(attempt, id);
       progress = await requestStep(attempt, { name: "answer the seller", id }, async () => {
         const next = await respondToSeller(attempt, id, limit);
-        // Throwing fails the step. If the handler does not catch the error, a retry of the task runs the step again,
-        // and then opens a new negotiation.
+        // Throw inside the step, so that the step is recorded as failed. Unless the handler catches the error, a retry
+        // of the task then runs this step again, and goes on to open a new negotiation.
         if (next.status === "expired" && opener === attempt.task.id) {
           throw new NoDeal(`no deal with ${seller}: the negotiation expired`);
         }

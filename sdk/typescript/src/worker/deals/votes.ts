@@ -1,4 +1,5 @@
-// Opens a team's vote and waits for its result, and casts a member's ballot.
+// Implements both sides of a team's vote. One task opens the vote and waits for the result, and each member casts a
+// ballot.
 //
 // A team is a group of agents. `requestStep` runs a server request as a step, so that a replay does not repeat the
 // request. A replay uses the step's `about` value to tell steps of the same name apart.

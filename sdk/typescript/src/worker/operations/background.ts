@@ -1,6 +1,6 @@
 // Implements the steps that start work without waiting for it: background child tasks, schedules and instructions. An
-// instruction is a message that starts a turn of a conversation but is hidden from the end user. The step that sets a
-// conversation's title is also here.
+// instruction is a message that starts a new task in a conversation, but is hidden from the end user. The step that
+// sets a conversation's title is also here.
 //
 // Each request runs as a step, so that it is not sent again when the handler is replayed.
 
@@ -67,7 +67,7 @@ export async function start(
     name: `start ${recordedAs}`,
     id: `${id || digest(inputIdentity(input, options.files))}${ID_SUFFIX}`,
   };
-  // `variant` is a hash that lets a replay tell apart two children that run different capabilities of the same agent.
+  // Two children may run different capabilities of the same agent. A replay tells them apart by the hash in `variant`.
   const operation = { ...operationOf(identity, []), variant: id ? undefined : variantOf(recordedAs, options) };
   const { child, request } = (await runOnce(attempt, operation, create, {})) as StartedChild;
 

@@ -1,6 +1,6 @@
 // Implements `task.call`, which runs one child task, and `task.map`, which runs one child task for each input. The
-// server stores a record for each child. When the handler runs again from the start (a replay), the record leads it to
-// the existing child.
+// server stores a record for each child. When the handler runs again from the start (a replay), each call uses its
+// record to find the existing child.
 //
 // With the `stream` option, a call also copies the child's live output to the parent's stream.
 //
@@ -29,8 +29,8 @@ import type { Scope } from "../replay/scope.js";
 /** The server's default limit on the open children of one task. */
 const MAP_LIMIT = 1_000;
 /**
- * The size limit of one batch of `map` results, which keeps the batch small enough to store in one request. The result
- * that takes the total over the limit is the last in the batch.
+ * The size limit of one batch of `map` results. It keeps the batch small enough to store in one request. A batch can
+ * exceed the limit by its last result, because results are added until the limit is reached.
  */
 const PULL_CHARS = 128 * 1024;
 /** The approximate size of a record without its result. */
@@ -80,9 +80,9 @@ const hasCallEnded = (
   record?.status === "completed" || record?.status === "caught" || record?.status === "failed";
 
 /**
- * Returns a hash of a call's capability and agreement, if the call's target is an agent id. Two calls to the same agent
- * can differ only in these two values, and the key of a call's record contains neither. A replay uses the hash to tell
- * such calls apart.
+ * If a call's target is an agent id, returns a hash of the call's capability and agreement. The key of a call's record
+ * contains neither value, so two different calls to the same agent can have the same key. A replay uses the hash to
+ * tell such calls apart.
  * @internal
  */
 export function variantOf(recordedAs: string, { capability, agreement_id }: TaskOptions): string | undefined {
@@ -99,8 +99,8 @@ function checkInput(record: StepRecord | undefined, inputDigest: string, name: s
 }
 
 /**
- * Warns that the caller's `key` is ignored. The library generates the idempotency key, because a replay finds the child
- * by it.
+ * Warns that the caller's `key` is ignored. The library must generate the idempotency key itself, because a replay uses
+ * that key to find the child.
  */
 export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
   if (key) warnOnce("The `key` option has no effect on a child task, so it does not prevent duplicates.");
@@ -113,8 +113,8 @@ export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
  */
 function creationRequest(task: Fields, key: string, record: StepRecord | undefined): ChildCreation["request"] {
   const suffix = record?.status === "withdrawn" ? `-${record.tries}` : "";
-  // The new child continues the earlier child's work in two cases: a retry has inherited an unfinished call
-  // (`pending`), or this same task cancelled the call (`withdrawn`).
+  // A new child can pick up the work of the call's earlier child. It does so if this task is a retry that inherited the
+  // call unfinished (`pending`), or if this task cancelled the call itself (`withdrawn`).
   const continues = record?.status === "pending" || (record?.status === "withdrawn" && record.attempt);
   return {
     task: { ...task, key: digest(key) + suffix },
@@ -187,7 +187,8 @@ async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: Ste
   const text = record?.state?.text;
   // Older libraries saved a task's progress in one checkpoint instead of in records. A record that was converted from a
   // checkpoint has no `digest`. The server does not report the child's outcome for such a record, so fetch the child
-  // here. If the checkpoint contains the child's text, the call had already ended, and the record has an `order`.
+  // here. `text` is set if the call had already ended when the checkpoint was saved. The record then keeps its `order`
+  // below.
   if (record?.status === "waiting" && !record.digest) {
     const child = await attempt.api.request<TaskView>("GET", pathOf("tasks", id));
     if (hasEnded(child)) outcomes.childEnded(child);
@@ -205,9 +206,9 @@ export function call(
   rawInput: unknown,
   { id, stream, ...rest }: CallOptions,
 ): Promise<unknown> {
-  // If the child's worker dies, the parent must retract the output that it has copied from the child. Only a new
-  // attempt of the parent can do that. A task that was sent directly to an agent never gets a new attempt, so it cannot
-  // use `stream`.
+  // If the child's worker dies, the output that was copied from the child must be removed from the parent's stream.
+  // Only a new attempt of the parent can do that. A task that was sent directly to an agent never gets a new attempt,
+  // so such a task cannot use `stream`.
   if (stream && attempt.claim.attempt === undefined) {
     throw new Fatal(
       "the `stream` option works only in queued tasks. This task was sent directly to the agent, so " +
@@ -460,7 +461,8 @@ class MapRun {
 
     let chars = 0;
     while (this.#endedChildIds.length > 0 && chars < PULL_CHARS) {
-      // In a race, a pull yields only one result, because another branch may have ended between two of the children.
+      // In a race, a pull yields only one result, because another branch may have finished after this child but before
+      // the next one.
       if (participant && ends.length > 0) break;
 
       const child = outcomes.child(this.#endedChildIds.shift() ?? "") as Child;

@@ -90,8 +90,8 @@ export async function defer(
   rawInput: unknown,
   options: DeferOptions,
 ): Promise<Cleanup> {
-  // Reject malformed options. If a misplaced "unsuccessful" were ignored, the cleanup would also run after the task
-  // completed, and would undo its work.
+  // Reject malformed options, such as a plain "unsuccessful" in place of the object. If they were ignored, the cleanup
+  // would also run after the task completed, and would undo the task's work.
   const when = typeof options === "object" ? (options.when ?? "always") : undefined;
   if (when !== "always" && when !== "unsuccessful") {
     throw new Fatal('the options of task.defer() must be { when: "always" } or { when: "unsuccessful" }');

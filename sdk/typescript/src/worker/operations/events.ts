@@ -75,8 +75,8 @@ function eventOf({ name, text, base64 = "", headers, query }: StoredEvent, isFro
 }
 
 /**
- * Do not reword this message. A waiting task may already have passed it as input to a child task, and a replay of that
- * task must build the same input.
+ * Do not reword this message. A task that is still waiting may have used the message in the input of a child task. When
+ * the waiting task is replayed, it must build the same input again.
  */
 const timedOut = (name: string): TimedOut => new TimedOut(`the event '${name}' has not come in time`);
 
@@ -121,8 +121,8 @@ export async function receive(attempt: Attempt, name: string, options: ReceiveOp
 /** Returns the body of the server's next event about a negotiation or a vote. */
 export async function receiveDeal(attempt: Attempt, id: string, timeoutMs?: number): Promise<unknown> {
   const name = DEAL_PREFIX + id;
-  // The first wait has a timeout only for its side effect: it extends the task's deadline. After an outage, the event
-  // may arrive later than the timeout. So if the first wait times out, wait again without a limit.
+  // The first wait has a timeout only because a timeout extends the task's deadline. The event is still needed if it
+  // comes later, as it may after an outage. So if the first wait times out, wait again without a limit.
   const timelyEvent = timeoutMs === undefined ? null : await receive(attempt, name, { timeoutMs, default: null });
   return ((timelyEvent ?? (await receive(attempt, name, {}))) as TaskEvent<unknown>).body;
 }
@@ -168,8 +168,8 @@ async function runReceive(
     // Mark the failure as `exhausted`, so that the task is not retried. Another try would only repeat the same wait.
     const error = timedOut(scope.label);
     attempt.replay.recordFailure(scope, error, { error: errorToJson(error), state: { exhausted: true } });
-    // Store the timeout before the handler sees it. If the worker died first, a replay could receive a late event
-    // instead, although the handler had already acted on the timeout.
+    // Store the timeout before the handler sees it. Otherwise the handler could act on the timeout, and the worker
+    // could die before storing it. A replay could then receive a late event instead of the timeout.
     await attempt.save(scope);
     throw error;
   }

@@ -39,7 +39,8 @@ export async function publish(attempt: Attempt, channel: string, rawValue: unkno
         );
       }
 
-      // Only a channel with history accepts an idempotency key, so the request is repeated without one.
+      // A channel without history rejects an idempotency key with `not_enabled`. In that case, publish again without
+      // the key.
       if (!(error instanceof MusterError && error.code === "not_enabled")) throw error;
       await attempt.api.request("POST", path, { data });
     }

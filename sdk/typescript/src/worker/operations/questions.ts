@@ -67,7 +67,8 @@ async function runQuestion(
   question: Fields,
   send: SendQuestion,
 ): Promise<void> {
-  // Clients show an approval as a request to allow a tool call. If the caller names no tool call, write one for it.
+  // Clients show an approval as a request to allow a tool call. So if the approval names no tool call, write a
+  // placeholder call to the stream.
   const writesCall = question.kind === "approval" && !question.call;
   const call = `approval_${digest([attempt.task.id, scope.key])}${scope.tries > 1 ? `-${scope.tries}` : ""}`;
   const parts: Part[] = writesCall
@@ -130,8 +131,8 @@ async function awaitAnswer(
     } catch (error) {
       attempt.throwIfEnded(scope);
       if (!isAlreadyAnswered(error)) throw new Fatal((error as Error).message, { cause: error });
-      // The question has already been answered, so fetch the answer. The server needs the question's record to find the
-      // answer, so save the record first. It may be missing if an older library began the task.
+      // The question has already been answered, so fetch the answer. The server finds the answer through the question's
+      // record, which may be missing if an older library began the task. So save the record first.
       await attempt.save(scope);
       await outcomes.refresh();
     }

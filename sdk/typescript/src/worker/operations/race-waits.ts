@@ -3,9 +3,9 @@
 // competitor) could still turn out to have ended earlier. `replay/race-order.ts` has the rules, and this file does the
 // waiting.
 //
-// A worker may resume a task long after its waits have ended. Real time would then pick the wrong winner. Each branch
-// therefore has a virtual clock, which shows the time that the branch would have reached without that delay. A position
-// is a time on such a clock.
+// A worker may resume a task long after its waits have ended. If the branches were then compared in real time, the
+// wrong one could win. Each branch therefore has a virtual clock, which shows the time that the branch would have
+// reached without that delay. A time on such a clock is called a position.
 
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Attempt, warn } from "../attempt/attempt.js";
@@ -109,8 +109,8 @@ function delayMs(attempt: Attempt, participant: RaceParticipant, reason: HoldRea
   const { replay } = attempt;
   for (const competitor of participant.competitors()) {
     const scope = replay.raceScopes.get(competitor);
-    // A competitor cannot store its result while a step outside the race is writing output. That outside step may run
-    // for a long time. So do not make the step that is about to start wait for such a competitor.
+    // While a step outside the race is writing output, a competitor cannot store its result. That can last a long time,
+    // so a step in the race does not wait for such a competitor before it starts.
     if (reason === "step" && scope && !competitor.end && !replay.mayCommit(scope)) continue;
     const ms = competitor.delayMs(participant, replay.now(), isReplaying(attempt, competitor));
     // Wake the competitor, so that it checks the time. If the machine was suspended, its timer may be due without

@@ -52,8 +52,8 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
   }
 
   // A replay normally recognizes an operation by `digest`, the hash of its arguments. A race has no arguments to hash,
-  // which the value `PARTIAL` indicates. If the race has no id either, it is matched to its record like a step without
-  // arguments.
+  // so its `digest` is the placeholder `PARTIAL`. If the race has no id either, it is matched to its record like a step
+  // without arguments.
   const operation = { kind: "race", name: `race:${id ?? label}`, label, digest: PARTIAL } as const;
   return attempt.operation(id ? operation : { ...operation, recognition: "step" }, async (scope, record) => {
     const isNew = !isFinished(record);

@@ -1,8 +1,9 @@
 // Copies a child task's output into its parent's stream exactly once, for a call with `stream: true`.
 //
-// A `step` part in a stream makes all earlier output final, which means that it can no longer be retracted. Whenever
-// the child writes a `step` part, the parent writes one too, and stores the position in the child's stream as `relayed`
-// in the call's record. A replay reads the child's stream again, and copies only what follows that position.
+// Unfinished output can be removed from a stream again, which is called retracting it. A `step` part makes all earlier
+// output final, so that it can no longer be retracted. Whenever the child writes a `step` part, the parent writes one
+// too. The parent also stores its position in the child's stream, as `relayed` in the call's record. A replay reads the
+// child's stream again, and copies only what follows that position.
 //
 // If the child retracts output that has already been copied, the parent must retract it too. Only a new attempt can do
 // that, so the parent task is then released from its worker (parked) and replayed.
@@ -175,9 +176,9 @@ export class Relay {
     if (this.#lastChunkAt > now || this.#closing.signal.aborted) return;
     this.#setChildRunning((status !== "pending" && waiting_for.length === 0) || !this.#stream.isCurrent);
 
-    // Break a deadlock by parking the task, which frees its slot on the worker. The deadlock arises like this. This
-    // call waits for the child, and the child waits for the slot. Normally the task would be parked, but another branch
-    // still counts as working, because it waits for this call to commit its output.
+    // A deadlock is possible here: this call waits for the child, and the child waits for the worker slot that this
+    // task occupies. Normally the task would be parked, which frees the slot. But that does not happen while another
+    // branch waits for this call to commit its output, because that branch counts as working. So park the task here.
     const isStuck = attempt.children.areBlocked && this.#scope.unfinished.length > 0 && !attempt.replay.isWaiting;
     if (isStuck && !attempt.hasEnded) attempt.parkFor(SILENCE_MS);
   }
@@ -189,8 +190,8 @@ export class Relay {
   }
 
   /**
-   * Runs work in the background. An error fails or parks the task without reaching the handler, which could otherwise
-   * catch the error and continue with a gap in the output.
+   * Runs work in the background. If the work throws, the task is failed or parked directly. The handler must not see
+   * the error, because it could catch it and continue with a gap in the output.
    */
   #inBackground(work: Promise<void>): void {
     const attempt = this.#attempt;
