@@ -24,8 +24,8 @@ def run_into_future(result: futures.Future[T], function: Callable[[], T]) -> Non
 async def in_thread(function: Callable[[], T], on_exit: Callable[[], None] = lambda: None) -> T:
     """Runs a function in a new daemon thread.
 
-    `asyncio.to_thread` is not used. Its pool has fewer threads than a worker may have tasks, and those
-    threads would keep the process from exiting.
+    `asyncio.to_thread` would not work here, because a worker may run more tasks than its thread pool has
+    threads. The pool's threads would also keep the process from exiting.
     """
     result: futures.Future[T] = futures.Future()
     result.add_done_callback(lambda _: on_exit())
@@ -39,8 +39,8 @@ def result_of(future: futures.Future[T]) -> T:
     try:
         return future.result()
     except futures.CancelledError:
-        # Raise asyncio's `CancelledError` instead of the future's. The caller's `except Exception` blocks
-        # would catch the future's error, but do not catch asyncio's.
+        # The caller's `except Exception` blocks would catch `futures.CancelledError`. Raise
+        # `asyncio.CancelledError` instead, which those blocks do not catch.
         raise asyncio.CancelledError from None
     finally:
         future.cancel()

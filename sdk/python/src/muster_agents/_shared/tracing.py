@@ -1,4 +1,7 @@
-"""Passes an OpenTelemetry trace from the caller to the handler in the task's metadata, if that package is installed."""
+"""Passes an OpenTelemetry trace from a task's caller to its handler, if OpenTelemetry is installed.
+
+The trace is sent in the task's metadata.
+"""
 
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any

@@ -21,7 +21,7 @@ _ENCODER = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(","
 
 
 def encode(value: Any) -> bytes:
-    # An unpaired surrogate cannot be encoded as UTF-8. Python's backslash escape for it is also valid JSON.
+    # UTF-8 cannot encode an unpaired surrogate, so write it as a backslash escape, which is valid JSON.
     return _ENCODER.encode(value).encode(errors="backslashreplace")
 
 

@@ -1,4 +1,7 @@
-"""Converts the values of a declared type to and from JSON, with shapes.py if possible and otherwise with Pydantic."""
+"""Converts the values of a declared type to and from JSON.
+
+shapes.py converts the types that it supports, and Pydantic converts the others.
+"""
 
 import dataclasses
 import json
@@ -143,16 +146,19 @@ class _PydanticCodec:
 
 
 def _differ(sent: Any, read: Any) -> bool:
-    """Compares two values as JSON, because a field of type `Any` comes back as plain JSON."""
+    """Returns whether two values differ.
+
+    A field of type `Any` is decoded as plain JSON and loses its class, so the values are compared as JSON.
+    """
     with suppress(TypeError, ValueError):
         return bool(to_json(sent) != to_json(read))
     return bool(sent != read)
 
 
 def _path_in(value: Any, location: FieldPath, is_missing: bool) -> FieldPath:
-    """Returns the path of the invalid field.
+    """Converts Pydantic's error location into the path of the invalid field.
 
-    Pydantic's error location also contains the names of union members, which this function removes.
+    The location contains the names of union members as well as fields, so those names are removed.
     """
     path: list[str | int] = []
     for name in location[:-1] if is_missing else location:
@@ -164,7 +170,11 @@ def _path_in(value: Any, location: FieldPath, is_missing: bool) -> FieldPath:
 
 
 def _sort_sets(encoded: Any, value: Any) -> None:
-    """Sorts the lists that came from sets. A replay recognises a call by its input, and the order of a set varies."""
+    """Sorts the lists in `encoded` that came from sets.
+
+    The order of a set varies between runs. A replay recognises a call by its input, so the same set must
+    always produce the same JSON.
+    """
     if isinstance(encoded, list) and isinstance(value, set | frozenset):
         encoded.sort(key=json.dumps)
     elif isinstance(encoded, list) and isinstance(value, list | tuple):

@@ -21,9 +21,9 @@ def as_message(input: Any) -> Object:
 def as_task_input(input: Any, has_options: bool) -> Any:
     """Encodes a typed input for a task.
 
-    The input is normally sent unchanged, but is wrapped in a chat message in two cases. One is that the
-    worker could mistake it for a chat message or for JSON text. The other is that the task has options, which
-    would otherwise be mixed into the input's fields.
+    The input is normally sent unchanged. If the worker could mistake the input for a chat message or for JSON
+    text, the input is wrapped in a chat message. It is also wrapped if the task has options, because the
+    options would otherwise be mixed into the input's fields.
     """
     is_ambiguous = _is_message(input) or (
         _is_text(input) and _parse_json_container(input["text"]) is not None
@@ -51,7 +51,8 @@ def as_scheduled_input(input: Any, *, is_typed: bool, has_options: bool) -> Any:
 def find_input(task_input: Any, read: Callable[[Any], Any]) -> Any:
     """Finds the typed value in a task's input, and decodes it with `read`.
 
-    In a chat message, the value is in the first `data` part, or a person may have entered it as text.
+    If the input is a chat message, the value is in the first `data` part. If there is no such part, the value
+    is read from the message's text, because a person may have typed it.
     """
     is_message = _is_message(task_input)
     if is_message:
@@ -69,7 +70,8 @@ def find_input(task_input: Any, read: Callable[[Any], Any]) -> Any:
     try:
         return read(as_field if parsed is None else parsed)
     except ShapeMismatch as mismatch:
-        # The type has a `text` field, and the text merely happens to be JSON, so use the text as that field.
+        # The text parsed as JSON, but that JSON lacks the `text` field that the type requires. So the text
+        # only happens to look like JSON. Use the whole text as the value of that field.
         if parsed is not None and mismatch.field == "text" and "text" not in parsed:
             return read(as_field)
         with suppress(ShapeMismatch):

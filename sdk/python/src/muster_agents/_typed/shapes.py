@@ -102,7 +102,8 @@ def shape_of(annotation: Any) -> Shape:
     schema, read = builder.shape(annotation)
     definitions = {name: shape.schema for name, shape in builder.records.items()}
     if "$ref" in schema:
-        # The root is inlined, because the MCP endpoint turns the root's fields into the arguments of a tool.
+        # The MCP endpoint turns the schema's top-level fields into the arguments of a tool. So replace a
+        # top-level `$ref` with the definition that it refers to.
         name = schema["$ref"].rpartition("/")[2]
         is_recursive = encode(schema["$ref"]) in encode(definitions)
         root_fields = {key: item for key, item in schema.items() if key != "$ref"}
@@ -216,7 +217,10 @@ def _record(cls: type, fields: dict[str, Shape], required: list[str]) -> Shape:
 
 
 def _construct(path: FieldPath, make: Callable[[], Any]) -> Any:
-    """Calls a constructor. It can fail, because `__post_init__` may reject the fields and a set may reject items."""
+    """Calls a constructor, and reports its failure as a `ShapeMismatch`.
+
+    For example, `__post_init__` may reject the fields, or a set may reject an item.
+    """
     try:
         return make()
     except (ValueError, TypeError, AssertionError) as error:
@@ -224,7 +228,10 @@ def _construct(path: FieldPath, make: Callable[[], Any]) -> Any:
 
 
 def _qualifier(annotation: Any) -> str:
-    """Returns a TypedDict field's qualifier. It is found by name, because it may come from typing_extensions."""
+    """Returns the qualifier of a TypedDict field, such as `NotRequired`.
+
+    Qualifiers are compared by name, because they may come from either typing or typing_extensions.
+    """
     name = getattr(typing.get_origin(annotation), "_name", "")
     return name if name in ("Required", "NotRequired", "ReadOnly") else ""
 

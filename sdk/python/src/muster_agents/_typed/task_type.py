@@ -78,13 +78,14 @@ Typed: TypeAlias = """(
 )"""
 """A `TaskType`, or a registered handler that has a typed input."""
 
-# The task types by handler and then by capability. They are not stored on the handler, because a bound method
-# cannot take attributes.
+# Maps each handler to its task types, keyed by capability. The types cannot be stored as an attribute of the
+# handler, because a bound method does not accept new attributes.
 _TYPES_BY_HANDLER: WeakKeyDictionary[object, dict[str, TaskType]] = WeakKeyDictionary()
 
 
 def register_handler_type(handler: object, task_type: TaskType) -> None:
-    # An unhashable object can still be a handler, but it cannot be used as a target.
+    # An unhashable handler cannot be a key, so it is skipped. The handler still works, but callers cannot
+    # pass it in place of a capability name.
     with suppress(TypeError):
         _TYPES_BY_HANDLER.setdefault(handler, {})[task_type.capability] = task_type
 
@@ -135,7 +136,7 @@ def decode_input(task_type: TaskType, task_input: Any) -> Any:
 
 
 def encode_output(task_type: TaskType, output: Any) -> Any:
-    """Converts an output to JSON, and validates that JSON, because it is what callers will read."""
+    """Converts an output to JSON. Callers will read that JSON, so the JSON is what gets validated."""
     try:
         encoded = task_type._output.write(output)
         task_type._output.read(encoded)

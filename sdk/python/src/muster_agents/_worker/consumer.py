@@ -212,13 +212,15 @@ class Consumer:
     async def _admit(self, attempt: Attempt) -> None:
         """Waits for a free slot.
 
-        The server may assign a new task as soon as a claim ends, while the previous handler is still exiting.
+        The wait is needed because the server may assign a new task as soon as a claim ends. At that point,
+        the previous handler may still be exiting.
         """
         unwinding = self._worker.unwinding
 
         def may_start() -> bool:
             # The server may assign the next task before this worker learns that the previous task has ended.
-            # Count only the attempts that are still running, or whose interrupted handlers are still exiting.
+            # So an attempt counts as busy only if it is still running, or if its handler was interrupted and
+            # is still exiting.
             busy_count = sum(not other.has_ended or other.stop.was_interrupted for other in self._admitted)
             has_slot = len(self._admitted) < self._slots or busy_count < self._slots
             return self._slots == 0 or (has_slot and not unwinding.blocks(attempt))

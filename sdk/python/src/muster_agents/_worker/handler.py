@@ -80,7 +80,11 @@ async def call_handler(registration: Registration, attempt: Attempt) -> Any:
 
 
 async def run_handler(handler: Handler, attempt: Attempt) -> Any:
-    """Runs a handler without opening a tracing span, so that a handler which wraps another can call it."""
+    """Runs a handler.
+
+    This does not open a tracing span, so a wrapper can use it to run the inner handler without creating a
+    second span.
+    """
     if _is_async(handler):
         return await _finish(handler(Task(attempt)), Task(attempt))
     task = SyncTask(attempt)

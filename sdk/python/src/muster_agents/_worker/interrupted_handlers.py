@@ -23,7 +23,7 @@ class UnwindingHandlers:
         self._waiters: dict[Attempt, asyncio.Task[None]] = {}
 
     def track(self, attempt: Attempt, free_slot: Callable[[], None]) -> None:
-        """Frees the slot of an attempt whose claim has ended, as soon as its handler has exited."""
+        """Takes an attempt that has ended, and frees its slot as soon as its handler has exited."""
 
         def finish() -> None:
             self._waiters.pop(attempt, None)
@@ -47,9 +47,8 @@ class UnwindingHandlers:
     def blocks(self, attempt: Attempt) -> bool:
         """Returns whether the new `attempt` must wait for an interrupted handler that is still exiting.
 
-        The attempt waits if both belong to the same task or conversation, because they may use the same
-        files. The attempt also waits if it is a cleanup task that the interrupted handler registered with
-        `task.defer`.
+        The attempt waits for a handler of the same task or conversation, because the two may use the same
+        files. A cleanup task also waits for the handler that registered it with `task.defer`.
         """
         owner_id = _conversation_or_task_id(attempt)
         cleaned_task_id = attempt.task.get("outcome", {}).get("task_id")

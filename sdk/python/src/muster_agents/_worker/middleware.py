@@ -33,10 +33,10 @@ async def through_middleware(call: Call, work: Callable[[], Awaitable[Any]]) -> 
 
     async def innermost() -> Any:
         nonlocal result
-        # Keep middleware from changing how a replay matches operations to their records. Normally, an
-        # operation that begins after an unrelated `await` is assumed to start in an unpredictable order. The
-        # middleware may just have awaited something, so reopen the window in which starts count as
-        # predictable. See _attempt/start_order.py.
+        # The middleware may just have awaited something. Normally, an operation that begins after an
+        # unrelated `await` is assumed to start in an unpredictable order, which changes how a replay matches
+        # it to its record. Middleware must not have that effect, so reopen the window in which starts count
+        # as predictable. See _attempt/start_order.py.
         attempt.fixed_start_window.open()
         try:
             result = await work()

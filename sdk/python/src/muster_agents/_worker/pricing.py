@@ -33,7 +33,8 @@ def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int
 def requiring_price(handler: Handler, price: int) -> Handler:
     """Wraps a handler so that it fails unpaid tasks.
 
-    The server rejects such tasks too, but not if they were submitted before the price was declared.
+    The server also rejects unpaid tasks, but it misses those that were submitted before the price was
+    declared.
     """
 
     async def run(task: Task) -> Any:

@@ -52,8 +52,8 @@ def _restore_handlers() -> None:
 def _restore_handlers_after_forks() -> None:
     """Gives forked children the program's original signal handlers.
 
-    The signals are blocked during the fork. Otherwise, an immediate `terminate()` would reach the worker's
-    handler.
+    The signals are blocked during the fork. Otherwise, a child that is terminated right after the fork would
+    still run the worker's signal handler.
     """
     forking = threading.local()
 
@@ -68,7 +68,11 @@ def _restore_handlers_after_forks() -> None:
 
 
 def run_loop(main: Coroutine[Any, Any, None]) -> None:
-    """Like `asyncio.run`, but a handler cannot stop the loop with `SystemExit`, or ignore cancellation forever."""
+    """Runs `main` like `asyncio.run`, with two differences.
+
+    A task handler cannot stop the loop by raising `SystemExit`. It also cannot keep the loop running forever
+    by ignoring cancellation.
+    """
     if asyncio._get_running_loop():
         main.close()
         raise RuntimeError("worker.run() cannot be called in an event loop: use `await worker.serve()`")
@@ -109,7 +113,10 @@ def _run_until_done(loop: asyncio.AbstractEventLoop, task: asyncio.Task[Any]) ->
 
 
 def _is_from_handler(error: SystemExit) -> bool:
-    """Returns whether the error came from an asyncio task of a handler, and not from a signal handler, for example."""
+    """Returns whether the error was raised in an asyncio task that belongs to a task handler.
+
+    For example, this is false for an error that a signal handler raised.
+    """
     owners = (frame.f_locals.get("self") for frame, _ in traceback.walk_tb(error.__traceback__))
     handle = next((owner for owner in owners if isinstance(owner, asyncio.Handle)), None)
     return bool(getattr(handle, "_context", {}).get(current_context))

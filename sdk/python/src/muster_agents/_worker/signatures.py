@@ -91,8 +91,8 @@ def _may_be_passed_on(handler: Callable[..., Any], parameter: inspect.Parameter)
 def _resolve_annotation(handler: Any, annotation: Any, what: str) -> Any:
     """Resolves one annotation of the handler.
 
-    Resolving all of them could fail, because the task parameter's type may be imported only for type
-    checking.
+    Resolving all of the handler's annotations at once could fail, because the type of the task parameter may
+    be imported only for type checking.
     """
     if annotation is inspect.Parameter.empty:
         return Any

@@ -30,15 +30,15 @@ _LINGER_MS = 2_000
 # It gets one extra `_LINGER_MS` for each `_RECORDS_PER_LINGER` records, up to a total of one minute.
 _RECORDS_PER_LINGER = 200
 _LINGERS_MAX = 30
-# The shortest time that a waiting task stays on the worker. It lets branches that start together reach their
-# operations before the task is parked.
+# The shortest time that a waiting task stays on the worker. When several branches start together, this gives
+# all of them time to reach their operations before the task is parked.
 _SHORT_LINGER_MS = 20
-# If a task has too many open children to create another, it is parked, and tries again after this long. It
-# has to poll because it is not waiting for the existing children, so the server does not wake it when one of
-# them ends.
+# A task that has too many open children cannot create another. The task is parked, and tries again after this
+# long. It has to poll because the server wakes a task only for children that the task is waiting for, and
+# this task is not waiting for its existing children.
 _CHILD_LIMIT_POLL_MS = 5_000
-# A task that leaves the worker to make room for its child sleeps for this long, multiplied by its attempt
-# number. Without the sleep, the task would be claimed again before the child could start.
+# When a task is parked to free its slot for its child, the task sleeps for this long, multiplied by its
+# attempt number. Otherwise, the task would take the slot again before the child could start.
 _YIELD_MS_PER_ATTEMPT = 1_000
 _YIELD_MS_MAX = 30_000
 _DELAY_MS_MAX = 30 * 86_400_000
@@ -106,7 +106,7 @@ async def _run_handler(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) 
     attempt.stop.has_started = True
     attempt.raise_if_ended()
     try:
-        # Only a first run checks the budget here, because a replay may have nothing new to pay for.
+        # Skip this budget check in a replay, because a replay may have nothing new to pay for.
         if not len(attempt.replay.records):
             await check_budget(attempt, attempt.replay.root)
         output = await attempt.run_in(attempt.replay.root, handler)
@@ -145,12 +145,13 @@ def _time_out(attempt: Attempt, ms: int, timeouts: list[TimedOut]) -> None:
 async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[Wait]:
     """Waits until the handler is done or must stop. If the task should be parked, returns what it waits for."""
     replay = attempt.replay
-    # Even after the handler has ended, wait for the running steps of other branches. If their results were
-    # not stored, the next try would repeat them.
+    # The handler may end while other branches still have steps running. Wait for those steps, so that their
+    # results are stored. Otherwise, a retry of the task would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
         # The task is idle, and may be parked, in any of three cases. (1) All of its operations are waiting.
-        # (2) A race is only waiting for a failed step's next try. (3) The task is only listening for user
-        # messages, and must leave the worker because of a child or a shutdown.
+        # (2) The only work left is in a race, which is waiting to retry a failed step. (3) The task is only
+        # listening for user messages, and must leave the worker because a child needs the slot or the worker
+        # is shutting down.
         is_idle = replay.is_waiting or (
             not running.done() and (_awaits_backoff(attempt) or _only_listens_while_blocking(attempt))
         )
@@ -171,8 +172,9 @@ def _awaits_backoff(attempt: Attempt) -> bool:
 def _only_listens_while_blocking(attempt: Attempt) -> bool:
     """Returns whether the task should leave the worker although it is listening for steering messages.
 
-    This is the case if no other code is running, and either a child needs the slot or the worker is shutting
-    down. A step that listens counts as running code, because parking would repeat its other work.
+    The task should leave if a child needs the slot or the worker is shutting down. However, the task stays
+    while it runs any other code. It also stays if the listener is inside a step, because parking would make
+    that step repeat its other work.
     """
     replay = attempt.replay
     return (attempt.children.are_blocked or is_handing_over(attempt)) and all(
@@ -202,8 +204,8 @@ async def _linger(attempt: Attempt) -> bool:
 
     if is_handing_over(attempt) and not has_running_step(attempt):
         return False
-    # A handler that polls in a loop may never sleep long enough to be parked. If a child needs this task's
-    # slot, park the task at once.
+    # A handler that polls in a loop may never sleep long enough to be parked, so it would keep its slot. If a
+    # child needs that slot, park the task at once.
     if attempt.children.are_blocked and is_polling():
         return False
     if await has_changed(_SHORT_LINGER_MS):
@@ -246,7 +248,8 @@ async def _park(attempt: Attempt, waits: list[Wait], is_listening: bool, is_bloc
     awaits_only_budget = budget_wait_ms and not attempt.children.is_at_capacity
 
     await _flush(attempt)
-    # A wait that names no child, question, event or time is a call whose child could not be created yet.
+    # If a wait has no child, question, event or deadline, it belongs to a call that could not create its
+    # child yet.
     is_at_child_limit = not tasks and any(
         not (wait.question or wait.event) and wait.until is None for wait in waits
     )
@@ -276,8 +279,8 @@ async def _complete(attempt: Attempt, output: Any) -> None:
     attempt.report_skipped_records(attempt.replay.root)
     await _flush(attempt)
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
-        # Send an empty chunk, because only a chunk makes readers discard an earlier attempt's unfinished
-        # output.
+        # Readers discard an earlier attempt's unfinished output only when a new chunk arrives. This attempt
+        # has sent no chunk, so send an empty one.
         await attempt.send("stream_chunk", part={"type": "step"}, idempotency_key="end")
     output = checked_json("the handler's result", output)
     await send_states(attempt)
@@ -291,7 +294,8 @@ def _log_failure(attempt: Attempt, error: BaseException) -> None:
 def _warn_of_rollback(attempt: Attempt) -> None:
     """Warns if a step ran after a failure, because the step may have undone earlier steps.
 
-    This is not an error. The step may just be a notification, after which the handler expects another try.
+    This is only a warning, because the step may be harmless. For example, it may just send a notification
+    before the task is retried.
     """
     if steps := [record for record in attempt.replay.records.all() if record.get("cleanup")]:
         log.warning(
@@ -305,7 +309,7 @@ def _warn_of_rollback(attempt: Attempt) -> None:
 async def _fail(attempt: Attempt, error: BaseException) -> None:
     failed_records = attempt.replay.failures.prepare_retry(error, attempt.replay.root)
     failed = failed_records[0] if failed_records else Record()
-    # The task may get another try, unless the error is fatal or the failed step has used up its own retries.
+    # The task may be retried, unless the error is fatal or the failed step has used up its own retries.
     if not isinstance(error, Fatal) and not state_of(failed).get("exhausted"):
         _warn_of_rollback(attempt)
 

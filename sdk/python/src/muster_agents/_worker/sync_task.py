@@ -44,7 +44,8 @@ if TYPE_CHECKING:
 class SyncTask(TaskFields):
     """The synchronous version of `Task`, which is passed to handlers that are defined with a plain `def`.
 
-    After the task is cancelled or parked, the methods raise `asyncio.CancelledError`.
+    The methods raise `asyncio.CancelledError` after the task is cancelled or parked (taken off the worker
+    during a long wait).
     """
 
     def __init__(self, attempt: Attempt) -> None:
@@ -99,16 +100,19 @@ class SyncTask(TaskFields):
         self._task.keep(state, name)
 
     def step(self, name: str | Step, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """The function normally runs in the same thread as your synchronous handler. It can therefore use thread-bound
-        objects, such as database connections.
+        """Runs a function as a durable step, and records its result.
 
-        A step that has a timeout runs in a separate thread, so that the handler can continue
-        when the timeout expires.
+        The function normally runs in the same thread as your synchronous handler. It can therefore use
+        thread-bound objects, such as database connections.
+
+        A step that has a timeout runs in a separate thread, so that the handler can continue when the timeout
+        expires.
         """
         if isinstance(name, Step) and name.timeout is not None:
             return block_on(self._loop, self._task.step(name, function, *args, **kwargs))
-        # The event loop drives the step, and sends each try back to this thread through the queue. None ends
-        # the loop below.
+        # The step is managed in the event loop, but its function must run in this thread. So the event loop
+        # puts each call of the function into this queue, including retries. None means that the step has
+        # ended.
         tries: SimpleQueue[Callable[[], None] | None] = SimpleQueue()
 
         async def request(call: Callable[[], T]) -> T:

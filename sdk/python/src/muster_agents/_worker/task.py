@@ -76,8 +76,9 @@ class Task(TaskFields):
 
     This object contains the task's input, and has methods to write output, ask questions and wait.
 
-    After a long wait or a worker crash, Muster runs the handler again from the beginning. This is called a replay.
-    Code outside `step` can therefore run more than once.
+    During a long wait, the task is *parked*, which means that it is taken off the worker. After such a wait
+    or a worker crash, Muster runs the handler again from the beginning. This is called a replay. Code outside
+    `step` can therefore run more than once.
     """
 
     async def write(self, text: str) -> None:
@@ -187,11 +188,12 @@ class Task(TaskFields):
         return await run_step(self._attempt, name, function, args, kwargs, run)
 
     async def idempotency_key(self) -> str:
-        """Returns an idempotency key for the current step, which you can pass to a payment API, for example.
+        """Returns an idempotency key for the current step. For example, you can pass the key to a payment
+        API.
 
-        Call `idempotency_key` inside a step. The step gets the same key in every attempt and in an ordinary retry. If a
-        retry uses `from_step` to repeat a completed step, that step gets a new key. With `from_step="start"`, all steps
-        get new keys.
+        Call `idempotency_key` inside a step. The step gets the same key in every attempt and in an ordinary
+        retry. If a retry uses `from_step` to repeat a completed step, that step gets a new key. With
+        `from_step="start"`, all steps get new keys.
         """
         return await idempotency_key(self._attempt)
 
@@ -469,7 +471,8 @@ class Task(TaskFields):
             return await races.race(self._attempt, id, works)
         finally:
             for work in branches.values():
-                # A replay runs only the winner, and Python warns of a coroutine that is never awaited.
+                # A replay runs only the winning branch. Close the coroutines that never started, because
+                # Python would otherwise warn that they were never awaited.
                 if inspect.iscoroutine(work) and inspect.getcoroutinestate(work) == inspect.CORO_CREATED:
                     work.close()
 
@@ -641,8 +644,8 @@ async def run_step(
 
     if mock := attempt.step_mocks.get(step.name):
         call = functools.partial(mock, *args, **kwargs)
-    # The library's own steps are exempt from budgets. They also skip the middleware, and run during a
-    # shutdown.
+    # Only the library's own steps are exempt from budgets, so the exemption tells them apart from the
+    # application's steps. The library's steps also skip the middleware, and may run during a shutdown.
     is_from_application = not meters.is_budget_exempt.get()
 
     def work() -> Awaitable[Any]:
@@ -673,8 +676,8 @@ def _checked_part(raw_part: object) -> WorkerPart:
 async def write_withheld(task: Task, text: str) -> None:
     """Writes an answer that was held back until the agent framework had accepted it.
 
-    The text is written in a step of its own. Another agent may be running steps in parallel, and the library
-    rejects output from outside a step while any step is open.
+    Another agent may be running steps in parallel. While any step is running, the library rejects output from
+    outside a step. The text is therefore written in a step of its own.
     """
     if text:
         with meters.exempt_from_budget():

@@ -26,9 +26,10 @@ class TaskFields:
         self.options: Any = {} if fields.get("options") is None else fields["options"]
         """The `options` that the client submitted, or `{}` if there are none."""
         self.attempt: int = attempt.number
-        """The number of the current attempt, starting at 1.
+        """The number of the current attempt, starting at 1. An attempt is one run of the handler.
 
-        The attempt number also increases when the task resumes after being parked.
+        During a long wait, the task is taken off the worker (parked). The number also increases when the task
+        resumes after such a wait.
         """
         self.user: str | None = attempt.task["external_client"]
         """The id of the end user that the task belongs to."""

@@ -89,7 +89,8 @@ class _Offer:
 
 def _move_for(answer: object, offers: Offers) -> Move:
     if answer is True:
-        # An unsigned offer cannot be accepted. A counteroffer at the same price asks the buyer to sign.
+        # An unsigned offer cannot be accepted. In that case, make a counteroffer at the same price, which
+        # asks the buyer to sign.
         return Accept() if offers.is_signed else Counter(offers.price)
     if answer is False or answer is None:
         return Reject("the seller has declined the offer")

@@ -22,8 +22,9 @@ from .._shared.errors import describe_error
 from .consumer import Consumer
 from .supervisor import timeout_error
 
-# The watchdog measures a blocked loop by counting its own ticks, not by reading a clock. If the whole process
-# is suspended, the ticks stop too, so the loop is not mistaken for hung.
+# The watchdog measures how long the loop has been blocked by counting its own ticks, not by reading a clock.
+# If the whole process is suspended, the ticks stop too, so the watchdog does not wrongly conclude that the
+# loop is hung.
 _TICK_SECONDS = 1
 _TICKS_PER_RENEWAL = 2
 _TICKS_UNTIL_HUNG = 5
@@ -94,7 +95,11 @@ class Watchdog:
 
 
 def _abandon(attempt: Attempt, reason: StopReason) -> None:
-    """Sets the stop reason for the blocking code to read, and ends the attempt once the loop runs again."""
+    """Stops an attempt while the event loop is blocked.
+
+    The stop reason is set at once, so that the code that blocks the loop can read it. The attempt itself ends
+    when the loop runs again.
+    """
     attempt.stop.is_abandoned = True
     # The loop is closed if the worker has ended meanwhile.
     with suppress(RuntimeError):

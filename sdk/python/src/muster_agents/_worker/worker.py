@@ -46,7 +46,8 @@ _RELEASE_SECONDS = 3
 _BARGAINING_SLOTS = 10
 _STICKY_MS = 30_000
 _STICKY_MS_MAX = 3_600_000
-# `muster-agents check` sets this variable, so that no process started by the checked program claims a task.
+# `muster-agents check` sets this variable. If the program being checked starts other processes, the variable
+# keeps them from claiming tasks.
 CHECKING_VARIABLE = "MUSTER_CHECKING"
 
 
@@ -258,7 +259,7 @@ class Worker:
             )
 
             # The handler has a minimum price, so add a built-in handler that answers price offers. The server
-            # turns each offer into a task. `trigger` is the capability name that it gives those tasks.
+            # turns each offer into a task, and uses `trigger` as that task's capability name.
             if floor_micros is not None:
                 trigger = f"{ON_OFFER}:{name.strip()}"
                 bargain = automatic_offer_handler(name, price_micros, floor_micros)

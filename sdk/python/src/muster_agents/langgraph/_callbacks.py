@@ -35,7 +35,8 @@ from ._view import View
 
 # Matches the names of the nodes that run an agent's middleware.
 _MIDDLEWARE_NODE = re.compile(r"\.(before|after)_(agent|model)$|^(pre|post)_model_hook$")
-# The functions in which `create_agent` calls its model, inside all of the middleware's `wrap_model_call` hooks.
+# The functions in which `create_agent` calls its model. Every middleware's `wrap_model_call` hook wraps these
+# functions.
 _AGENT_REQUEST_FUNCTIONS = ("_execute_model_async", "_execute_model_sync")
 # Matches the tag that LangGraph gives to an edge. LangGraph runs a node and its outgoing edges as one
 # sequence. The node is tagged `seq:step:1`, so any other number means an edge.
@@ -60,7 +61,8 @@ def node_id_in(metadata: Mapping[str, Any] | None) -> str:
 
 
 def _hides_children(parent: _TrackedRun) -> bool:
-    """Returns whether a run that begins inside `parent` is private, so that its output is not streamed.
+    """Returns whether a run that begins inside `parent` is private, which means that its output is not
+    streamed.
 
     In a node of `create_agent`, the agent's own model request is public, and a middleware's request is
     private. The only way to tell them apart is to look for LangChain's function names in the call stack. If
@@ -105,8 +107,8 @@ class Callbacks(BaseCallbackHandler):
     ) -> None:
         parent = self._runs.get(parent_run_id)
         id = node_id_in(metadata)
-        # LangChain reports both nodes and the chains inside them as chains. An inner chain has the node id of
-        # an enclosing node, so a different id means that a new node is starting.
+        # LangChain calls this method for a node, and also for each chain inside a node. A chain inside a node
+        # carries the id of an enclosing node, so any other id means that a new node is starting.
         if parent and metadata and id and not (parent.node and id in parent.node.lineage):
             self._start_node(run_id, parent, metadata, inputs)
         else:
@@ -201,7 +203,8 @@ class Callbacks(BaseCallbackHandler):
         node.is_agent_node = metadata.get("ls_integration") == "langchain_create_agent"
         self._runs[run_id] = _TrackedRun(node, True, node.is_private or bool(_MIDDLEWARE_NODE.search(name)))
         if not node.is_private:
-            # The messages in a node's input must not be streamed as new output if the node returns them.
+            # A node may return messages from its own input. Mark them as known, so that they are not streamed
+            # as new output.
             self._view.mark_known(state)
 
         stored = self._journal.start_node(node)

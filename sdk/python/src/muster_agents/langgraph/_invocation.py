@@ -94,7 +94,8 @@ class Invocation:
 
         try:
             while True:
-                # The arguments let a replay distinguish this first step from those of the task's other graph runs.
+                # A task may run several graphs. The first step of each graph run gets arguments, so that a
+                # replay can tell the runs apart.
                 arguments = () if run.id else (run.graph.get_name(), _comparable(self._input))
                 record: StepResult | list[Any] = await run.task.step(
                     Step(_STEP_NAME, id=run.id), self._step, *arguments
@@ -111,8 +112,8 @@ class Invocation:
                 await run.memory.load(run.saver)
                 run.id = run.id or record["run"]
                 run.view.load(record)
-                # If the graph is really running, its next nodes are waiting for this step to be stored, so
-                # let them begin. Otherwise the result came from a record, and must be loaded into the
+                # If the step has just run, the graph's next nodes are waiting for it to be stored, so let
+                # them begin. Otherwise the step was replayed, and its recorded result must be loaded into the
                 # checkpointer.
                 if self._rows_stored:
                     self._rows_stored.set_result(None)
@@ -134,8 +135,9 @@ class Invocation:
         if configurable.get(_RESUMING) and saved.metadata.get("parents") != configurable.get(
             "checkpoint_map"
         ):
-            # The checkpoint is from an earlier run of a subgraph that keeps its own state. Start the subgraph
-            # afresh. If it resumed, it would ignore its input and return its last result.
+            # The checkpoint is from an earlier run of a subgraph that keeps its own state. A subgraph that
+            # resumed from this checkpoint would ignore its input and return its last result, so start the
+            # subgraph afresh.
             configurable[_RESUMING] = False
             self._limits.forget(configurable["checkpoint_ns"])
         self._run.view.mark_known(saved.checkpoint["channel_values"])
@@ -171,7 +173,10 @@ class Invocation:
             self._input = None
 
     def _check_next_nodes_exist(self) -> None:
-        """Fails if a node that must run next no longer exists. LangGraph would skip it, and end as if it were done."""
+        """Fails if a node that must run next no longer exists.
+
+        Without this check, LangGraph would skip the missing node and end as if the graph had finished.
+        """
         run = self._run
         if not (saved := run.saver.get_tuple({"configurable": {"thread_id": run.saver.thread}})):
             return
@@ -191,12 +196,12 @@ class Invocation:
                 )
 
     async def _step(self, *_: Any) -> Any:
-        """The function of each step. It streams the graph's output, and returns the new checkpoint data
-        (rows).
+        """The function that each step runs. It streams the graph's output, and returns the new checkpoint
+        data (rows).
 
         The graph may discard a model reply that this step has already streamed. The only way to remove
-        streamed output is to try the step again. So the first try runs to its end, saves its result and the
-        corrected output, and asks for a second try. The second try only writes what was saved, and repeats no
+        streamed output is to retry the step. So the step first runs to its end, saves its result and the
+        corrected output, and then asks to be retried. The retry only writes what was saved, and repeats no
         model request.
         """
         state = self._run.task._attempt.scope().state
@@ -277,8 +282,8 @@ class Invocation:
         return self._journal
 
     async def _run_graph(self, journal: Journal, callbacks: Callbacks) -> None:
-        # Route the calls that a node makes on the task (writes, steering, keys and children) to this
-        # invocation.
+        # A node can use the task to write output, read steering messages, get an idempotency key or start a
+        # child. Route those calls to this invocation.
         node_output.set(lambda part: journal.write(_calling_node(), part))
         node_steering.set(lambda: self._run.inbox.take(_calling_node()))
         node_key.set(_idempotency_key)
@@ -297,8 +302,8 @@ class Invocation:
         """Runs the graph, and returns what `ainvoke` would return, without the values that cannot be stored."""
         run = self._run
         result = None
-        # The gate is a second handler. It delays a node until the earlier rows are stored and the budget
-        # allows it.
+        # The gate is a second callback handler. It delays a node until the earlier rows are stored and the
+        # budget allows the node to run.
         config = _with_callbacks(run.config, [callbacks, callbacks.gate])
         # The mode "messages" makes models stream, and gives each message an id.
         required_options = {"stream_mode": ["messages", "values"], "subgraphs": True, "durability": "sync"}
@@ -325,7 +330,7 @@ class Invocation:
 
 
 def _comparable(input: Any) -> Any:
-    """Returns the input without the ids of its messages, which are generated again in a replay."""
+    """Returns the input without the ids of its messages, because a replay generates different ids."""
     match input:
         case BaseMessage():
             return input.content

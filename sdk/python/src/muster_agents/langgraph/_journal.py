@@ -175,8 +175,9 @@ class Journal:
             return self._running.keys() <= {outer for id in ids for outer in self._nodes[id].lineage}
 
     def can_resume_at(self, ids: Set[str]) -> bool:
-        """Returns whether the task can be parked before these nodes begin, without a replay repeating any
-        work.
+        """Returns whether the task can leave the worker (be *parked*) before these nodes begin.
+
+        The task can leave only if the later replay would not repeat any work.
         """
         with self._lock:
             is_recorded = not (self._ready or self._deferred or self._unwritten)
@@ -186,20 +187,20 @@ class Journal:
     def stop_subgraph(self, node: Node) -> None:
         """Handles a node that was stopped by an `interrupt_before` or `interrupt_after` in a subgraph.
 
-        If subgraphs are nested, this method is called for every enclosing node. It remembers only the node
-        that directly runs the interrupted subgraph. The interrupted subgraph is the one with a checkpoint
-        from which no node has started.
+        If subgraphs are nested, this method is called for every enclosing node, but remembers only the node
+        that directly runs the interrupted subgraph. That subgraph can be recognized because it has a
+        checkpoint from which no node has started.
         """
         with self._lock:
             if any(self._owners.get(ns) == node.id for ns in self._before_node):
                 self._stopped_subgraphs[node.name] = None
 
     def add_started_child(self, node_id: str, request: TaskRequest) -> None:
-        """Remembers a child task that a node has started. It is recorded later, together with the node's
+        """Remembers a child task that a node has started, so that the child can be recorded with the node's
         writes.
 
-        If the writes were recorded, a retry skips the node and continues the child. If not, the retry runs
-        the whole node again.
+        What a retry does depends on whether those writes were recorded. If they were, the retry skips the
+        node and continues the child. Otherwise, the retry runs the whole node again.
         """
         with self._lock:
             self._started[request["key"]] = (self._nodes[node_id], request)
@@ -213,8 +214,8 @@ class Journal:
 
     def add_writes(self, row: Row, writes: Writes) -> None:
         channels = dict(writes)
-        # Drop the writes of a node whose outgoing edge has failed. With them, LangGraph would treat the node
-        # as finished, but the next try must run the node again.
+        # If a node's outgoing edge has failed, a retry must run the node again. So drop the node's writes,
+        # because they would make LangGraph treat the node as finished.
         if _ERROR in channels and _ERROR_SOURCE not in channels:
             return
 
@@ -294,8 +295,11 @@ class Journal:
     def take(self) -> tuple[JournalEntry, Future[None] | None]:
         """Removes the ready entries that the next step should record, and returns them as one merged entry.
 
-        Entries after the last one with rows are left for a later step. Also returns a future, which the
-        caller must complete once the step has stored the rows.
+        An entry can end a step if it has rows or says that the graph has stopped. Anything after the last
+        such entry is left for a later step.
+
+        If the step has such an entry, a future is returned too. The caller must complete the future once the
+        step has stored the rows.
         """
         with self._lock:
             ends = [number for number, entry in enumerate(self._ready, 1) if entry.ends_step]
@@ -311,8 +315,10 @@ class Journal:
         """Marks a node's writes as received, by removing the node from `_unwritten`.
 
         While any node is in `_unwritten`, the task is not parked, because a replay would run that node again.
-        An interrupted node (`is_finished` is false) is not recorded until the graph stops. So it stays in
-        `_unwritten` if running it again would repeat a model or tool call (`has_effects`).
+
+        There is one exception to the removal. The writes of an interrupted node (`is_finished` is false) are
+        not recorded until the graph stops. Such a node stays in `_unwritten` if a replay of it would repeat a
+        model or tool call (`has_effects`).
         """
         for node in list(self._unwritten.values()):
             if id in node.lineage and (is_finished or not node.has_effects):
@@ -409,7 +415,10 @@ class Journal:
 
 
 def _without_repeated(parts: list[WorkerPart], earlier_text: str) -> list[WorkerPart]:
-    """Drops text that the node has written before. After an `interrupt()`, a node runs again from its start."""
+    """Drops text that the node has already written.
+
+    A node can repeat its text because it runs again from its start after an `interrupt()`.
+    """
     if not earlier_text or not text_of(parts).startswith(earlier_text):
         return parts
 

@@ -1,4 +1,4 @@
-"""Preserves a graph's recursion and call counts across a crash or a failed try.
+"""Preserves a graph's recursion and call counts across a crash or a retry.
 
 LangGraph would otherwise reset those counts when the graph resumes, and its limits would start over.
 
@@ -15,7 +15,8 @@ from langgraph.checkpoint.base import CheckpointTuple
 from .._shared.values import Object
 from ._records import Row
 
-# The channels in which LangChain's middleware counts towards a `run_limit`. Checkpoints do not store them.
+# LangChain's middleware enforces a `run_limit` by counting calls in these channels. Checkpoints do not store
+# these channels.
 _COUNTERS = ("run_model_call_count", "run_tool_call_count")
 # A special task id. When LangGraph loads a checkpoint, it immediately applies any writes that have this id.
 _NO_TASK = "00000000-0000-0000-0000-000000000000"
@@ -26,10 +27,10 @@ def counters_in(update: Any) -> Object:
 
 
 class _RecursionLimit(int):
-    """A recursion limit that is reduced by `used`, but only the first time that it is added to a number.
+    """A recursion limit that is lower for a resuming graph than for its subgraphs.
 
-    When a graph resumes, LangGraph computes `step + limit` once. That first addition gets the reduced limit.
-    The graph's subgraphs use the same object later, and get the full limit.
+    When a graph resumes, LangGraph computes `step + limit` once. This class subtracts `used` in that first
+    addition only. The graph's subgraphs use the same object later, so they get the full limit.
     """
 
     used = 0

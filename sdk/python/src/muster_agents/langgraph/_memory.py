@@ -33,8 +33,8 @@ Graph = Pregel[Any, Any, Any, Any]
 
 _NO_RESULT = "[No result]"
 _NO_ANSWER = "[No answer]"
-# The error with which LangChain's `PIIMiddleware` blocks a message. Later turns must omit that message, or
-# they would be blocked too.
+# LangChain's `PIIMiddleware` raises this error to block a message. Later turns must omit the blocked message,
+# because it would get them blocked too.
 _BLOCKED_ERROR_TYPE = "PIIDetectionError"
 # The memory names that the graph runs of an attempt are using.
 _names_in_use: WeakKeyDictionary[Attempt, set[str]] = WeakKeyDictionary()
@@ -125,8 +125,9 @@ class Memory:
         earlier = [without_message(turn) if self._was_blocked(turn) else turn for turn in turns]
         exchanges = self._history_of(earlier).exchanges()
         if exchanges and exchanges[-1].role == "user" and exchanges[-1].text != NO_MESSAGE:
-            # Insert a placeholder answer after an unanswered message. Otherwise the two user messages would
-            # be merged, and a node that reads the last message would act on the earlier message again.
+            # The previous user message has no answer, so insert a placeholder answer. Otherwise that message
+            # would be merged with the current one, and a node that reads the last message would act on the
+            # previous message again.
             earlier[-1] = {**earlier[-1], "parts": [{"type": "text", "text": _NO_ANSWER}]}
         return self._history_of([*earlier, current])
 

@@ -37,8 +37,8 @@ def id_of(item: Any) -> str | None:
 def messages_in(value: Any) -> list[tuple[Any, BaseMessage]]:
     """Returns a pair for each message in the value: the original item, and the item as a LangChain message.
 
-    A message without an id is skipped if it precedes the last user message, because it then belongs to an
-    earlier turn.
+    A message that comes before the last user message belongs to an earlier turn. Such a message is skipped if
+    it has no id.
     """
     found: list[tuple[Any, BaseMessage]] = []
     is_earlier = False

@@ -25,7 +25,8 @@ _EXTENSION_HEADER_BYTES = {0xC7: 3, 0xC8: 4, 0xC9: 6}
 class Pieces:
     def __init__(self) -> None:
         self._by_id: dict[str, str] = {}
-        # The piece id for the hash of each byte string, so that the same bytes are split only once.
+        # Maps the hash of a byte string to its piece id, so that the same bytes are split into pieces only
+        # once.
         self._id_by_hash: dict[bytes, str] = {}
         self._added: list[str] = []
         self._taken_count = 0
@@ -80,8 +81,8 @@ class Pieces:
         if not items or not data.endswith(b"".join(items)):
             items = _slices_of(data)
             is_msgpack = False
-        # Join the items first, and add the header last. The header contains the list's length, so it changes
-        # whenever the list grows. This way, the pieces for the earlier items stay the same.
+        # The header contains the list's length, so it changes whenever the list grows. Join the items first
+        # and add the header last, so that the pieces for the earlier items stay the same.
         header = data[: len(data) - sum(map(len, items))]
         body = functools.reduce(self._join, (self.add(item, is_msgpack) for item in _grouped(items)))
         return self._join(self.add(header, False), body)

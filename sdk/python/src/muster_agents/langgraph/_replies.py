@@ -1,8 +1,10 @@
 """Checks that a streamed model reply is complete.
 
-LangChain accepts a stream that breaks off, and silently completes the JSON of a truncated tool call.
+The check is needed because LangChain accepts a stream that breaks off, and silently completes the JSON of a
+truncated tool call.
 
-`make_fatal` marks an error so that the task fails without another try.
+This module also decides whether a model error should be retried. `make_fatal` marks an error so that the task
+fails without a retry.
 """
 
 import json
@@ -30,7 +32,8 @@ _OUTPUT_ERRORS = (
     "StructuredOutputValidationError",
     "ValidationError",
 )
-# Only this many errors are remembered. The error that ends a graph is among the latest.
+# Only this many errors are remembered. That is enough, because the error that ends a graph is one of the
+# latest.
 _MODEL_ERRORS_MAX = 64
 _TRUNCATED_CALL_MESSAGE = (
     "the model's response was cut off before the arguments of this tool call were complete"
@@ -63,8 +66,8 @@ class ReplyCheck:
         if isinstance(chunk, AIMessageChunk):
             if chunk.tool_call_chunks:
                 self._call_chunks.append(chunk)
-            # LangChain appends this last chunk itself. Check the finish reason now, because raising the error
-            # here keeps an incomplete reply out of the model's cache.
+            # This chunk is the end marker that LangChain appends itself. Check the finish reason now, because
+            # an error raised here keeps an incomplete reply out of the model's cache.
             if chunk.chunk_position == "last" and not chunk.response_metadata:
                 self._require_reason()
 
@@ -80,7 +83,8 @@ class ReplyCheck:
             if len(complete_calls) == len(reply.tool_calls):
                 continue
             if isinstance(reply, AIMessageChunk):
-                # The node has merged the chunks itself, so its copy of the call cannot be corrected.
+                # The node has merged the chunks itself, so it has its own copy of the truncated call. That
+                # copy cannot be corrected from here, so fail instead.
                 raise Fatal(f"{truncated['name']} was not run, because {_TRUNCATED_CALL_MESSAGE}")
             reply.tool_calls = complete_calls
             reply.invalid_tool_calls.append(
@@ -123,8 +127,8 @@ class ModelFailures:
         if is_refusal or (is_truncated_output and not isinstance(error, Retry)):
             make_fatal(error)
         # If all models of `with_fallbacks` fail, LangChain raises the first model's error. That error may be
-        # permanent although the last model's error was temporary. Skip `decide_retry` in that case, so that
-        # the task is tried again.
+        # permanent although the last model's error was temporary. The task should then be retried, so this
+        # condition excludes that case.
         elif self.errors and (is_permanent(self.errors[-1]) or not is_permanent(error)):
             decide_retry(error, lambda cause: cause in self.errors)
 

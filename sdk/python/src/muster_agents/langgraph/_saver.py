@@ -35,7 +35,7 @@ Writes = Sequence[tuple[str, Any]]
 
 _BY_REFERENCE = "muster"
 # LangGraph stores a delta channel as an initial value plus the later writes. The initial value is saved under
-# this channel version. LangGraph never generates this version, so it cannot collide with a real one.
+# this channel version. LangGraph never generates this version, so there can be no collision.
 _SEED_VERSION = "0"
 
 
@@ -99,8 +99,8 @@ class Saver(InMemorySaver):
         super().__init__(serde=self.values)
         self.thread = thread
         self.listener: SaverListener | None = None
-        # The latest checkpoint id by thread and namespace. The highest id need not be the latest, because the
-        # ids come from the clocks of several workers.
+        # The id of the latest checkpoint, by thread and namespace. The latest checkpoint may not have the
+        # highest id, because the ids come from the clocks of several workers.
         self._latest_ids: dict[tuple[str, str], str] = {}
 
     def with_allowlist(self, extra_allowlist: Collection[tuple[str, ...]]) -> "Saver":
@@ -150,7 +150,11 @@ class Saver(InMemorySaver):
                 self._put_writes(row)
 
     def load_tables(self, cells: list[Any]) -> None:
-        """Applies a step from an older release, which recorded paths and values in `InMemorySaver`'s tables."""
+        """Applies a step that an older release recorded.
+
+        Such a step is a list of pairs. Each pair has a path into `InMemorySaver`'s tables, and the value at
+        that path.
+        """
         for cell in cells:
             stored_path, value = _from_older_json(cell)
             name, first = stored_path[:2]

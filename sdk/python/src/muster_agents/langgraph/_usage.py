@@ -39,7 +39,8 @@ class ModelRequest:
     meter: ModelMeter
     model: str | None
     is_acquired: bool = False
-    # The usage from the streamed chunks, because LangChain reports none for a stream that breaks off.
+    # The usage that the streamed chunks have reported. It is kept here because LangChain reports no usage for
+    # a stream that breaks off.
     streamed: UsageMetadata | None = None
     check: ReplyCheck = field(default_factory=ReplyCheck)
 
@@ -138,7 +139,10 @@ class GraphUsage:
             raise
 
     async def until_ready(self, journal: Journal) -> None:
-        """Waits inside a step for the journal's next entry, and releases blocked nodes when the budget allows."""
+        """Waits inside a step for the journal's next entry.
+
+        Meanwhile, lets the blocked nodes begin when the budget allows.
+        """
         attempt = self._attempt
         while not journal.is_ready():
             if not self._blocked_nodes:
@@ -159,10 +163,10 @@ class GraphUsage:
             self._report_error = error
 
     async def _check_blocked_nodes(self, journal: Journal) -> None:
-        """Lets the blocked nodes begin if the budget allows.
+        """Lets the blocked nodes begin if the budget allows, or if the graph is stuck.
 
-        They may also begin without budget if the graph is stuck. This happens if nothing else is running, but
-        parking the task would lose work. The graph then continues until the task can be parked safely.
+        The graph is stuck if nothing else is running, but parking the task would lose work. A stuck graph
+        continues even without budget, until the task can be parked safely.
         """
         may_continue = not self._attempt.stop.is_draining and await has_budget_capacity(self._attempt)
         is_idle = journal.is_idle_except(self._blocked_nodes) and not journal.can_resume_at(

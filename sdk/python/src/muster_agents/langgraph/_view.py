@@ -86,8 +86,8 @@ class View:
         self._shown_keys: set[str] = set()
         # The ids of the messages that the graph was given.
         self._known_ids: set[str] = set()
-        # The known messages that have no message id, by Python's `id()`. Keeping a reference to each message
-        # prevents Python from reusing its `id()`.
+        # Known messages that have no message id are keyed by Python's `id()` instead. The message itself is
+        # kept too, so that Python cannot give its `id()` to another object.
         self._known_objects: dict[int, Any] = {}
 
     def load(self, record: StepResult) -> None:
@@ -178,7 +178,7 @@ class View:
 
     def _answer_output(self, message: AIMessage, is_reply: bool) -> Output:
         output = Output(keys=self._mark_shown(_key_of(message)))
-        # Skip text that was already streamed. A node may have copied a model's reply into a new message.
+        # A node may have copied a model's reply into a new message, so skip text that was already streamed.
         if self.streams and not is_reply and f"text {digest(str(message.text))}" not in self._shown_keys:
             output.parts += content_parts(message, Phases()) + _parts_after_text(message)
         for call in message.tool_calls:

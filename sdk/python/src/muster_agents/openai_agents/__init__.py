@@ -39,8 +39,8 @@ from ._unsupported import refuse_agents, refuse_options
 
 __all__ = ["ModelUsage", "run"]
 
-# These errors fail the task without another try. Another try would replay the recorded model responses and
-# guardrail results, and would raise the same error.
+# These errors fail the task without a retry. A retry would only replay the recorded model responses and
+# guardrail results, so it would raise the same error.
 _FATAL_ERRORS = (
     InputGuardrailTripwireTriggered,
     MaxTurnsExceeded,
@@ -87,8 +87,8 @@ async def run(
     run_config = options.pop("run_config", None)
     config = run_config if isinstance(run_config, RunConfig) else RunConfig(**(run_config or {}))
     steps = Steps(task, options["context"], [agent.name, input])
-    # An older release, which saved its progress as a checkpoint, had neither these checks nor a memory. A
-    # task that it began must still be able to finish.
+    # An older release saved a task's progress as a checkpoint, and had neither these checks nor a memory.
+    # Skip them for a task that began on that release, so that the task can still finish.
     if not steps.began_in_checkpoint:
         refuse_options(options, config, has_input=input is not None)
         refuse_agents(agent)
@@ -155,8 +155,8 @@ async def _run_with_memory(
         make_fatal(error)
         raise
     except (ModelBehaviorError, ModelRefusalError) as error:
-        # Unless the error came from a failed step, make it fatal. Another try would only replay the recorded
-        # answer that the SDK has just rejected.
+        # If the error did not come from a failed step, the SDK has rejected an answer that is already
+        # recorded. A retry would only replay the same answer, so make the error fatal.
         if error is not recorder.steps.last_error:
             make_fatal(error)
         raise

@@ -49,7 +49,9 @@ def _recorded_guardrail(steps: Steps, original: Any, index: int) -> Any:
 
 
 def recorded_hooks(steps: Steps, original: Any) -> Any:
-    """Returns a copy of the hooks in which the methods that the application has overridden run as steps."""
+    """Returns a copy of the hooks. In the copy, each method that the application has overridden runs as a
+    step.
+    """
     if not isinstance(original, RunHooksBase | AgentHooksBase) or steps.began_in_checkpoint:
         return original
 

@@ -1,8 +1,9 @@
-"""Observes the chunks of a chat completion, because the SDK does not pass on their finish reason and early usage.
+"""Observes the chunks of a chat completion, because the SDK does not pass on their finish reason and early
+usage.
 
-All chat models pass their chunks to one function of the SDK, including LiteLLM's models and those inside an
-application's own model class. This module wraps that function. Outside a recorded request, it behaves as
-before.
+Every chat model passes its chunks to the same function of the SDK, so this module wraps that function. This
+also covers LiteLLM's models, and models inside an application's own model class. Outside a recorded request,
+the wrapper changes nothing.
 """
 
 from collections.abc import AsyncIterator, Iterator

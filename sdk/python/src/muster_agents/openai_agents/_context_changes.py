@@ -18,16 +18,16 @@ from .._shared.encoding import is_model
 Change = list[Any]
 
 # One object may be reachable from the context by several paths. A change to it is recorded once for each
-# path, because in a replay each path may lead to a separate copy. This is the most paths that are followed to
-# one object, so that a cycle cannot cause an endless loop.
+# path, because in a replay each path may lead to a separate copy. At most this many paths to one object are
+# followed, so that a cycle cannot cause an endless loop.
 _PATHS_MAX = 8
 
 
 def _members(value: Any, is_root: bool) -> dict[Any, Any] | None:
     """Returns a value's members, or None if changes inside the value are not tracked.
 
-    An instance of a plain class is tracked only if it is the context object itself (`is_root`). Any other
-    instance may be a client that several tasks share.
+    An instance of a plain class is tracked only if it is the context object itself (`is_root`). Other
+    instances are not tracked, because they may be clients that several tasks share.
     """
     if isinstance(value, dict):
         return dict(value)
@@ -50,7 +50,8 @@ class Snapshot:
 
     def __init__(self, root: Any) -> None:
         self._root = root
-        # The members of each object, by its `id()`. They keep the objects alive, so the ids stay unique.
+        # The members of each object, keyed by the object's `id()`. Holding the members keeps them alive, so
+        # Python cannot reuse their ids.
         self._members: dict[int, dict[Any, Any]] = {}
         self._sets: dict[int, set[Any]] = {}
         pending = [root]
@@ -90,7 +91,10 @@ class Snapshot:
 
 
 def apply(context: Any, change: Change) -> None:
-    """Applies one change. Applying it twice is harmless, because parallel steps may have recorded the same change."""
+    """Applies one change.
+
+    Parallel steps may have recorded the same change, so applying a change twice must be harmless.
+    """
     action, (*path, key), value = change
     owner = context
     for name in path:
@@ -106,8 +110,8 @@ def apply(context: Any, change: Change) -> None:
     elif action == "delete":
         vars(owner).pop(key, None)
     elif isinstance(present := getattr(owner, key, None), set) and isinstance(value, set):
-        # Update the set in place, because the original step may have done so. The attribute of a frozen
-        # dataclass could not be replaced anyway.
+        # Update the set in place, because the original step may have done so. This also works in a frozen
+        # dataclass, whose attributes cannot be replaced.
         present.intersection_update(value)
         present.update(value)
     else:

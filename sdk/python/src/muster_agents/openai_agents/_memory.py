@@ -45,7 +45,7 @@ class Memory:
         self._agent = agent
         self._state: _State = {}
         self._items: list[Any] = []
-        # How many of the items this run does not have to send, because OpenAI already has them.
+        # The number of items that OpenAI already has. This run does not have to send them again.
         self._sent_count = 0
         # The turns since the saved items, including this turn.
         self._turns: list[Turn] = []
@@ -175,7 +175,10 @@ def _was_rejected(turn: Turn) -> bool:
 
 
 def _ends_with_response(result: RunResult) -> bool:
-    """Returns False if a tool or an error handler ended the run, which adds items that OpenAI has not seen."""
+    """Returns whether the run's last item comes from the model's last response.
+
+    It does not if a tool or an error handler ended the run. The run then has items that OpenAI has not seen.
+    """
     output = result.raw_responses[-1].output
     return bool(output and result.new_items) and result.new_items[-1].raw_item == output[-1]
 
@@ -188,8 +191,8 @@ def _exchange_items(exchange: Exchange) -> Iterator[Any]:
     elif not exchange.calls:
         yield {"role": exchange.role, "content": text}
     elif text:
-        # Use the full format of an output message. When the SDK converts items for chat completions, it
-        # attaches the following tool calls only to a message in this format.
+        # Tool calls follow this message. When the SDK converts items for chat completions, it attaches tool
+        # calls to a message only if the message has the full output format, so use that format.
         content = [{"type": "output_text", "text": text, "annotations": []}]
         yield {"type": "message", "role": "assistant", "status": "completed", "content": content}
 

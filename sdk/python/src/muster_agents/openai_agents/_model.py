@@ -72,8 +72,8 @@ class RecordedModel(Model):
 
     def get_retry_advice(self, request: ModelRetryAdviceRequest) -> ModelRetryAdvice | None:
         if self._has_written:
-            # Tell the SDK not to retry. Half an answer is already in the stream, and only the task's next try
-            # can discard it.
+            # Half an answer is already in the stream, and only a retry of the whole task can discard it. So
+            # tell the SDK not to retry the request.
             return ModelRetryAdvice(normalized=ModelRetryNormalizedError(is_abort=True))
         return self._model.get_retry_advice(request)
 
@@ -136,8 +136,8 @@ class RecordedModel(Model):
         output = _dumped(items)
         finish_markers = finish_parts(observed.finish_reason)
         calls = [item for item in output if item["type"] == "function_call"]
-        # The response was cut off before the last call's arguments. Make them invalid, so that the tool does
-        # not run with its defaults.
+        # The response was cut off before the last call's arguments arrived. Replace the empty arguments with
+        # invalid ones, so that the tool does not run with its defaults.
         if finish_markers and calls and calls[-1].get("arguments", "") in ("", "{}"):
             calls[-1]["arguments"] = TRUNCATED_ARGUMENTS
 

@@ -168,7 +168,7 @@ class Recorder:
     async def _approve(self, item: ToolApprovalItem) -> tuple[bool, str | None]:
         if self.original_of(item.agent) is item.agent:
             # This agent runs unrecorded, inside the single step of the tool that called it. A replay could
-            # not continue its run after an approval.
+            # not continue the agent's run after an approval, so fail instead of asking for one.
             raise self.steps.fatal(
                 f"the tool {item.name} needs approval, but some options of as_tool() prevent Muster from waiting"
                 " for approvals. Remove these options from "
@@ -198,7 +198,8 @@ class Recorder:
         self._copies[id(original)] = original, agent
 
         async def get_all_tools(context: RunContextWrapper[Any]) -> list[Tool]:
-            # The SDK lists an agent's tools, including those of MCP servers, before each model request.
+            # The SDK calls this function before each model request, to list the agent's tools, including
+            # those of MCP servers. The call therefore marks the start of a new response.
             self.view.begin_response(agent, self._may_reject_answer(agent))
             if self._steering:
                 self._steering.context = context

@@ -1,11 +1,11 @@
 """Passes steering messages, which users send while a task is running, to an agent of the OpenAI Agents SDK.
 
 The SDK accepts new input only while a run is paused. This module therefore uses an input filter to insert the
-messages into each model request. When the run ends, it also inserts them into the history that is saved for
-the next turn.
+messages into each model request. When the run ends, the module also inserts them into the history that is
+saved for the next turn.
 
-A message must keep its place in every request. So it remembers the input item that it follows, which is
-called its *anchor*.
+A message must keep its place in every request. So each message is stored with a reference to the input item
+just before it. That item is called the message's *anchor*.
 """
 
 import dataclasses

@@ -40,7 +40,10 @@ def is_recordable(value: Any) -> bool:
 
 
 async def call_maybe_async(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Calls a function as the SDK does, which runs a synchronous function directly in the event loop."""
+    """Calls a synchronous or asynchronous function.
+
+    A synchronous function runs directly in the event loop, as it does in the SDK.
+    """
     result = function(*args, **kwargs)
     return await result if inspect.isawaitable(result) else result
 
@@ -68,8 +71,9 @@ class Steps:
             )
 
         self.last_error: Exception | None = None
-        # The fatal errors of this run's steps. The SDK passes most errors to the model as text, so these are
-        # kept here and raised again. The list is shared with the calling run, which must end too.
+        # The fatal errors of this run's steps. The SDK turns most errors into text for the model, so fatal
+        # errors are kept here and raised again later. The list is shared with the calling run, because that
+        # run must end too.
         self._fatal_errors: list[Fatal] = caller._fatal_errors if caller else []
         context = context.context if isinstance(context, RunContextWrapper) else context
         self._context = None if isinstance(context, Task) or self.began_in_checkpoint else context
@@ -139,10 +143,10 @@ class Steps:
         return recorded
 
     async def _await_recorded_changes(self) -> None:
-        """Waits until the replay has passed the parallel steps that are already recorded.
+        """Makes a new step wait until the recorded steps that ran in parallel have been replayed.
 
-        Replaying a step applies its recorded changes to the context object. If that happened later, it could
-        overwrite the changes of a new step.
+        Replaying a step applies its recorded changes to the context object. If the new step ran first, those
+        changes could overwrite the new step's changes.
         """
         if self._context is not None:
             await self.task._attempt.changed.until(
