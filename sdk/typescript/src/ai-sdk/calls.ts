@@ -1,5 +1,5 @@
-// Tracks the tool calls in the task's output stream, so that each call's completion and result are written exactly
-// once. A tool call is incomplete while its arguments are still being streamed or validated.
+// Tracks the tool calls in the task's output stream, so that each call is marked as complete exactly once, and its
+// result is written exactly once. A tool call is incomplete while its arguments are still being streamed or validated.
 //
 // This module only builds the items for the stream (parts), and does no I/O.
 
@@ -10,8 +10,8 @@ import { extra } from "./parts.js";
 const bigintAsText = (_: string, value: unknown): unknown => (typeof value === "bigint" ? `${value}` : value);
 
 /**
- * Converts a value to JSON, as the AI SDK does before sending it to a web page or a model. A `bigint` becomes a string,
- * because a tool that has `toModelOutput` is allowed to return one.
+ * Converts a value to JSON, as the AI SDK does before sending it to a web page or a model. A tool that has
+ * `toModelOutput` may return a `bigint`, which JSON cannot represent, so a `bigint` becomes a string.
  */
 export const asJson = <Value>(value: Value): Value =>
   JSON.parse(JSON.stringify(value, bigintAsText) ?? "null") as Value;
@@ -60,8 +60,8 @@ export class ToolCallTracker {
   }
 
   /**
-   * Returns the parts that the stream still lacks, for the tool calls in the model's latest response and for their
-   * results.
+   * Looks at the tool calls in the model's latest response, and at their results. Returns the parts that the stream
+   * still lacks.
    */
   missingParts(responses: ModelMessage[]): Part[] {
     const start = responses.findLastIndex(({ role }) => role === "assistant");

@@ -80,9 +80,9 @@ impl<'a, T: Serialize + DeserializeOwned + Send> Race<'a, T> {
 
         let name = format!("race:{}", id.as_ref().unwrap_or(&label));
         // If several races have the same name, a replay matches them to their records by position:
-        // the first race gets the first record, and so on. If the races can start in a different
-        // order, they would get each other's results. `MatchBy::Step` detects this and fails the
-        // replay. Races with an id do not need that check.
+        // the first race gets the first record, and so on. Races that start in a different order
+        // would then get each other's results. `MatchBy::Step` fails the replay if that can happen.
+        // Races with an id do not need this check.
         let match_by = if id.is_some() {
             MatchBy::Position
         } else {
@@ -160,8 +160,9 @@ async fn first_of<T: Serialize>(
         let work = attempt.run_in(&branch.key, work);
         Box::pin(async move {
             let outcome = work.await;
-            // This branch has finished, but in a resumed task another branch may have had its
-            // result earlier. Wait until that is ruled out before declaring this branch the winner.
+            // This branch has finished, but it may not be the winner. If the task resumed late,
+            // another branch's result may have arrived earlier. So wait until it is certain that no
+            // other branch came first.
             await_race_order(attempt, &branch.key, RaceAction::Branch)
                 .await
                 .and(outcome)

@@ -1,7 +1,8 @@
 //! Makes the branches of a race continue in the order in which their waits really ended.
 //!
-//! When a task resumes late, the waits of several branches may already be over. An operation
-//! therefore pauses until no operation in another branch (a *rival*) can have ended before it.
+//! When a task resumes late, the waits of several branches may already be over. So an operation
+//! pauses until it is certain that no operation in another branch ended earlier. The operations in
+//! the other branches are called its *rivals*.
 //!
 //! `replay::race_clocks` contains the rules. This module does the waiting and the requests.
 //!
@@ -83,9 +84,9 @@ fn begin_hold(
 ) -> Option<RacePosition> {
     let now = replay.now();
     let started_ms = replay.scope(key).started_ms;
-    // This operation is not in a race, so it need not wait. However, a branch of a race may be
-    // awaiting this operation's future, and then needs to know when the wait ended. Remember that
-    // time if an earlier attempt began the wait.
+    // An operation outside a race need not wait. However, a branch of a race may be awaiting this
+    // operation's future, and that branch needs to know when the wait ended. So if the wait began
+    // in an earlier attempt, remember its end time.
     let Some(operation) = replay.races.get_mut(key) else {
         if let RaceAction::Outcome {
             stored: Some(stored),
@@ -178,10 +179,9 @@ fn delay(
             let is_unpolled = rival.end.is_none()
                 && (is_ready == Some(true) || rival.kind == RecordKind::Message);
 
-            // Work out whether the other branch is still replaying. If so, it may yet turn out to
-            // have finished first. The branch may be replaying if it has records that this replay
-            // has not reached. It may also be replaying if nothing was recorded about its progress
-            // (`jumps`).
+            // If the other branch is still replaying, we do not know yet whether it finished first.
+            // Assume that it is replaying if it has records that this replay has not reached.
+            // Assume the same if the records do not show how far it got (`jumps`).
             let is_unreached = |record: &Record| {
                 record.kind != RecordKind::Message
                     && record.status != RecordStatus::Withdrawn
@@ -238,8 +238,9 @@ fn may_be_over(
     })
 }
 
-/// Returns the waiting operations in the other branches whose status is out of date. That means
-/// that the server was last asked about them before the time `known_until`.
+/// Returns the operations in the other branches that are waiting, and whose status may be out of
+/// date. A status counts as out of date if it was last checked with the server before
+/// `known_until`.
 ///
 /// Each entry has the operation's key and what it waits for, or `None` if it waits for a user's
 /// message.

@@ -416,8 +416,9 @@ async fn back_off(operation: &Operation, until: Option<u64>, needs_new_attempt: 
 
 /// Returns the recorded result or error of a finished operation.
 pub(crate) async fn replay_outcome(operation: &Operation) -> Result<Value> {
-    // The step may have started background children, and its code does not run again. If this task
-    // is a retry of a failed task, those children do not exist for this task yet. Start them now.
+    // This task may be a retry of a failed task, in which the step started background children.
+    // Those children do not exist for this task yet. The step's code does not run again, so start
+    // them here.
     continue_children_in(&operation.attempt, &operation.key).await?;
     operation.replay_output().await?;
     if operation.earlier == Some(RecordStatus::Completed) {

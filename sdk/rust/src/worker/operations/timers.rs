@@ -16,8 +16,8 @@ use crate::worker::attempt::handle::Attempt;
 use crate::worker::replay::records::{RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
 
-/// The longest sleep for which the task's deadline is not extended. Extending the deadline takes a
-/// request to the server, which is not worthwhile for such a short sleep.
+/// If a sleep lasts at most this long, the task's deadline is not extended. Extending the deadline
+/// takes a request to the server, which is not worthwhile for such a short sleep.
 const SHORT_SLEEP_MS: u64 = 2_000;
 
 /// Extends the task's default deadline if a wait of `ms` would come close to it. Returns false if
@@ -32,7 +32,7 @@ pub(crate) async fn extend_deadline(attempt: &Attempt, ms: u64) -> Result<bool> 
     }
 }
 
-/// Extends this task's deadline to cover a wait that began in the failed task that it retries. The
+/// Extends the deadline of a retry to cover a wait that began in the original, failed task. The
 /// failed task already extended its own deadline, but a retry is a new task with a new deadline.
 pub(crate) async fn extend_inherited_deadline(operation: &Operation) -> Result {
     let until = operation.read(|record| {
@@ -51,8 +51,8 @@ pub(crate) async fn extend_inherited_deadline(operation: &Operation) -> Result {
 
 pub(crate) async fn wait_until(operation: &Operation, wait: Wait) -> Result {
     let Operation { attempt, key, .. } = operation;
-    // If the step's next try needs a new attempt, the backoff must not end in this attempt. Wait
-    // forever, so that the task is parked and later replayed.
+    // If the step's next try needs a new attempt, the backoff must not end in this attempt. So wait
+    // forever. The task then leaves this worker, and is later replayed in a new attempt.
     let until = match wait {
         Wait::Backoff {
             needs_new_attempt: true,

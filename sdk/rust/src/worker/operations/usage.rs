@@ -19,11 +19,12 @@ use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::ROOT;
 use crate::worker::replay::scope::{Scope, Wait};
 
-/// The longest wait for which the task stays on its worker instead of being parked. A task that
-/// cannot be parked also uses this as the interval at which it asks the server again.
+/// If a wait lasts at most this long, the task stays on its worker. For a longer wait the task is
+/// *parked*, which means that it leaves the worker and is replayed later. A task that cannot be
+/// parked asks the server again at this interval.
 const SHORT_WAIT_MS: u64 = 2_000;
-/// How often a step that is waiting for budget asks the server again. This applies while parallel
-/// branches keep the task on its worker.
+/// While a step waits for budget, parallel branches may keep the task on its worker. The step then
+/// asks the server again at this interval.
 const POLL_MS: u64 = 5_000;
 
 #[derive(Serialize)]
@@ -109,8 +110,8 @@ fn key_if_parkable<'a>(attempt: &Attempt, key: &'a str) -> Option<&'a str> {
     (!replay.scope(key).path.iter().any(has_paid)).then_some(key)
 }
 
-/// Returns whether the code that the step or handler `key` is now running has run before. It may
-/// have run in an earlier attempt, or in the failed task that this task retries.
+/// Returns whether the step or handler `key` is repeating code that has run before. The code may
+/// have run in an earlier attempt or, if this task is a retry, in the failed task.
 fn was_already_run(
     AttemptState {
         replay,
@@ -122,8 +123,9 @@ fn was_already_run(
 ) -> bool {
     let scope = replay.scope(key);
     // `last_order` is the number of the last operation that ended in this scope, or 0 if there is
-    // none. The code after that operation has run before if this task inherited the operation from
-    // a failed task. It has also run before if the handler is still replaying an earlier attempt.
+    // none. The current code follows that operation, and is a repeat in two cases. Either the
+    // operation was inherited from a failed task, or the handler is still replaying an earlier
+    // attempt.
     if scope.last_order > 0 {
         return scope.last_order <= *last_inherited_order || scope.is_replaying && key == ROOT;
     }
@@ -153,10 +155,10 @@ fn build_report(
     } = state.replay.scope_mut(key);
 
     reports.has_acquired |= is_acquiring;
-    // Decide whether this report is for work that has really just run. For example, a handler may
-    // run a step and then report the step's tokens. A replay skips the step but repeats the report,
-    // so that usage is not new. Usage is certainly new only inside a step that has called
-    // `acquire`, or that has not finished any inner operation.
+    // A report is not always for new usage. For example, a handler may run a step and then report
+    // the step's tokens. A replay skips the step, but repeats the report. We can be sure that usage
+    // is new only inside a step. Even there, the step must either have called `acquire`, or not
+    // have finished an inner operation yet.
     let is_new_usage = is_step && (reports.has_acquired || *last_order == 0);
     if !is_new_usage && was_passed {
         return None;

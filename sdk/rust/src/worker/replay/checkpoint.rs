@@ -27,8 +27,8 @@ pub struct Checkpoint {
     /// The entries, by the key of their operation.
     #[serde(deserialize_with = "or_default")]
     pub entries: BTreeMap<String, Value>,
-    /// How much output has already been sent. Each entry maps the key of the handler or a step to
-    /// the key of the operation at which its sent output ends.
+    /// How much output the handler and each step have already sent, by their keys. Each value is
+    /// the key of the operation at which the sent output ends.
     #[serde(deserialize_with = "or_default")]
     pub marks: HashMap<String, String>,
 }

@@ -13,9 +13,9 @@
 //! The handler and its operations form a tree of *scopes*. Each operation has a *key* that
 //! identifies its record.
 //!
-//! A `step` part makes all earlier output *final*, which means that readers keep the output after a
-//! crash. The first chunk of a new attempt discards the output that is not final, which here is the
-//! first "Done".
+//! A `step` part is a marker that is written to the task's stream. It makes all earlier output
+//! *final*, which means that readers keep that output after a crash. The first chunk of a new
+//! attempt discards any output that is not final. In the example, it discards the first "Done".
 //!
 //! A scope's *mark* is the operation at which its final output ends, here `/step:a#1`. A replay
 //! drops the scope's output until the scope reaches that operation.
@@ -340,9 +340,9 @@ impl Replay {
 
     /// Fails if a replay may have lost output. Call this when a scope ends.
     ///
-    /// A replay discards a scope's output up to the point that the stream already has. That point
-    /// is a recorded operation. If the scope ends without reaching that operation, the code took a
-    /// different path, and the discarded output may have been new.
+    /// A replay discards a scope's output until the scope reaches its mark, because the stream
+    /// already has that output. If the scope ends without reaching its mark, the code took a
+    /// different path. The discarded output may then have been new.
     pub fn check_output(&self, key: &str) -> Result {
         self.scope(key)
             .matchers
@@ -355,11 +355,10 @@ impl Replay {
         }
     }
 
-    /// Fails if parking the task could leave it stuck.
+    /// Fails if the task could get stuck by parking, that is, by leaving the worker to wait.
     ///
-    /// A replay discards output until it reaches the recorded operation at which the stream's
-    /// output ends. If the handler begins a new wait before that operation, every later replay
-    /// would stop at the same wait and never get there.
+    /// A replay discards output until it reaches its mark. If the handler begins a new wait before
+    /// the mark, every later replay would stop at the same wait and never reach the mark.
     pub fn check_waits(&self) -> Result {
         self.scopes()
             .flat_map(|scope| scope.matchers.values())

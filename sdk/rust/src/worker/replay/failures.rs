@@ -1,13 +1,13 @@
 //! Tracks the operations that have failed, and decides which of them the next try runs again. This
 //! module does no I/O.
 //!
-//! When the handler or a step fails, the failures inside it that may have caused this are called
-//! *blamed*. Blamed steps run again in the next try. Failures that the code caught and recovered
-//! from are replayed as they were.
+//! When the handler or a step fails, the cause may be an operation that failed inside it. Each such
+//! possible cause is called *blamed*. Blamed steps run again in the next try. Failures that the
+//! code caught and recovered from are replayed as they were.
 //!
-//! This module also adjusts *marks*. A mark is the operation up to which a replay does not resend
-//! output. The next try may take a different path after a failed step, so the mark may have to move
-//! back to before that step.
+//! This module also adjusts *marks*. A replay discards output that was already sent, until it
+//! reaches a certain operation, which is called the mark. The next try may take a different path
+//! after a failed step, so the mark may have to move back to before that step.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
 
@@ -41,8 +41,8 @@ fn is_inside(key: &str, outer: &str) -> bool {
 }
 
 /// Returns a name that is the same for every iteration of an operation in a loop. `flag_cleanup`
-/// uses it to tell loops from cleanup code. An operation that follows a failed one and has the same
-/// name is probably just the next iteration.
+/// uses this name to tell loops from cleanup code: if an operation has the same name as one that
+/// failed before it, it is probably just the next iteration.
 fn repetition_name(record: &Record) -> String {
     if record.kind == RecordKind::Call {
         format!("call {}", record.name)
@@ -110,10 +110,10 @@ impl Failures {
             self.flag_cleanup(records, &blamed);
         }
 
-        // A replay discards the scope's output until it reaches the operation stored as the scope's
-        // mark. If that operation was error handling, a successful next try never reaches it, and
-        // all output would be discarded. So move the mark back to the point of the scope's last
-        // write.
+        // A replay discards the scope's output until it reaches the scope's mark. The mark may be
+        // an operation in error-handling code. A successful next try would never reach that
+        // operation, and would lose all of its output. So move the mark back to where the scope
+        // last wrote output.
         if let Some(index) = self.last_writes.remove(outer) {
             self.move_mark_back(records, outer, index);
         } else if !is_replaying {
@@ -194,8 +194,8 @@ impl Failures {
             .map(repetition_name)
             .collect();
 
-        // Find the first failure in each scope separately. Operations in other scopes belong to
-        // parallel branches, so they are not cleanup for that failure.
+        // Only an operation in the same scope counts as cleanup for a failure, because other scopes
+        // belong to parallel branches. So find the first failure of each scope.
         let mut first_failures = HashMap::new();
         for (record, at) in blamed
             .iter()

@@ -1,10 +1,10 @@
 //! Matches operations to their step records when several operations in one scope have the same
 //! name. This module does no I/O.
 //!
-//! If the operations begin in a fixed order, the nth operation gets the nth record. If their order
-//! can vary, the library's own steps are matched by the digest (a hash) of their arguments. A
-//! user's step is a closure, so it has no arguments to compare. If the order of a user's steps can
-//! vary and the steps have no ids, the replay fails.
+//! If the operations begin in a fixed order, the nth operation gets the nth record. Otherwise, they
+//! must be told apart in another way. The library's own steps are matched by the digest (a hash) of
+//! their arguments. A user's steps are closures and have no arguments to compare, so the replay
+//! fails unless they have ids.
 //!
 //! Steps that pay or send something are called *effects*. They must never be repeated, so they are
 //! checked more strictly.
@@ -32,9 +32,9 @@ pub struct RecordMatcher {
     by_digest: HashMap<String, VecDeque<u32>>,
     /// The numbers that have been assigned to operations.
     taken: HashSet<u32>,
-    /// The digests of records that were given to an operation by position, even though the
-    /// arguments differed. If a later operation turns out to have one of these digests, the record
-    /// may really have belonged to that later operation.
+    /// An operation may get a record by position even though the arguments differ. This set holds
+    /// the digests of those records. If a later operation has one of these digests, the record may
+    /// have gone to the wrong operation.
     overruled: HashSet<String>,
     completed: HashSet<u32>,
     /// True if these operations may run in parallel. It is set when one of them begins while
@@ -219,8 +219,8 @@ impl RecordMatcher {
         Ok(self.take(self.highest))
     }
 
-    /// Fails if a charge or a message may have been sent twice. The sign of this is that this
-    /// attempt sent a new one, while the record of an earlier one was never matched. They may be
+    /// Fails if a charge or a message may have been sent twice. We suspect a duplicate if this
+    /// attempt sent a new one, and the record of an earlier one was never matched. The two may be
     /// the same charge or message, with arguments that changed between attempts.
     pub fn check_effects(&self) -> Result {
         match &self.new_effect {

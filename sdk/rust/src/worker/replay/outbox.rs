@@ -218,7 +218,8 @@ impl Outbox {
         }
     }
 
-    /// Removes the next item, and returns the worker action and the request body that send it.
+    /// Removes the next item from the queue. Returns the worker action and the request body for
+    /// sending that item.
     pub fn take(&mut self) -> Option<(&'static str, Value)> {
         let next = self.unsent.pop_front()?;
         self.is_sending = true;

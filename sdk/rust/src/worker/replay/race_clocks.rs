@@ -10,9 +10,9 @@
 //! ```
 //!
 //! Both waits are over, but `paid` should win because its event came first. So each branch has a
-//! virtual *clock*. `receive` continues first, and sets its branch's clock to second 3. That clock
-//! advances while "ship" runs. The sleep is *held* (kept waiting), and ends only if that clock
-//! reaches second 15.
+//! virtual *clock*. `receive` continues first, and sets the clock of `paid` to second 3. This clock
+//! advances while "ship" runs. Meanwhile, the sleep is *held* (kept waiting). The sleep ends only
+//! if the clock of `paid` reaches second 15.
 //!
 //! The time of an event, an answer or a child's result is the time at which the server stored it.
 //! `docs/replay-contract.md` specifies the rules.
@@ -69,9 +69,9 @@ pub struct BranchClock {
     /// If the branch's last wait was a timer, the real time at which that timer was set.
     /// Otherwise 0.
     timer_set_at: u64,
-    /// The time at which a wait that began outside the race ended. A branch can await such a wait's
-    /// future, and its clock then continues from this time. This is used only while `jumps` is
-    /// true.
+    /// A branch can await the future of a wait that began outside the race. This is the time at
+    /// which that wait ended, and the branch's clock continues from it. It is used only while
+    /// `jumps` is true.
     outside_end: Option<u64>,
 }
 
@@ -191,9 +191,9 @@ impl RaceOperation {
         }
     }
 
-    /// Returns the start time for a new sleep or timeout. This is normally `now`. If the branch has
-    /// just finished a wait, it is the time at which that wait ended, even if the worker resumed
-    /// the task much later.
+    /// Returns the start time for a new sleep or timeout, which is normally `now`. But if the
+    /// branch has just finished a wait, the new timer counts from the end of that wait, even if the
+    /// worker resumed the task much later.
     pub fn timer_start(&self, now: u64) -> u64 {
         let reached = self.clock.read(now).time;
         if self.clock.follows_wait && now > reached + PAUSE_MS {
@@ -207,10 +207,12 @@ impl RaceOperation {
     /// operation that is ready in another branch, must wait for this clock to catch up. `since` is
     /// the real time at which this branch's code began to run.
     fn lag_counts(&self, held: &Self, since: u64) -> bool {
-        // `held` does not wait if its timer was set well after this clock started. For example, a
-        // sleep that began at second 5 does not wait for a branch that is still handling an event
-        // from second 3. If `held` is not a timer, it waits only if its result arrived before this
-        // branch's code began to run.
+        // If `held` is a timer that was set well after this clock started, it does not wait. For
+        // example, a sleep that began at second 5 does not wait for a branch that is still handling
+        // an event from second 3.
+        //
+        // If `held` is not a timer, it waits only if its result arrived before this branch's code
+        // began to run.
         self.clock.origin + START_MS >= held.clock.timer_set_at
             && (held.is_timer || held.end.is_some_and(|end| end.time < since))
     }
@@ -425,12 +427,13 @@ impl RaceOperations {
         rivals
     }
 
-    /// Returns whether an operation cannot continue until a failed step in another branch is tried
-    /// again. The task may be parked during that pause.
+    /// Returns whether an operation is held until a failed step in another branch is tried again.
+    /// In the meantime, the task may be *parked*, which means that it leaves the worker and is
+    /// replayed later.
     pub fn awaits_backoff(&self, key: &str) -> bool {
-        // Allow parking only if the held operation is a sleep, an event wait or a call. If it is
-        // the end of a branch, the replay would run the branch's code a second time. If it is an
-        // expired question, the server would fail the task when the task is parked.
+        // Allow parking only if the held operation is a sleep, an event wait or a call. If a
+        // finished branch is held, the replay would run that branch's code a second time. If an
+        // expired question is held, the server would fail the parked task.
         let may_park = |held: &&RaceOperation| {
             held.is_held
                 && matches!(
@@ -445,10 +448,10 @@ impl RaceOperations {
         })
     }
 
-    /// Records that a wait that began outside the race has ended at the time `stored`.
+    /// Records the end time, `stored`, of a wait that began outside the race.
     ///
-    /// A branch may be awaiting that wait's future, but the library cannot see which branch. It
-    /// assumes that any branch that has not begun an operation yet may be the one.
+    /// A branch may be awaiting that wait's future, but the library cannot see which branch. So the
+    /// time is noted for any branch that has not begun an operation yet.
     pub fn record_outside_end(&mut self, stored: u64, now: u64) {
         for RaceOperation {
             kind, clock, inner, ..

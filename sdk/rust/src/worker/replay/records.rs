@@ -17,11 +17,11 @@ use crate::error::{Error, Result};
 
 /// The key of the handler's own scope.
 pub const ROOT: &str = "";
-/// The key prefix of the records that store the ids of children created by `Task::start`. These
+/// The ids of children created by `Task::start` are stored in records with this key prefix. These
 /// records belong to no operation, so the prefix cannot clash with an operation's key.
 pub const STARTED_KEY_PREFIX: &str = "/started:";
-/// The language that this library writes into every record that it creates. One record would not be
-/// enough, because retrying the task can delete any given record.
+/// The library writes this language name into every record that it creates. Writing it into just
+/// one record would not be enough, because retrying the task might delete that record.
 pub const LANGUAGE: &str = "Rust";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,9 +140,9 @@ pub struct RecordState {
 /// Tells a replay how much output the stream already has, so that the replay does not send it
 /// again.
 ///
-/// `scopes` maps the key of the handler or a step to the key of the operation at which its
-/// permanent output ends. Several records may have an entry for the same key. The record with the
-/// highest `at` is the newest, and its entry is used.
+/// `scopes` is keyed by the handler or step that wrote the output. Each value is the key of the
+/// operation at which the final output ends. If several records have an entry for the same scope,
+/// the newest record wins, which is the one with the highest `at`.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Marks {
     at: u32,
@@ -197,8 +197,8 @@ pub struct Record {
     pub result: Value,
 }
 
-/// A result that is nested deeper than this is stored as text. The server accepts 64 levels,
-/// including those of the request around the record.
+/// A result that is nested deeper than this is stored as text. The reason is that the server
+/// accepts only 64 levels, and the request around the record uses some of them.
 const DEPTH_MAX: usize = 40;
 /// The maximum nesting depth of values other than results. A request adds up to five more levels.
 const LEVELS_MAX: usize = 59;
@@ -253,13 +253,13 @@ pub fn key_stem(key: &str) -> &str {
 
 #[derive(Default)]
 pub struct Records {
-    /// How much output the stream already has. Each entry maps the key of the handler or a step to
-    /// the key of the operation at which its permanent output ends.
+    /// How much output the stream already has from the handler and from each step, by their keys.
+    /// Each value is the key of the operation at which the final output ends.
     pub marks: HashMap<String, String>,
     /// The number of operations that have ended, which is also the `order` of the latest.
     pub last_order: u32,
-    /// The keys of the records that an older library wrote. The only sign of such a record is that
-    /// it has no `language`, so this library must not add a language when it updates one.
+    /// The keys of the records that an older library wrote. Such a record can be recognised only by
+    /// its missing `language`, so this library must not add a language when it updates one.
     pub legacy_keys: HashSet<String>,
     all: Vec<Record>,
     /// This map and the following collections contain indexes into `all`.

@@ -93,8 +93,8 @@ impl OperationIdentity {
 #[derive(Default)]
 pub struct UsageReports {
     pub has_acquired: bool,
-    /// The number (`order`) of the last operation that had ended in this scope when the latest
-    /// report was made.
+    /// The scope's `last_order` at the time of the latest report. It identifies the last operation
+    /// that ended before that report.
     pub last_order: Option<u32>,
     /// How many times each distinct report has been made since the last operation in this scope
     /// ended.
@@ -132,8 +132,8 @@ pub struct Scope {
     pub is_restored: bool,
     /// Whether the operation's record is up to date for this try.
     pub is_recorded: bool,
-    /// The time at which this wait ended, according to the server. It is set only for a wait that
-    /// an earlier attempt began outside any race.
+    /// The time at which this wait ended, according to the server. It is set only if the wait began
+    /// in an earlier attempt and is not part of a race.
     pub stored_end: Option<u64>,
 
     pub reports: UsageReports,

@@ -207,13 +207,13 @@ impl Worker {
     /// # Ok(()) }
     /// ```
     ///
-    /// Middleware is not called for steps whose results are replayed. When a task is parked or
-    /// stopped, the middleware is dropped with the handler and receives no error. A panic is
-    /// treated as an error of the handler.
+    /// Middleware is not called for steps whose results are replayed. When a task is parked (leaves
+    /// the worker to wait) or is stopped, the middleware is dropped with the handler and receives
+    /// no error. A panic is treated as an error of the handler.
     ///
-    /// You can wrap `next` in a tracing span or a task-local value. For a handler, the span or
-    /// value is then also visible inside the handler's steps. For a step, it is not visible to the
-    /// step's code.
+    /// You can wrap `next` in a tracing span or a task-local value. If `next` runs a handler, the
+    /// span or value is also visible inside the handler's steps. If `next` runs a step, the step's
+    /// code cannot see the span or value.
     pub fn middleware<F>(
         mut self,
         middleware: impl Fn(Invocation, Next) -> F + Send + Sync + 'static,
@@ -229,8 +229,8 @@ impl Worker {
     /// Sets how long the worker waits for running steps during shutdown. The default is 25 seconds.
     /// `MUSTER_DRAIN_SECONDS` overrides this option.
     ///
-    /// During shutdown, the worker returns each task to the queue before its next step. After this
-    /// time, the worker returns all remaining tasks.
+    /// During shutdown, the worker returns each task to the queue before the task's next step. When
+    /// the timeout expires, the worker returns all remaining tasks.
     pub fn drain_timeout(self, drain_timeout: Duration) -> Self {
         Self {
             drain_timeout,

@@ -36,8 +36,7 @@ use crate::worker::replay::records::ROOT;
 use crate::worker::task::handle::{Handler, Task};
 
 const UPGRADE_POLL: Duration = Duration::from_secs(2);
-/// How long a worker that is shutting down waits for the server's reply, if the worker has no tasks
-/// left.
+/// During shutdown, a worker with no tasks left waits at most this long for the server's reply.
 const IDLE_EXIT_WITHIN: Duration = Duration::from_secs(1);
 
 /// The payload of `work.ready`, with which a worker offers its slots.
@@ -46,7 +45,7 @@ struct SlotOffer<'a> {
     slots: usize,
     capabilities: [&'a str; 1],
     name: &'a str,
-    /// How long the server keeps a task for this worker, if this worker ran the task before. The
+    /// If this worker has run a task before, the server reserves the task for it for this long. The
     /// field is null if tasks may go to any worker at once. It is omitted while the worker takes no
     /// tasks.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -526,10 +525,11 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, saved: SavedProgress)
     }
 
     let mut running = pin!(attempt.run_in(ROOT, consumer.call_with_middleware(task)));
-    // Decrease `anchored_polls` with each poll of the handler. The count is reset whenever a step
-    // or a wait begins or ends. If the next operation begins before the count reaches 0, the
-    // handler did not wait for anything else in between. That operation then begins in the same
-    // order in every replay.
+    // A replay needs to know whether operations always begin in the same order. They do if the
+    // handler waits for nothing else between one operation and the next. To detect this,
+    // `anchored_polls` is reset whenever a step or a wait begins or ends, and counts down with each
+    // poll of the handler. If the next operation begins before the count reaches 0, the handler did
+    // not wait in between.
     let counted = poll_fn(|context| {
         let polled = running.as_mut().poll(context);
         let polls = &mut attempt.state.lock().anchored_polls;

@@ -69,14 +69,15 @@ pub fn step_wrapper(middleware: &Arc<[Middleware]>) -> Option<StepWrapper> {
 pub fn wrap(middleware: &[Middleware], call: &Invocation, work: Next) -> Next {
     let attempt = call.task.0.clone();
     let mut next: Next = Box::pin(async move {
-        // The middleware may have awaited something, which would make the next step's timing look
-        // unpredictable. `anchor` resets that. A replay can then still match the first steps of
-        // `work` to their records by position.
+        // The middleware may have awaited something, so the first steps of `work` would seem to
+        // begin at an unpredictable moment. `anchor` marks their order as fixed, so that a replay
+        // can still match them to their records by position.
         attempt.state.lock().anchor();
         let outcome = work.await;
 
-        // Once the task is parked or cancelled, `work` returns an error that is not a real failure.
-        // Hide that error from the middleware by waiting forever. The caller drops this future.
+        // If the task is cancelled or leaves the worker to wait, `work` returns an error that is
+        // not a real failure. Hide that error from the middleware by waiting forever. The caller
+        // drops this future.
         let is_interrupted =
             attempt.stop_reason().is_some() && !outcome.as_ref().is_err_and(Error::is_fatal);
         if is_interrupted {

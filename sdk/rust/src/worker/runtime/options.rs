@@ -73,7 +73,7 @@ impl HandlerOptions {
 
     /// Runs a resumed task or the next turn on the same worker as before.
     ///
-    /// If that worker is connected, the task waits for it for up to 30 seconds.
+    /// If that worker is connected, the task waits up to 30 seconds for it.
     /// [`Task::moved`](crate::worker::Task::moved) is true if the task runs on a different worker.
     pub fn sticky(self) -> Self {
         self.sticky_for(Duration::from_secs(30))
@@ -97,8 +97,8 @@ impl HandlerOptions {
         }
     }
 
-    /// Sets the price of each task, such as `"4"`. The handler accepts a task only if it has this
-    /// amount in escrow or has a negotiated agreement.
+    /// Sets the price of each task, such as `"4"`. The handler accepts only tasks that have this
+    /// amount in escrow or have a negotiated agreement.
     pub fn price(self, amount: &str) -> Self {
         Self {
             price: Some(amount.to_owned()),

@@ -17,7 +17,8 @@ use super::middleware::Middleware;
 use crate::Log;
 use crate::worker::attempt::handle::Attempt;
 
-/// The maximum time for which a stopped handler occupies its slot and delays the worker's exit.
+/// A stopped handler gets this long to exit. After that, it no longer counts against the limit on
+/// running handlers, and no longer delays the worker's exit.
 pub const UNWIND_WITHIN: Duration = Duration::from_secs(5);
 /// The runtime counts as blocked if it does not run a new task within this time.
 const BLOCKED_AFTER: Duration = Duration::from_secs(5);
@@ -88,7 +89,7 @@ impl WorkerProcess {
     }
 
     /// Waits for the stopped handlers that may still use the same resources as the attempt `next`.
-    /// Their cleanup code could otherwise undo the new attempt's work.
+    /// Without this wait, their cleanup code could undo the work of `next`.
     pub async fn await_predecessors(&self, next: &Attempt) {
         // An earlier attempt may share resources with `next` if both run the same task. The same is
         // true if `next` is the cleanup task of the earlier task, or if both tasks belong to the

@@ -27,7 +27,7 @@ use crate::worker::task::handle::{Handler, Task};
 const ON_VOTE: &str = "on:vote";
 const ON_OFFER: &str = "on:offer";
 const ON_OFFER_FOR: &str = "on:offer:";
-/// The number of slots of the built-in offer handler, whose tasks make only a few requests.
+/// How many tasks the built-in offer handler runs at once. Each task makes only a few requests.
 const OFFER_SLOTS: usize = 10;
 /// The server's limit on how long a task waits for its previous worker.
 const STICKY_MAX: Duration = Duration::from_secs(3_600);
@@ -129,8 +129,8 @@ pub fn expand(entry: &HandlerEntry) -> Result<Vec<HandlerEntry>> {
     Ok(entries)
 }
 
-/// Runs a handler only if its price is in escrow. The server rejects unpaid tasks, but a task may
-/// have been submitted before the price was declared.
+/// Runs a handler only if its price is in escrow. The server already rejects unpaid tasks. This
+/// check is still needed, because a task may have been submitted before the price was declared.
 async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Value> {
     let assigned = &task.0.task;
     let is_in_escrow = assigned.escrow == "held";
@@ -186,8 +186,8 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
             .insert(name.clone(), options.input_schema.clone());
 
         // Add an empty entry, which tells the server to remove any settings that this handler no
-        // longer declares. Raw handlers are skipped. They belong to `muster connect`, which has no
-        // way to declare settings, and must not erase the existing ones.
+        // longer declares. Skip raw handlers, which belong to `muster connect`. That command cannot
+        // declare settings, so it must not erase the existing ones.
         if !options.is_raw {
             changes.handlers.entry(name.clone()).or_default();
             changes

@@ -1,6 +1,9 @@
-//! Runs beside a handler during one attempt. It sends the handler's output, renews the claim on the
-//! task, and finally completes, fails, parks or releases the task. A *parked* task gives up its
-//! worker slot while it waits, and is replayed when the wait ends.
+//! Runs beside a handler during one attempt. It sends the handler's output, and renews the worker's
+//! *claim*, which is its right to run the task. At the end, it completes, fails, parks or releases
+//! the task.
+//!
+//! A worker has a fixed number of *slots*, and each running task takes one. A *parked* task gives
+//! up its slot while it waits, and is replayed when the wait ends.
 //!
 //! Much of this file decides when to park a task. Parking too early causes needless replays, and
 //! parking too late keeps other tasks from using the slot.
@@ -38,9 +41,9 @@ const KEEP_SLOT_PERIODS_MAX: usize = 30;
 /// A short delay that gives parallel branches time to begin their next step or wait, before the
 /// worker decides what to do with the task.
 const SETTLE_MS: u64 = 20;
-/// How long a task sleeps when it has too many unfinished children to create another. The server
-/// wakes the task only for children that the task awaits. Other children may also end and make
-/// room, so the task has to poll.
+/// A task with too many unfinished children cannot create another, so it sleeps this long and tries
+/// again. Any child that ends makes room, but the server wakes the task only for the children that
+/// it awaits. That is why the task has to poll.
 const CAPACITY_POLL_MS: u64 = 5_000;
 /// The worker renews its claim on a task after this long without a request. The server takes a task
 /// away if its worker is silent for the task's `quiet_ms`. This interval is well below the lowest
@@ -86,8 +89,8 @@ impl Supervisor<'_> {
             never = self.refresh_outcomes() => never,
         };
 
-        // Stop the handler if it is still running. That is the case only if the server has rejected
-        // a chunk of its output.
+        // If the server rejected a chunk of the handler's output, the handler may still be running,
+        // so stop it. In all other cases, it has already ended.
         attempt.stop(StopReason::Lost);
         match async { self.report(ended?).await }.await {
             Err(error) => self.fail(&error.into_fatal(), None).await,
@@ -199,8 +202,7 @@ impl Supervisor<'_> {
         }
     }
 
-    /// Returns when the task should be parked, which is after its handler has been idle in a wait
-    /// for long enough.
+    /// Waits until the handler has been idle in a wait for so long that the task should be parked.
     async fn wait_until_parkable(&self) -> Result<HandlerOutcome> {
         let attempt = self.attempt;
         // `progress` changes whenever an operation begins, waits, resumes or ends.
@@ -443,8 +445,8 @@ fn is_idle(state: &AttemptState) -> bool {
         || (!replay.working.is_empty() && replay.working.iter().all(awaits_backoff))
         || (state.blocks_child() && replay.working.iter().all(listens));
 
-    // Do not park the task while it is fetching steering messages, because a message could then
-    // stay unread.
+    // Do not park the task while it is fetching messages that a user sent to it, because a message
+    // could then stay unread.
     let reads = listeners().any(|listener| {
         listener.seen_notifications.is_none()
             && state.replay.now() < listener.reads_since + UNPOLLED_MS_MAX

@@ -70,8 +70,8 @@ fn lacks_conversation(error: &Error) -> bool {
 }
 
 impl Task {
-    /// True if the message of this turn is an instruction. An instruction comes from your code and
-    /// is hidden from the end user.
+    /// True if the message that this task answers is an instruction. An instruction comes from your
+    /// code and is hidden from the end user.
     #[must_use]
     pub fn is_instruction(&self) -> bool {
         self.0.task.is_instruction
@@ -105,8 +105,8 @@ impl Task {
         }
     }
 
-    /// Adds a turn to the conversation of this task or of its root task. The end user sees the
-    /// answer, but not the instruction.
+    /// Adds a turn (a message and its answer) to the conversation of this task or of its root task.
+    /// The end user sees the answer, but not the instruction.
     pub fn post(&self, instruction: impl Serialize) -> Post {
         let submission = Submission::new(self.0.api.clone(), instruction).instruction();
         Post {
@@ -167,9 +167,8 @@ impl Task {
     pub async fn schedules(&self) -> Result<Vec<Value>> {
         let path = task_path(self.id(), "/schedules");
         let listing = async { schedules::list(&self.0.api, &path).await.map(Value::Array) };
-        // Without an id, a replay fails if parallel calls to this method start in a different
-        // order. That check is not needed here, because it does not matter which call gets which
-        // recorded list.
+        // It does not matter which of several parallel calls gets which recorded list. So give the
+        // step an id. Without one, a replay would fail if the calls started in a different order.
         let listed =
             run_as_step(self, Step::new("list schedules").id("schedules"), listing).await?;
         Ok(serde_json::from_value(listed)?)

@@ -69,9 +69,10 @@ impl Task {
 
     /// Runs blocking code on another thread, as part of the current step.
     ///
-    /// The function should return when [`Self::is_cancelled`] becomes true. This also happens if
-    /// the step times out or loses a race. When the task is stopped, the worker waits up to five
-    /// seconds for the function to return. The task occupies its slot during that time.
+    /// The function should return when [`Self::is_cancelled`] becomes true, which it does when the
+    /// task is stopped, or when the step times out or loses a race. When the task is stopped, the
+    /// worker waits up to five seconds for the function to return. During that time, the task still
+    /// occupies one of the worker's slots.
     ///
     /// ```no_run
     /// # async fn handler(task: muster_agents::worker::Task) -> muster_agents::Result {
@@ -88,9 +89,9 @@ impl Task {
         function: impl FnOnce(Self) -> Result<T> + Send + 'static,
     ) -> Result<T> {
         let task = self.clone();
-        // The new thread does not inherit task-local values, so pass three on: the current step
-        // (`CURRENT_SCOPE`), a token that is cancelled when this future is dropped (`ABANDONED`),
-        // and whether message lists must use an older library's format (`LEGACY_LISTS`).
+        // The new thread does not inherit task-local values, so pass them on. `CURRENT_SCOPE` is
+        // the current step. `ABANDONED` is a token that is cancelled when this future is dropped.
+        // `LEGACY_LISTS` says whether message lists must use an older library's format.
         let scope = (self.0.clone(), self.0.scope()?);
         let abandoned = self.0.ended.child_token();
         let _on_drop = abandoned.clone().drop_guard();

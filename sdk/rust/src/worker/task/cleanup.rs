@@ -34,8 +34,8 @@ pub struct Cleanup {
     id: String,
 }
 
-/// The outcome of the original task, which is passed to the cleanup tasks that it registered with
-/// `defer`.
+/// The outcome of a task that registered cleanups with `defer`. Each cleanup task receives this
+/// outcome of the original task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Outcome<'a> {
@@ -54,9 +54,9 @@ pub struct Outcome<'a> {
 impl Task {
     /// Registers a cleanup task, which Muster submits when this task ends.
     ///
-    /// The cleanup runs even if this task is cancelled while it is parked. Multiple cleanups run
-    /// one at a time, in reverse order of registration. The registration is a step, so a replay
-    /// does not repeat it.
+    /// The cleanup runs even if this task is cancelled while it is parked, that is, while it waits
+    /// without a worker. Multiple cleanups run one at a time, in reverse order of registration. The
+    /// registration is a step, so a replay does not repeat it.
     ///
     /// ```no_run
     /// # async fn handler(task: muster_agents::worker::Task) -> muster_agents::Result {

@@ -15,8 +15,8 @@ use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 
 impl Task {
-    /// The files that are attached to this turn's message. For a task outside a conversation, the
-    /// list contains all files in the input.
+    /// The files that are attached to the message that this task answers. For a task outside a
+    /// conversation, the list contains all files in the input.
     #[must_use]
     pub fn files(&self) -> Vec<File> {
         let input: InputView<'_> = view(self.input());

@@ -42,8 +42,8 @@ pub type Handler = Arc<dyn Fn(Task) -> BoxFuture<'static, Result<Value>> + Send 
 /// After a long wait or a worker crash, Muster runs the handler again from the beginning. This is
 /// called a replay. Code outside [`Task::step`] can therefore run more than once.
 ///
-/// The handler's future is dropped when the task is cancelled or parked. [`Task::stop_reason`]
-/// returns the reason.
+/// The handler's future is dropped when the task is cancelled or parked. A parked task has left the
+/// worker for a long wait. [`Task::stop_reason`] tells you why the future was dropped.
 #[derive(Clone)]
 pub struct Task(pub(crate) Arc<Attempt>);
 
@@ -209,8 +209,8 @@ impl Task {
         )
     }
 
-    /// Saves a JSON value that later turns can read with `state`. The value is stored only if this
-    /// turn completes.
+    /// Saves a JSON value that later turns of the conversation can read with `state`. A turn is a
+    /// task that answers one message. The value is stored only if this turn completes.
     pub fn keep(&self, state: impl Serialize) -> Result {
         self.keep_named("", state)
     }
@@ -255,8 +255,8 @@ impl Task {
             .await
     }
 
-    /// Returns an idempotency key for the current step, which you can pass to a payment API, for
-    /// example.
+    /// Returns an idempotency key for the current step. For example, you can pass the key to a
+    /// payment API.
     ///
     /// The key is the same in every attempt and retry. Call this method inside a step.
     pub async fn idempotency_key(&self) -> Result<String> {
@@ -269,10 +269,10 @@ impl Task {
         usage::report(&self.0, amounts).await
     }
 
-    /// Waits until the rules allow the given usage, and then records that usage.
+    /// Waits until your rules, such as rate limits, allow the given usage. Then records that usage.
     ///
-    /// Call this method at the start of a step. A long wait parks the task, and the step then runs
-    /// again from its beginning.
+    /// Call this method at the start of a step. During a long wait the task leaves the worker, and
+    /// the step later runs again from its beginning.
     pub async fn acquire(&self, amounts: Value) -> Result {
         usage::acquire(&self.0, amounts).await
     }

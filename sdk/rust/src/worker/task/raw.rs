@@ -44,9 +44,10 @@ impl RawClaim {
         self.0.api.get(&task_path(self.0.id(), "")).await
     }
 
-    /// Returns the conversation's turns. The last turn is this task, and includes the output that
-    /// was kept from its earlier attempts. Stored files are included as `data:` URLs until a total
-    /// size limit is reached. Each remaining file is replaced with a text note.
+    /// Returns the conversation's turns, each of which is a message and its answer. The last turn
+    /// belongs to this task, and includes the output that was kept from earlier attempts. Stored
+    /// files are included as `data:` URLs until a total size limit is reached. Each remaining file
+    /// is replaced with a text note.
     pub async fn turns<T: DeserializeOwned>(&self) -> Result<Vec<T>> {
         self.last_turns(None).await
     }

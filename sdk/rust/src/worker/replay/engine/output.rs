@@ -43,8 +43,8 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns whether a scope's output is sent as it is written. Otherwise it is buffered, because
-    /// parallel branches are running.
+    /// Returns whether a scope's output is sent as it is written. Returns false if the output must
+    /// be buffered because parallel branches are running.
     pub fn sends_at_once(&self, key: &str) -> bool {
         let mut path = self.scope(key).path.iter().map(|outer| self.scope(outer));
         self.writer == key || path.all(|outer| outer.open <= 1 && outer.buffered.is_empty())
@@ -77,8 +77,8 @@ impl Replay {
             record.state.final_parts
         };
 
-        // If the record has `marks`, the stream already has all of its output, and nothing is
-        // missing.
+        // A record's `marks` say how far the output is final. If the record has them, the stream
+        // already has all of the record's output.
         let missing = output.split_off(if record.marks.is_some() {
             output.len()
         } else {

@@ -11,7 +11,7 @@ use crate::worker::replay::outbox::{Part, append_parts};
 use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordState, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, Scope};
 
-/// A step's output is omitted from its record if the record would otherwise exceed this size.
+/// If a step's output would make its record larger than this, the record omits the output.
 const RECORD_BYTES_MAX: usize = 7 * 1024 * 1024;
 const OUTPUT_BYTES_ALWAYS_STORED: usize = 256 * 1024;
 /// A step that has run this long gets a record before it ends, so that it appears in the console.
@@ -147,9 +147,9 @@ impl Replay {
         let scope = self.operations.get(key).unwrap_or(&self.root);
         let record = self.records.change(key);
         if !record.output.is_empty() {
-            // Store the parts that are already permanent in the stream first, and the other parts
-            // after them. Do not merge adjacent text across that boundary. A replay can then skip
-            // the first group and write only the second.
+            // Store the output as two groups: first the parts that are already permanent in the
+            // stream, then the rest. Do not merge text across the two groups, so that a replay can
+            // skip the first group and write only the second.
             record.output = [&scope.final_parts[..], &scope.unfinished].concat();
         }
 
