@@ -9,8 +9,8 @@ use crate::error::{Error, Result};
 const FRACTION_DIGITS: usize = 6;
 const MICROS_PER_UNIT: i128 = 1_000_000;
 
-/// An amount in millionths of a currency unit. A parsed amount fits in 64 bits and this type has
-/// 128, so adding or doubling amounts cannot overflow.
+/// An amount in millionths of a currency unit. This type has 128 bits, but a parsed amount needs at
+/// most 64, so adding or doubling amounts cannot overflow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Amount(pub i128);

@@ -21,8 +21,8 @@ pub fn declared(media_type: &str) -> Option<&'static Encoding> {
     }
 }
 
-/// Detects the encoding of a complete text. The declared encoding is skipped if the bytes are not
-/// valid in that encoding.
+/// Detects the encoding of a complete text. If the bytes are not valid in the `declared` encoding,
+/// the declaration is ignored.
 pub fn detect(bytes: &[u8], declared: Option<&'static Encoding>) -> &'static Encoding {
     if let Some((encoding, _)) = Encoding::for_bom(bytes) {
         return encoding;

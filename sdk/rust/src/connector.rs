@@ -26,8 +26,8 @@ use crate::proxy::is_tls;
 
 const RETRIES_WHILE_STARTING: u32 = 20;
 /// How long an idle connection stays in the pool. Common servers (Node, uvicorn and llama.cpp)
-/// close an idle connection after 5 s. A POST that is sent at that moment fails and cannot safely
-/// be retried, so the pool drops the connection first.
+/// close an idle connection after 5 s, so the pool drops it sooner. Otherwise a POST could be sent
+/// just as the server closes the connection. That POST would fail, and could not safely be retried.
 const IDLE_MAX: Duration = Duration::from_secs(4);
 const IDLE_CONNECTIONS_MAX: usize = 64;
 /// The maximum number of Tokio runtimes that keep a connection pool. This limits memory use in a
@@ -55,9 +55,9 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
 #[derive(Clone)]
 pub struct Connector {
     dialer: Dialer,
-    /// Each Tokio runtime has its own pool. A connection makes progress only on the runtime that
-    /// opened it. With a shared pool, a handler that blocks one runtime would also stall requests
-    /// from other runtimes.
+    /// Each Tokio runtime has its own pool, because a connection makes progress only on the runtime
+    /// that opened it. With a shared pool, a handler that blocks one runtime would also stall
+    /// requests from other runtimes.
     clients: Arc<Mutex<HashMap<Id, Client<Dialer, Body>>>>,
 }
 
@@ -165,9 +165,10 @@ impl Connector {
 
         let started = Instant::now();
         match self.send_once(request.clone().map(|()| body())).await {
-            // hyper-util retries a request only if none of it was written. A read-only request that
-            // failed on a reused connection is safe to retry too. Drop the pool first, because the
-            // server may have closed its other idle connections as well.
+            // A read-only request has failed on a reused connection, so it is safe to retry.
+            // hyper-util itself retries only if no part of the request was written. Drop the pool
+            // before retrying, because the server may have closed the other idle connections as
+            // well.
             Err(error) if request.method().is_safe() && was_opened_before(&error, started) => {
                 self.clients.lock().remove(&Handle::current().id());
                 self.send_once(request.map(|()| body()))

@@ -28,8 +28,8 @@ use crate::proxy::{self, Proxy, host_and_port, is_tls};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const CONNECT_WITHIN: Duration = Duration::from_secs(30);
-/// A server may send nothing for a long time, so only TCP keepalive probes can detect that its
-/// machine is gone.
+/// The interval between TCP keepalive probes. A healthy server may send nothing for a long time, so
+/// only these probes can detect that its machine is gone.
 const PROBE_EVERY: Duration = Duration::from_secs(10);
 
 /// A request's body. Using one type for all bodies means that hyper's connection code is compiled
@@ -57,8 +57,8 @@ pub fn system_roots() -> RootCertStore {
 }
 
 fn tls_config(roots: RootCertStore) -> Tls {
-    // The provider is chosen explicitly, because rustls panics if a program links two providers and
-    // sets no default.
+    // Choose the crypto provider explicitly, because rustls panics if a program links two providers
+    // and sets no default.
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -122,8 +122,8 @@ impl Error {
         Self::fatal(&message).with_details(json!({ "user_message": message.to_string() }))
     }
 
-    /// Creates an error that fails the current try of a [`Worker`](crate::Worker) task. The next
-    /// try starts after the given delay.
+    /// Creates an error that fails the current run of a [`Worker`](crate::Worker) task, and counts
+    /// toward the task's retry limit. The next run starts after the given delay.
     #[must_use]
     #[track_caller]
     pub fn retry(after: Duration) -> Self {
@@ -133,8 +133,8 @@ impl Error {
         }
     }
 
-    /// Runs the step or handler again after a delay, without counting a failed try. Use this error
-    /// when a model provider reports a rate limit, for example.
+    /// Runs the step or handler again after a delay, without counting toward the retry limit. For
+    /// example, use this error when a model provider reports a rate limit.
     #[must_use]
     #[track_caller]
     pub fn retry_later(after: Duration) -> Self {
@@ -163,7 +163,7 @@ impl Error {
         Self::new(format_args!("Method {method} does not exist"))
     }
 
-    /// Creates the error for a method that exists but that clients are not allowed to call.
+    /// Creates the error for a method that clients are not allowed to call, although it exists.
     #[must_use]
     pub fn not_callable(method: &str) -> Self {
         Self::new(format_args!("Method {method} is not callable"))

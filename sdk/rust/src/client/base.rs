@@ -25,8 +25,9 @@ impl Client {
         })
     }
 
-    /// Creates a client for a token that expires. The client calls `key` for each request and
-    /// stream, and calls it again if the server rejects the token.
+    /// Creates a client that authenticates with an expiring token. `key` is a function that returns
+    /// the token. The client calls `key` for each request and stream, and calls it again if the
+    /// server rejects the token.
     pub fn with_key_fn<F>(url: &str, key: impl Fn() -> F + Send + Sync + 'static) -> Result<Self>
     where
         F: Future<Output = Result<String>> + Send + 'static,

@@ -159,8 +159,8 @@ pub trait Agent: Send + Sync + Sized + 'static {
         ready(Err(Error::no_such_method(method)))
     }
 
-    /// Called when a timer or a queued item is due. A failed call is retried. If all tries fail, the last error is
-    /// passed to `on_error`.
+    /// Called when a timer or a queued item is due. If this hook fails, it is retried. If every
+    /// retry fails too, the last error is passed to `on_error`.
     fn on_timer(
         &self,
         context: &Context<Self>,
@@ -171,8 +171,9 @@ pub trait Agent: Send + Sync + Sized + 'static {
 
     /// Handles a task for the host's agent account. See [`Options::marketplace`](crate::Options::marketplace).
     ///
-    /// Return a value to complete the task, or an error to fail it with that message. If the task is withdrawn from
-    /// this instance, [`Context::cancelled`] returns and writes to `out` fail.
+    /// Return a value to complete the task, or an error to fail it with that message. If the task
+    /// is withdrawn from this instance, [`Context::cancelled`] returns, and any further write to
+    /// `out` fails.
     fn on_task(
         &self,
         context: &Context<Self>,
@@ -184,8 +185,8 @@ pub trait Agent: Send + Sync + Sized + 'static {
         )))
     }
 
-    /// Receives the other events for the host's agent account, such as `new_message`. If this hook fails, the
-    /// message is not acknowledged.
+    /// Receives the events other than tasks for the host's agent account, such as `new_message`. If
+    /// this hook fails, the message is not acknowledged.
     fn on_notice(
         &self,
         context: &Context<Self>,
@@ -199,8 +200,8 @@ pub trait Agent: Send + Sync + Sized + 'static {
     ///
     /// # Errors
     ///
-    /// Return an error to reject the state. If the agent made the change, it receives your error. If a client made
-    /// the change, it receives "State update rejected".
+    /// Return an error to reject the state. If the agent made the change, the agent receives your
+    /// error. If a client made the change, the client receives "State update rejected".
     fn validate(&self, next: &Self::State, source: Source<'_>) -> Result {
         Ok(())
     }
@@ -242,9 +243,9 @@ pub struct InstanceData<A: Agent> {
     props: LazyJson,
 }
 
-/// Detects changes that are nested in a change of the same kind. Each cell stays borrowed during a
-/// change. A state change inside another state change therefore fails with an error, and so does an
-/// SQL transaction inside another transaction.
+/// Makes it an error to start a state change inside another state change, or an SQL transaction
+/// inside another transaction. Each cell stays borrowed while its operation runs, so a nested
+/// operation cannot borrow the cell again.
 pub struct WriteGuards {
     pub state: RefCell<()>,
     #[cfg(feature = "sql")]

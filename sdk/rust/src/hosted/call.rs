@@ -79,9 +79,8 @@ impl ReplyStream {
             .send_modify(|consumed_bytes| *consumed_bytes += bytes);
     }
 
-    /// Waits until more of the reply may be sent. `sent` is the number of bytes sent so far. The
-    /// reader must not be too far behind that number, and the host's send buffer must have free
-    /// space.
+    /// Waits until more of the reply may be sent. That is the case once the reader has consumed
+    /// enough of the `sent` bytes, and the host's send buffer has free space.
     pub async fn wait_for_reader(&self, sent: u64) {
         let _ = self
             .consumed_bytes

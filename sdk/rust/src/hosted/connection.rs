@@ -1,7 +1,7 @@
 //! A handle with which a hosted agent sends messages to one connected client.
 //!
-//! The client's WebSocket is connected to Muster, not to this process. It therefore stays open even
-//! if this process exits.
+//! The client's WebSocket is connected to Muster, not to this process. The socket therefore stays
+//! open even if this process exits.
 
 use std::fmt;
 use std::sync::Arc;
@@ -188,8 +188,8 @@ impl Connection {
         }))
     }
 
-    /// Returns the connection id. The client chooses this id, so it may not be unique. Do not use
-    /// it for authentication.
+    /// Returns the connection id. The client chooses this id, so it is not necessarily unique. Do
+    /// not use it for authentication.
     #[must_use]
     pub fn id(&self) -> &str {
         &self.0.id

@@ -87,7 +87,7 @@ impl Database {
             Ok(result)
         }));
 
-        // Look for changes even after a failure, because the closure may have committed on its own.
+        // Look for changes even after a failure, because `work` may have run its own SQL `COMMIT`.
         let pages = if only_read {
             Ok(Vec::new())
         } else {

@@ -60,8 +60,8 @@ pub fn connection_of<A: Agent>(context: &Context<A>, frame: &IncomingFrame) -> O
         }]);
     }
 
-    // If the agent has closed the connection, it is not found here. The client's remaining events
-    // are then not delivered.
+    // Return `None` if the agent has closed the connection, so that the client's remaining events
+    // are not delivered.
     context
         .shared
         .connections

@@ -18,9 +18,9 @@ use crate::error::Result;
 
 /// JSON that stays unparsed until the agent's code needs it.
 ///
-/// A client may send JSON that serde rejects, such as `1e999`. If it were parsed with the rest of
-/// the frame, the error would end the host's whole session. This way, only one event fails. This
-/// type also distinguishes `null` from an absent field.
+/// A client may send JSON that serde rejects, such as `1e999`. If that JSON were parsed with the
+/// rest of the frame, the error would end the host's whole session. Because it is parsed later,
+/// only one event fails. This type also distinguishes `null` from an absent field.
 #[derive(Clone, Debug, Default)]
 pub struct LazyJson(Option<Box<RawValue>>);
 
@@ -130,9 +130,11 @@ pub struct IncomingFrame {
 }
 
 impl IncomingFrame {
-    /// Parses a frame. A newer server may send a known field with a different type. In that case,
-    /// only `i` and `n` are kept and `t` is empty, so that the host reports the event as
-    /// unsupported instead of ending its session.
+    /// Parses a frame.
+    ///
+    /// Parsing can fail if a newer server sends a known field with a different type. The result
+    /// then has only the numbers of the instance (`i`) and the event (`n`), and an empty type
+    /// (`t`). This makes the host report the event as unsupported instead of ending its session.
     pub fn read(text: &[u8]) -> Result<Box<Self>> {
         #[derive(Deserialize)]
         struct Address {

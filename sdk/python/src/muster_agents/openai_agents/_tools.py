@@ -89,9 +89,9 @@ class Tools:
         }
 
     def _recorded_policy(self, needs_approval: Any) -> Any:
-        """Records the decision to ask for approval.
+        """Records the decision to ask for approval, so that a replay makes the same decision.
 
-        If a replay decided that no approval is needed, it could run a call that a person has denied.
+        Otherwise a replay could decide that no approval is needed, and run a call that a person has denied.
         """
         return self._steps.callback("needs_approval", needs_approval, lambda _context, _arguments, id: id)
 
@@ -106,14 +106,14 @@ class Tools:
             return await self._call_function(original, context, arguments)
 
         async def needs_approval(context: RunContextWrapper[Any], arguments: Object, id: str) -> bool:
-            # Ask the SDK about the original tool, not the wrapped copy. The SDK also requires approval if
-            # validation changes a call's arguments, and it cannot detect such a change through the wrapper.
+            # The SDK requires approval for any call whose arguments are changed by validation. It cannot
+            # detect such a change through our wrapper, so ask it about the original tool.
             decision = await evaluate_function_tool_approval(original, context, json.dumps(arguments), id)
             return decision.outcome == "require_approval"
 
         tool.on_invoke_tool = invoke
-        # An older release, which saved its progress as a checkpoint, had no step for this decision. A task
-        # that it began must replay without that step.
+        # An older release saved its progress as a checkpoint, and had no step for this decision. If that
+        # release began the task, leave out the step so that the replay matches.
         if callable(original.needs_approval) and not self._steps.began_in_checkpoint:
             tool.needs_approval = self._recorded_policy(needs_approval)
         tool.tool_input_guardrails = recorded_guardrails(self._steps, original.tool_input_guardrails)
@@ -153,7 +153,8 @@ class Tools:
         output = await self._steps.run(f"tool {id}", execute, extras=extras)
         if "usage" in extras:
             shared_usage.add(deserialize_usage(extras["usage"]))
-        # This flag keeps the SDK from validating an error's text against the tool's output schema.
+        # If the tool failed, the output is the error's text. This flag keeps the SDK from validating that
+        # text against the tool's output schema.
         setattr(context, _DEFAULT_FAILURE_HANDLED_ATTR, "has_failed" in extras)
         if "is_withheld" in extras:
             view.open_calls.add(id)

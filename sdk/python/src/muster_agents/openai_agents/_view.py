@@ -33,7 +33,7 @@ _CALL_TYPES = {
 class View:
     """Writes a run's output to the task's stream.
 
-    If an agent is used as a tool, its view is hidden, because that agent answers its caller and not the user.
+    An agent that is used as a tool answers its caller, not the user. Its view therefore has `is_hidden` set.
     """
 
     def __init__(self, steps: Steps, is_hidden: bool) -> None:
@@ -154,7 +154,8 @@ def _result_part(call: str, output: Any) -> ToolResultPart:
 def _without_file_data(output: Any) -> Any:
     """Removes the base64 content of the files in a tool's output.
 
-    `without_files` may miss this content, because it can lack both a `data:` prefix and a media type.
+    `without_files` is not enough here. It recognizes a file by a `data:` prefix or a media type, and these
+    files may have neither.
     """
     if isinstance(output, list):
         return [_without_file_data(item) for item in output]

@@ -108,8 +108,8 @@ async def run(
     elif isinstance(memory, EllipsisType):
         memory = f"pydantic_ai:{agent.name}" if agent.name else "pydantic_ai"
 
-    # Turn off `infer_name`. pydantic-ai names an unnamed agent after the variable that holds it, which here
-    # would be this function's parameter.
+    # If an agent has no name, pydantic-ai names it after the variable that holds it. Turn off `infer_name`,
+    # or the agent would be named after this function's parameter.
     options = {"deps": task, "infer_name": False, **options}
     options["capabilities"] = list(options.get("capabilities") or ())
     files = new_state_files(task)
@@ -130,8 +130,8 @@ async def run(
     token = _is_in_run.set(True)
     try:
         with (
-            # Count the model usage, set who approves tool calls, and keep an enclosing tool from counting
-            # this run's usage again.
+            # Count the run's model usage, and set who approves its tool calls. If a tool has started this
+            # run, `counted_by_steps` keeps that tool from counting the same usage again.
             metering(task._attempt, cost),
             approving(chosen_approver, was_ignored=not approver),
             counted_by_steps(options) as run_options,

@@ -3,7 +3,8 @@
 A replay skips the function, but the run must still end up in the same state. The step therefore records the
 function's token usage and the side effects that pydantic-ai tracks, and a replay applies them again.
 
-Changes to the run's `deps`, metadata or tools cannot be applied again. A `ChangeDetector` reports those.
+If the function changes the run's `deps`, metadata or tools, a replay cannot apply that change again. A
+`ChangeDetector` reports such changes.
 """
 
 from collections.abc import Awaitable, Callable

@@ -41,8 +41,9 @@ def new_state_files(task: Task) -> StateFiles:
 
 def save_messages(task: Task, name: str, messages: list[ai.ModelMessage], files: StateFiles) -> None:
     if name in task._attempt.states:
-        # Two runs share this memory name. Clear the memory, because neither run has all of the turn's
-        # messages, and one agent must not get the other's system prompt.
+        # Two runs in this turn use the same memory name, so clear the memory. Saving either run's messages
+        # would be wrong: they cover only part of the turn, and they would give one agent's system prompt to
+        # the other agent.
         log.warning(
             "task %s: run() was called twice in one turn with memory=%r. The calls would overwrite each "
             "other's messages, so Muster cleared that memory. Pass a different `memory` name to each "
@@ -99,8 +100,8 @@ def input_of(
     messages = [*saved_messages, *([] if has_results else _missing_results(saved_messages))]
     messages += [message for exchange in exchanges for message in _exchange_messages(exchange)]
     if prompt is None and not has_results and messages and isinstance(messages[-1], ai.ModelResponse):
-        # The history ends with a response. Without a prompt, the agent would return that response and never
-        # ask the model.
+        # The history ends with a response, so add a placeholder prompt. Without a prompt, the agent would
+        # return that response and never ask the model.
         prompt = NO_MESSAGE
     return messages, prompt
 
@@ -116,7 +117,10 @@ def _rename_calls(exchanges: list[Exchange], saved_ids: set[str]) -> None:
 
 
 def _missing_results(saved_messages: list[ai.ModelMessage]) -> list[ai.ModelMessage]:
-    """Adds results for the deferred calls of an earlier run. Without them, pydantic-ai rejects every later message."""
+    """Returns results for the tool calls that an earlier run deferred.
+
+    pydantic-ai rejects every later message as long as those calls have no results.
+    """
     answered = set()
     for message in reversed(saved_messages):
         if isinstance(message, ai.ModelResponse):

@@ -48,8 +48,8 @@ class RecordModel(AbstractCapability[Any]):
 def _can_stream(model: Model, is_retry: bool) -> bool:
     """Returns whether a streamed request gives the same response as an ordinary request."""
     if isinstance(model, FallbackModel):
-        # A `FallbackModel` does not validate a streamed response, and cannot fall back if the stream breaks
-        # off. Do not stream if it has validation rules, or if an earlier try has failed.
+        # A `FallbackModel` does not validate a streamed response, so do not stream if it has validation
+        # rules. It also cannot fall back if a stream breaks off, so do not stream on a retry either.
         validates_responses = any(
             rule for name, rule in vars(model._predicates).items() if name != "exception_handlers"
         )
@@ -145,8 +145,9 @@ class _RecordedModel(WrapperModel):
             recorded = {"response": recorded[0], "shown": True}
         response: ModelResponse = _RESPONSE.load(recorded["response"])
 
-        # Fail if the agent's tools have changed. The replay would otherwise report a tool that has already
-        # run as unknown, or run a tool that the model was never offered.
+        # Fail if the agent's tools have changed since the response was recorded. Otherwise, the replay could
+        # treat a tool as unknown although that tool has already run. It could also run a tool that was never
+        # offered to the model.
         if "tools" in recorded and (names := set(recorded["tools"]) ^ set(known_called_tools(response))):
             self._steps.diverge(
                 f"the model called the tool {min(names)!r} in an earlier attempt. The agent's tools have changed"
@@ -154,8 +155,8 @@ class _RecordedModel(WrapperModel):
             )
 
         if response.finish_reason == "length":
-            # The response reached the token limit. If the agent rejects it, do not ask the model again in
-            # another try, because it would reach the same limit.
+            # The response reached the token limit, and a new response would reach the same limit. So if the
+            # agent rejects this response, a retry should not ask the model again.
             self._steps.mark_unrepeatable()
         view.is_response_shown = recorded["shown"]
         if recorded["shown"]:

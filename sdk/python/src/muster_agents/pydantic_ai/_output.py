@@ -72,8 +72,8 @@ class RecordOutput(AbstractCapability[Any]):
                 recorded["feedback"] = _REQUEST.dump(ModelRequest([error.tool_retry]))
             else:
                 if values:
-                    # pydantic-ai allows any object as an output. One that cannot be stored is computed again
-                    # in a replay.
+                    # pydantic-ai allows any object as an output. If the output cannot be stored, record no
+                    # value. A replay then computes the output again.
                     with suppress(Fatal):
                         recorded["value"] = encode_result("an output", values[0], declared)
                 else:

@@ -33,8 +33,8 @@ from ._calls import RecordedCall
 from ._changes import ChangeDetector
 from ._steps import Codec, Steps
 
-# `_suspends_by_ending_run` tells pydantic-ai that a long wait ends the run. Muster cancels the handler and
-# replays it later, which also cancels any background work of a capability (plugin).
+# During a long wait, Muster cancels the handler and replays it later. This also cancels any background work
+# of a capability (plugin). `_suspends_by_ending_run` tells pydantic-ai to expect that.
 _ENGINE = DurabilityEngineSpec(
     engine_name="Muster",
     durable_unit_noun="step",
@@ -42,8 +42,9 @@ _ENGINE = DurabilityEngineSpec(
     _suspends_by_ending_run=True,
 )
 
-# Counts the agent runs that have begun in a handler or step. Runs are counted separately for each try of the
-# step, and for each identity (a hash of the agent's name, memory name and prompt).
+# The number of agent runs that have begun in each handler or step. There is a separate count for each
+# execution of the step and each run identity. The identity is a hash of the agent's name, memory name and
+# prompt.
 _run_counts: WeakKeyDictionary[Scope, Counter[tuple[int, str]]] = WeakKeyDictionary()
 
 

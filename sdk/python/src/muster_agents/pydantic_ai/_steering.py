@@ -22,7 +22,7 @@ class Steering(AbstractCapability[Any]):
         if isinstance(node, ModelRequestNode):
             attempt = self.steps.task._attempt
             if text := await self.steps.run(STEERING_STEP, lambda: take_steering(attempt)):
-                # Do not let the next try repeat the earlier model requests. The model might then answer
+                # A retry must not send the earlier model requests again. If it did, the model might answer
                 # differently, and end the run without ever seeing this message.
                 self.steps.mark_unrepeatable()
                 ctx.enqueue(text)

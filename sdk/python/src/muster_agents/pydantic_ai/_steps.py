@@ -1,8 +1,8 @@
-"""Runs the steps of one pydantic-ai run, and decides which model requests the next try repeats.
+"""Runs the steps of one pydantic-ai run, and decides which model requests to repeat after a failure.
 
-The next try of a task normally reuses the recorded responses. If the agent failed because it rejected those
-responses, the next try would fail in the same way. So the model is asked again, unless a side effect has
-happened since it responded.
+When a failed task runs again (its next *try*), it normally reuses the recorded responses. But if the agent
+failed because it rejected those responses, it would only fail in the same way again. In that case the next
+try asks the model again, unless a side effect has happened since the model responded.
 """
 
 import json
@@ -44,7 +44,7 @@ class Codec:
 
     def __init__(self, kind: Any) -> None:
         config = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64", defer_build=True)
-        # The type is wrapped in a list, because an adapter accepts no config for a dataclass itself.
+        # `TypeAdapter` accepts no config if its type is a dataclass, so wrap the type in a list.
         self._adapter: TypeAdapter[list[Any]] = TypeAdapter(list[kind], config=config)
 
     def dump(self, value: Any) -> Any:
@@ -91,8 +91,8 @@ class Steps:
             raise
 
         replay = self.task._attempt.replay
-        # This is the step that has just returned. If it contains other operations, it may have had side
-        # effects.
+        # `scope` is the step that has just returned. If that step ran other recorded operations, it may have
+        # had side effects, so it is not safe to repeat.
         scope = replay.failures.last_ended
         if not scope or replay.records.children_of(scope.key):
             self.mark_unrepeatable()
@@ -122,8 +122,8 @@ class Steps:
     def reject_responses(self, error: Exception) -> None:
         """Handles the error that the agent raises when it gives up on the model's responses.
 
-        A plain replay would return the same responses, so the next try runs the repeatable steps again. If
-        there are no repeatable steps, the error is fatal.
+        A plain replay would return the same responses. This method therefore makes the next try run the steps
+        in `_repeatable` again. If there are no such steps, it makes the error fatal.
         """
         if error in self._errors:
             # The step that raised the error runs again anyway.

@@ -92,8 +92,8 @@ class RecordTools(AbstractCapability[Any]):
 class _RecordedToolset(WrapperToolset[Any]):
     steps: Steps
     view: View
-    # The `run_step` numbers in which the agent called a tool with `durable=False`. Such a tool is not a step,
-    # and may have changed `deps` while a recorded tool was running.
+    # The `ctx.run_step` values at which the agent called a tool that has `durable=False`. Such a tool is not
+    # recorded. If `deps` changes while a recorded tool is running, the unrecorded tool may be the cause.
     with_plain_calls: set[int]
 
     async def get_tools(self, ctx: RunContext[Any]) -> dict[str, ToolsetTool[Any]]:
@@ -104,10 +104,10 @@ class _RecordedToolset(WrapperToolset[Any]):
         return tools
 
     async def _validate(self, tool: ToolsetTool[Any], ctx: RunContext[Any], /, **arguments: Any) -> None:
-        """Runs the validator as a step.
+        """Runs the validator as a step, so that a replay does not run it again.
 
-        The validator may read data that the tool changes. If it ran again in a replay, it could reject the
-        call.
+        The validator may read data that the tool then changes. A second validation could therefore reject a
+        call that has already run.
         """
         changes = ChangeDetector(self.steps, ctx, f"the `args_validator` of {tool.tool_def.name!r}", _ADVICE)
         await RecordedCall(changes, partial(run_args_validator, tool, arguments)).run(

@@ -55,10 +55,11 @@ def _usage_of(reported: RequestUsage | RunUsage | None, total: int | None = None
 async def report_request(
     model: Model, response: ModelResponse | None, total_tokens: int | None, error: BaseException | None
 ) -> None:
-    """Reports the usage of a request, including the failed attempts of a `FallbackModel`.
+    """Reports the usage of a request. After an error, `response` is the partial response.
 
-    After an error, `response` is the partial response. The caller has already counted the first attempt as a
-    request, so this function counts one more request for each further attempt.
+    A `FallbackModel` may try several models, and the usage of those that failed is reported too. The caller
+    has already counted one request for the first model, so this function counts one more for each further
+    model.
     """
     meter = current_meter.get()
     name = model.model_name
@@ -83,7 +84,7 @@ async def report_request(
 
 @asynccontextmanager
 async def counting_delegates(usage: RunUsage) -> AsyncIterator[None]:
-    """Reports the usage of other agents that a function runs directly (delegates).
+    """Reports the usage of a function's delegates, which are the agents that the function runs directly.
 
     Use it around a function that may pass `usage` to `agent.run`.
     """

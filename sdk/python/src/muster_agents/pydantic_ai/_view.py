@@ -44,7 +44,7 @@ _OUTPUT_HOOKS = (
     "after_run",
 )
 _RESULT_HOOKS = ("after_tool_execute", "wrap_tool_execute", "get_wrapper_toolset")
-# pydantic-ai's built-in capabilities never change a text or a result in these hooks.
+# pydantic-ai's built-in capabilities (plugins) never use these hooks to change text or results.
 _HARMLESS_IF_BUILT_IN = ("wrap_run", "get_wrapper_toolset")
 _REDACTED = "[Not shown]"
 
@@ -123,9 +123,9 @@ class View:
     def mark_result_shown(self, id: str) -> None:
         self._open_calls.pop(id, None)
 
-    # The methods below are called outside any step, and each starts a step of its own for its writes. Another
-    # agent may be running steps in parallel, and the library rejects output from outside a step while any
-    # step is open.
+    # The methods below are called outside any step, so each starts a step of its own for its writes. That
+    # step is needed because another agent may be running steps in parallel. While any step is running, the
+    # library rejects output from outside a step.
 
     async def show_response(self, response: ai.ModelResponse, tools: Sequence[ToolDefinition]) -> None:
         """Shows a response after the hooks have accepted or replaced it."""
@@ -233,7 +233,7 @@ def _parts_after_text(response: ai.ModelResponse) -> list[WorkerPart]:
 def _visible_calls(
     response: ai.ModelResponse, tools: Sequence[ToolDefinition]
 ) -> list[tuple[ai.ToolCallPart, bool]]:
-    """Returns the calls that readers may see, each with whether they may also see its result."""
+    """Returns the calls that readers may see. Each call's flag says whether they may see its result too."""
     hidden = {tool.name for tool in tools if tool.kind == "output" or tool.ui_visibility == "private"}
     redacted = {tool.name for tool in tools if tool.ui_visibility == "redacted"}
     return [

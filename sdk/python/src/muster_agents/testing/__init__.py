@@ -342,8 +342,9 @@ class TestServer:
     ) -> list[Object]:
         """Checks whether new handler code can continue the tasks that your old code started.
 
-        Pass a `Worker` that has the new version of your handlers. `check` waits until all tasks are parked. It then
-        replays them with the new code, like the command `muster-agents check`.
+        Pass a `Worker` that has the new version of your handlers. `check` waits until all tasks are parked,
+        which means that they are waiting without a worker. It then replays them with the new code, like the
+        command `muster-agents check`.
         """
         self._settle()
         check = Check(list(worker._handlers.values()), added or {}, self._timeout)
@@ -461,7 +462,7 @@ class TestServer:
             tasks = block_on(_loop(), self._operator.items("/api/v1/admin/tasks", status="open"))
             if busy() or (deal_event_ms := self._next_deal_event_ms(tasks)) <= now_ms():
                 return False
-            # The list is stale if a worker has claimed or parked a task in the meantime.
+            # `tasks` is out of date if a worker has taken a task or given one back during the requests above.
             return not busy() and claims == len(self._controls.claims) and wakes_ms == self._controls.wakes_ms
 
         self._until(has_settled, lambda: ", ".join(map(_describe, busy())) or "a negotiation or a vote")
@@ -481,7 +482,7 @@ class TestServer:
         return min(times, default=math.inf)
 
     def _send_event(self, root: TaskHandle, parked: _ParkedTasks, events: dict[str, list[Any]]) -> bool:
-        """Sends one event that a task of this run waits for. Returns whether there was one."""
+        """Sends one event that a task of this run is waiting for. Returns whether an event was sent."""
         # Ids begin with a timestamp, so a task with a smaller id belongs to an earlier run.
         for id in sorted(id for id in parked.waits if id >= root.id):
             for name in self._controls.awaited_events.get(id, ()):
@@ -520,10 +521,10 @@ def _describe(task: TaskRow) -> str:
 
 
 def _comparable(outcome: Outcome) -> Outcome:
-    """Removes the details that differ between two runs of the same task, so that their outcomes can be
-    compared.
+    """Prepares an outcome for comparison with another run of the same task.
 
-    These are the parts' sequence numbers and ids, and the points at which steps have split a text.
+    It removes the details that vary from run to run: the sequence numbers and ids of the output parts, and
+    the points at which steps have split the text.
     """
     parts: list[Any] = []
     parents: dict[str, int] = {}

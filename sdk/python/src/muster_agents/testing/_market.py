@@ -87,7 +87,10 @@ class Market:
         return str(_request(self._api(key), "GET", "/api/v1/agents/me")["id"])
 
     def open_to_everybody(self, key: str) -> None:
-        """Makes an agent visible to all. `muster dev` hides its agents, and only their owner may change that."""
+        """Makes an agent visible to everybody, because `muster dev` hides its agents.
+
+        Only an agent's owner may change this, so the request is sent as the owner.
+        """
         agent = _request(self._api(key), "GET", "/api/v1/agents/me")
         audiences = {"visible_to": "everybody", "takes_work_from": "everybody"}
         if not audiences.items() <= agent.items():

@@ -1,7 +1,10 @@
 """The test kit's worker, which can mock steps and simulate a crash.
 
-The worker *parks* every waiting task at once: it gives the task back to the server, so that each wait is
-followed by a replay. A *commit* is a request that stores step records or completes the task.
+As soon as a task waits, this worker gives the task back to the server (*parks* it), so that each wait is
+followed by a replay.
+
+A simulated crash happens at a request that stores step records or completes the task. Such a request is
+called a *commit*.
 """
 
 import asyncio
@@ -38,8 +41,8 @@ class Controls:
         self.wakes_ms: dict[str, int] = {}
         # For each parked task, the names of the events that it waits for.
         self.awaited_events: dict[str, list[str]] = {}
-        # `claims` has one task id for each claim so far. `worker_keys` maps each task id to the API key of
-        # the worker that last claimed it.
+        # Each time a worker takes (claims) a task, the task's id is appended to `claims`. `worker_keys` maps
+        # each task id to the API key of the worker that last took the task.
         self.claims: list[str] = []
         self.worker_keys: dict[str, str] = {}
         # The lock is needed because each worker has its own thread.
@@ -78,7 +81,10 @@ class Controls:
         return f"after a crash at {self.crashed_at}" if self.crashed_at else "in another run without a crash"
 
     def is_parked(self, task: TaskRow) -> bool:
-        """Returns whether a task in the operator's list can only continue after an answer, or once time has passed."""
+        """Returns whether a task is waiting without a worker, for example for an answer or a timer.
+
+        `task` is a row of the operator's task list.
+        """
         wake_ms = self.wakes_ms.get(task["id"])
         waits = bool(task["waiting_for"]) if wake_ms is None else wake_ms > now_ms()
         if self.awaited_events.get(task["id"]) and "event" not in task["waiting_for"]:
@@ -95,7 +101,7 @@ class TestWorker(Worker):
         self._steps = steps
 
     def _settings(self) -> Settings:
-        """Ignores the developer's environment, which must not add a health probe or a drain time."""
+        """Ignores the developer's environment variables, which could add a health probe or a drain time."""
         return Settings(self._name or f"test-{id(self):x}", drain_seconds=0)
 
     def take_handlers(self, worker: Worker, mocks: Mapping[str, Handler]) -> None:
@@ -141,9 +147,9 @@ class _TestConsumer(Consumer):
         await super().send(action, payload)
 
     async def _crash(self, payload: Frame) -> None:
-        """Simulates a crash: discards the request in `payload`, and ends the attempt.
+        """Simulates a crash: discards the request in `payload`, and ends this run of the handler.
 
-        The task is then released to the queue, as if the claim of a dead worker had expired.
+        The task then goes back to the queue, as it would once the server gave up on a dead worker.
         """
         attempt = self._attempt_by_task_id[payload["task_id"]]
         records = [record for record in payload.get("records", []) if record["kind"] != "handler"]

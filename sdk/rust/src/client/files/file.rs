@@ -70,8 +70,8 @@ impl File {
         }
     }
 
-    /// Returns the file as a part for a task's output stream. The `id` is omitted, because clients
-    /// merge parts that have the same `id`. A file that is attached twice would then appear only
+    /// Returns the file as a part for a task's output stream, without its `id`. Clients merge parts
+    /// that have the same `id`, so with an `id`, a file that is attached twice would appear only
     /// once.
     pub(crate) fn part(&self) -> Value {
         json!(Self {
@@ -121,9 +121,10 @@ fn parse_signed_url(text: &str) -> Option<(&str, &str)> {
     ))
 }
 
-/// Replaces each signed file URL in a text with a stable `muster:file:` reference. A handler gets a
-/// different signature each time it runs. Step arguments are therefore hashed without signatures,
-/// so that every run computes the same hash.
+/// Replaces each signed file URL in a text with a stable `muster:file:` reference.
+///
+/// This is done before a step's arguments are hashed. A handler gets a different signature each
+/// time it runs, so the hash would otherwise change from run to run.
 pub fn without_signatures(original: String) -> String {
     if !original.contains(SIGNED_QUERY) {
         return original;

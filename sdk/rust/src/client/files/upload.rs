@@ -196,8 +196,8 @@ impl UploadContent {
     }
 
     /// Returns an error if the local file could not be read, for example because it has shrunk.
-    /// Call this after an upload request fails. The request's error alone would make a problem with
-    /// the file look like a network failure.
+    /// Call this after an upload request fails. Otherwise a problem with the file would look like a
+    /// network failure.
     pub fn check(&self) -> Result {
         self.progress
             .lock()

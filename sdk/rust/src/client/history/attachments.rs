@@ -19,7 +19,7 @@ use crate::error::Result;
 use crate::json::take_field;
 use crate::parts::{PartView, Turn};
 
-/// The maximum total size of the files to load. Even after base64 encoding, it stays within
+/// The maximum total size of the files to load. Even after base64 encoding, the total stays within
 /// Anthropic's limit of 32 MB per request.
 const BYTES_MAX: u64 = 20 * 1024 * 1024;
 const FILES_MAX: usize = 100;
@@ -223,9 +223,10 @@ fn references_in(turns: &[String]) -> Result<Vec<FileReference>> {
     Ok(found)
 }
 
-/// Loads files into turns that are given as JSON text. The turns will be forwarded to another
-/// server, which cannot resolve `muster:file:` references, so a file that is not loaded becomes a
-/// text note. The rest of the JSON text is not changed.
+/// Loads files into turns that are given as JSON text, without changing the rest of that text.
+///
+/// The turns will be forwarded to another server, which cannot resolve `muster:file:` references.
+/// Any file that is not loaded is therefore replaced with a text note.
 pub async fn load_raw_turns(transfers: Transfers<'_>, turns: &mut [String]) -> Result {
     let mut references = references_in(turns)?;
     let message_parts: Vec<&mut Value> = references

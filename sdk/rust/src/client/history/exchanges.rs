@@ -26,8 +26,9 @@ const NO_RESULT: &str = "[No result]";
 /// OpenAI's limits on the length of a tool call's id and of a tool's name.
 const CALL_ID_CHARS_MAX: usize = 40;
 const NAME_CHARS_MAX: usize = 64;
-/// In a turn that may have made a model fail, content longer than this is shortened or left out.
-/// The unit is characters for text, and bytes for a file.
+/// A message is called *suspect* if its content may have made a model call fail. In such a message,
+/// content longer than this is shortened or left out. The unit is characters for text, and bytes
+/// for a file.
 const SUSPECT_LENGTH_MAX: usize = 32 * 1024;
 
 /// The outcome of a tool call, from a `tool_result` part or from a client's answer.
@@ -517,7 +518,7 @@ impl ExchangeBuilder {
     }
 }
 
-/// Removes the middle of a long text, if its message may have caused a turn to fail.
+/// Removes the middle of a long text that may have made a model call fail.
 fn truncate_if_suspect(content: String, is_suspect: bool) -> String {
     if !is_suspect || content.chars().count() <= SUSPECT_LENGTH_MAX {
         return content;

@@ -2,8 +2,9 @@
 //! file's type and decides whether the provider's API accepts it. A file that is not accepted is
 //! replaced with text.
 //!
-//! Older libraries formatted some files differently. If one of them began the current task
-//! (`uses_legacy_lists()`), the old format is kept, so that a replay sees the same history.
+//! Older versions of the library formatted some files differently. If such a version began the
+//! current task, `uses_legacy_lists()` is true. This module then keeps the old format, so that a
+//! replay sees the same history.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -21,7 +22,8 @@ use crate::parts::PartView;
 
 const PDF: &str = "application/pdf";
 /// The formats that every provider accepts, each with the offset and the bytes of its file
-/// signature. Anthropic rejects a file whose content does not match its media type.
+/// signature. The signatures are checked because Anthropic rejects a file whose content does not
+/// match its media type.
 const SIGNATURES: [(&str, usize, &[u8]); 6] = [
     ("image/png", 0, b"\x89PNG"),
     ("image/jpeg", 0, b"\xff\xd8\xff"),
@@ -190,9 +192,9 @@ impl HistoryFile {
 
     /// Returns whether the file can be passed to the AI SDK, which may use any model provider.
     ///
-    /// A file type that only some providers accept is passed only while the file is in the newest
-    /// message. If the provider rejects the file, only that one turn fails. Later turns no longer
-    /// include the file.
+    /// Only some providers accept certain file types. Such a file is passed only while it is in the
+    /// newest message. That way, a provider that rejects the file fails just one turn of the
+    /// conversation, because later turns leave the file out.
     pub fn is_supported_by_ai_sdk(&self) -> bool {
         if !self.is_in_last_message {
             return self.is_supported_by_anthropic();

@@ -59,9 +59,9 @@ impl History {
                 .iter_mut()
                 .flat_map(|message| &mut message.parts)
             {
-                // Set `suspect` on the parts of a turn that may have made the model fail, so that
-                // they are shortened later. In any other turn, clear the flag. It can be set there
-                // if the client copied the part from an earlier turn.
+                // If this turn may have made the model fail, set `suspect` on its parts, so that
+                // they are shortened later. Otherwise clear the flag, because the client may have
+                // copied a flagged part from an earlier turn.
                 if part.is_object() && (is_suspect || PartView::new(part).suspect) {
                     part["suspect"] = Value::Bool(is_suspect);
                 }
@@ -114,9 +114,9 @@ impl History {
 
 /// Returns whether the content of `turns[0]` may be what made a model call fail.
 ///
-/// This is true if that turn failed. It is also true if, for example, the turn was cancelled and
-/// the next turn failed, because the next turn sent the same content to the model. A completed turn
-/// proves that the content is acceptable.
+/// This is true if that turn failed. If the turn neither failed nor completed, the later turns
+/// decide, because they sent the same content to the model. For example, a cancelled turn may be
+/// the cause if the next turn failed. A completed turn proves that the content is acceptable.
 fn may_have_caused_failure(turns: &[Turn]) -> bool {
     let mut statuses = turns.iter().map(|turn| turn.status.as_str());
     statuses.find(|status| matches!(*status, "failed" | "completed")) == Some("failed")
@@ -132,9 +132,9 @@ fn new_message(role: &str, parts: &[Value]) -> HistoryMessage {
 
 /// Converts one of the earlier messages that a client sent along with a turn.
 ///
-/// Muster's OpenAI endpoint stores an assistant's reasoning in the message's `extra` field. In a
-/// streamed answer, the same reasoning is a `raw` part. This function converts it to that form, so
-/// that later code handles both alike.
+/// In such a message, Muster's OpenAI endpoint stores an assistant's reasoning in the `extra`
+/// field. In a streamed answer, it stores the reasoning as a `raw` part. This function turns the
+/// field into a `raw` part too, so that later code handles both alike.
 fn in_context(context_message: &TurnMessage) -> HistoryMessage {
     let mut message = new_message(&context_message.role, &context_message.parts);
     let delta = &context_message.extra.openai;

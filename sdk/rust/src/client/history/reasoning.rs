@@ -114,9 +114,8 @@ impl Reasoning {
 
     /// Adds the reasoning to an OpenAI message.
     ///
-    /// Unsigned reasoning is added only if the message has tool calls. Some models require
-    /// reasoning in a message with tool calls, and some models reject reasoning in any other
-    /// message.
+    /// Unsigned reasoning is added only if the message has tool calls. That is because some models
+    /// require reasoning in such a message, and some reject it in any other message.
     pub fn add_to_openai(&self, message: &mut Value, has_calls: bool) {
         for name in BLOCK_FIELDS {
             let blocks = self.blocks(name);

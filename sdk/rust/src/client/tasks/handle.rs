@@ -1,7 +1,8 @@
 //! The client's handle for a submitted task, and the readers of the task's output stream.
 //!
-//! When a task begins a new attempt, its stream *restarts*. Readers must then discard the chunks
-//! after a given sequence number (`keep_seq`), because the new attempt writes that output again.
+//! When a task's handler runs again (a new *attempt*), the task's stream *restarts*. Readers must
+//! then discard the chunks after a given sequence number (`keep_seq`), because the new attempt
+//! writes that output again.
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;
@@ -128,8 +129,8 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
             .await
     }
 
-    /// Like [`Self::cancel`], but also cancels background tasks that were started by children that
-    /// have already completed.
+    /// Like [`Self::cancel`], but also cancels background tasks that a completed child task has
+    /// left running.
     pub async fn cancel_with_descendants(&self) -> Result {
         self.post(
             "/cancel",
@@ -307,8 +308,8 @@ pub struct TextStream {
 impl TextStream {
     /// Returns the next piece of text.
     ///
-    /// The error code `restarted` means that a new attempt of the task restarted the output. In
-    /// that case, discard the text received so far and open a new stream.
+    /// The error code `restarted` means that the task's handler ran again and restarted the output.
+    /// In that case, discard the text received so far and open a new stream.
     pub async fn next(&mut self) -> Result<Option<String>> {
         while let Some(part) = self.parts.next().await? {
             let part = PartView::new(&part);

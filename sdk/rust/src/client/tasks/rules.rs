@@ -1,4 +1,4 @@
-//! The client's methods for rules, which limit an account's tasks, and for usage totals.
+//! The client's methods for rules and usage totals. A rule limits an account's tasks.
 
 use http::Method;
 use serde_json::Value;

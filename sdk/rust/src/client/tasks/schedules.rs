@@ -78,8 +78,9 @@ impl Scheduling {
         self.with("after_ms", milliseconds(delay))
     }
 
-    /// Each time that you declare a schedule with [`Self::after`] again, its delay restarts. This
-    /// option limits the total delay, measured from the first declaration.
+    /// Limits how long a run can be postponed. If a schedule uses [`Self::after`], its delay
+    /// restarts each time you declare the schedule again. This option limits the total delay,
+    /// measured from the first declaration.
     pub fn latest(self, limit: Duration) -> Self {
         self.with("latest_ms", milliseconds(limit))
     }
@@ -174,7 +175,8 @@ struct Declaration<'a> {
     warnings: Vec<String>,
 }
 
-/// Logs the server's warnings about a schedule or rule that may not do what its author intended.
+/// Logs the server's warnings. The server warns if a schedule or rule may not do what its author
+/// intended.
 pub(crate) fn log_warnings(response: &Value) {
     let Declaration { name, warnings } = view(response);
     for warning in warnings {

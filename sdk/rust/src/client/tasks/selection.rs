@@ -75,7 +75,8 @@ pub(crate) fn filter_query(filter: &Value) -> Result<String> {
 }
 
 pub(crate) fn event_request(name: &str, body: impl Serialize, key: &str) -> Result<Value> {
-    // If the caller gave no key, a random key makes the library's own retries safe.
+    // If the caller gave no key, use a random one. The event is then delivered only once, even if
+    // the library retries the request.
     let key = if key.is_empty() {
         random_key()
     } else {
@@ -85,8 +86,8 @@ pub(crate) fn event_request(name: &str, body: impl Serialize, key: &str) -> Resu
 }
 
 impl Client {
-    /// Returns at most `limit` items of a list. The filter's `user` is sent as `external_client`,
-    /// the API's name for it.
+    /// Returns at most `limit` items of a list. The filter's `user` field is renamed to
+    /// `external_client`, which is what the API calls an end user.
     pub(crate) async fn select(
         &self,
         list: &str,

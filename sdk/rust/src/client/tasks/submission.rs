@@ -210,8 +210,8 @@ impl Submission {
         Ok(body)
     }
 
-    /// Returns the request from which a schedule creates its tasks. It has no random idempotency
-    /// key and no trace context, because those must not be shared by all runs.
+    /// Returns the request from which a schedule creates its tasks. Every run uses this same
+    /// request, so it must not contain a random idempotency key or a trace context.
     pub(crate) fn into_scheduled(mut self, may_be_turn: bool) -> Result<Value> {
         if may_be_turn {
             let has_options = self.known_fields().options.is_some();
@@ -238,8 +238,8 @@ impl Submission {
         let is_turn = self.conversation.is_some() || self.is_instruction;
         let mut body = self.fields;
         // Convert the input to the form that the server stores. A plain string becomes
-        // `{"text": ...}`. A `TaskType` value may happen to look like such a text or like a chat
-        // message. Where that could confuse the worker, the value is wrapped in a chat message.
+        // `{"text": ...}`. A `TaskType` value may happen to have that shape too, or the shape of a
+        // chat message. If that could confuse the worker, wrap the value in a chat message.
         let mut input = match self.input? {
             typed if self.is_typed && is_turn => as_message(typed),
             typed if self.is_typed && !self.files.is_empty() => {

@@ -148,8 +148,8 @@ pub(crate) async fn agent_id(api: &Api, name: &str) -> Result<String> {
 /// If a task request names its agent by a decentralized identifier (DID), replaces the DID with the
 /// agent's id.
 ///
-/// Call this just before sending. The step record is then based on the DID, so a replay can find
-/// the record without looking up the agent again.
+/// Call this only just before sending, so that the step record is based on the DID and not on the
+/// id. A replay can then find the record without looking up the agent again.
 pub(crate) async fn resolve_provider(api: &Api, request: &mut Value) -> Result {
     let provider = view::<TaskRequestView<'_>>(request).provider_agent_id;
     if is_did(provider) {

@@ -134,9 +134,9 @@ impl Backoff {
 #[derive(Default)]
 pub struct RetryState {
     backoff: Backoff,
-    /// The HTTP client with the current key. Later tries reuse it until Muster rejects the key.
-    /// Fetching a new key for each try would be risky, because the application's key function may
-    /// also fail during an outage.
+    /// The HTTP client with the current key. Retries reuse this client until Muster rejects the
+    /// key. They do not fetch a new key each time, because the application's key function may also
+    /// fail during an outage.
     client: Option<HttpClient>,
     /// Whether the key was renewed after the last failure.
     has_renewed: bool,
@@ -274,8 +274,8 @@ impl Api {
         })
     }
 
-    /// Reads a task's entry in the history format (a turn), which contains the task's stored output
-    /// and open questions.
+    /// Reads a task's stored output and open questions. The server returns them as a `Turn`, which
+    /// is one entry of a history.
     pub async fn turn(&self, task_id: &str) -> Result<Turn> {
         let mut turns = self.get(&task_path(task_id, "/history?limit=1")).await?;
         Ok(into_record(
