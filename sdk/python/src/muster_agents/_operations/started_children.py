@@ -1,12 +1,13 @@
-"""Creates the background children of `task.start`.
+"""Creates the child tasks that `task.start` runs in the background.
 
-When a task is retried, the finished steps that started such children do not run again. This module therefore
-also gives the retry its own children, which continue the work of the original children.
+Retrying a task creates a new task, the *retry*, which skips the steps that have already finished. A skipped
+step may have started children. This module therefore also gives the retry its own children, which continue
+the work of the original children.
 
-Each child has two records on the server. The first is a step record with the request for the child. A retry
-keeps this record only if it keeps the enclosing steps. The second is a call record with the child's id, at
-the top level of the handler. The server uses the call record to find the child whose work the retry
-continues.
+Each child has two records on the server. The first is a step record, which holds the request for the child. A
+retry inherits this record only together with the steps that enclose it. The second is a call record at the
+top level of the handler, which holds the child's id. In a retry, the server uses the call record to find the
+original child.
 """
 
 import json
@@ -59,8 +60,8 @@ async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
 
     child = response["child"]["id"]
     name = f"started {request.get('capability') or request['provider_agent_id']}"
-    # A retry with the `from` option drops the records that began after the given step. This record must be
-    # kept, so it is stored as if it began before every other operation.
+    # A retry with the `from` option drops the records that began after the step that `from` names. This
+    # record must survive such a retry, so it is stored as if it began before every other operation.
     call: RecordChanges = {
         "kind": "call",
         "name": name,
@@ -76,8 +77,9 @@ async def ensure_child(attempt: Attempt, request: TaskRequest) -> str:
 async def continue_children_in(attempt: Attempt, scope: Scope) -> None:
     """Makes sure that this task has the background children that a skipped step started.
 
-    A replay skips finished steps, so a retry would otherwise lose those children. An error here fails the
-    whole task, so that the handler cannot mistake it for an error of the step.
+    A retry does not run finished steps again, so without this function it would lose their children. If a
+    child cannot be created, the whole task fails. Raising the error instead would let the handler mistake it
+    for an error of the step.
     """
     # A replay check is a dry run, which must not create tasks.
     if attempt.is_check:
@@ -106,8 +108,8 @@ def _requests_in(records: Records, outer: Record) -> Iterator[TaskRequest]:
     # field lists the children that the graph's nodes started.
     yield from json.loads(state_of(outer).get("started", "[]"))
     for inner in records.children_of(outer["key"]):
-        # Skip an inner step that only an earlier try of `outer` ran. The final try did not run that step, so
-        # its children are not needed.
+        # If `outer` has finished, an inner step that is still pending or failed is left over from an earlier
+        # try of `outer`. The final try did not run that step, so the step's children are not needed.
         is_of_earlier_try = inner["kind"] == "step" and inner["status"] in ("pending", "failed")
         # `left_behind` marks a record that a replay did not reach.
         if not inner.get("left_behind") and not (is_of_earlier_try and is_finished(outer)):

@@ -46,9 +46,9 @@ class Step:
     id: str | int | None = None
     """Distinguishes steps that have the same name.
 
-    Suppose that a handler charges several orders in parallel, each in a step named "charge". A replay may start these
-    steps in a different sequence. The library then uses each step's arguments to find its recorded result. If the
-    arguments do not identify the step, set an id, as in `Step("charge", id=order_id)`.
+    Suppose that a handler charges several orders in parallel, each in a step named "charge". A replay may
+    start these steps in a different sequence, so the library finds each step's recorded result by the step's
+    arguments. If the arguments do not identify the step, set an id, as in `Step("charge", id=order_id)`.
     """
     formerly: str | None = None
     """The previous name of a renamed step. A replay reuses a result that was recorded under that name."""
@@ -98,16 +98,16 @@ class StepRun:
     declared: DeclaredType
     # Called just before the outcome is recorded.
     on_settled: Callable[[Scope], None] = lambda _: None
-    # Whether a worker that is shutting down leaves the step to another worker. The library's own steps are
-    # short, so they always run.
+    # If True, the step does not start while the worker is shutting down, and another worker runs it instead.
+    # This is False for the library's own steps, because they are short.
     is_blocked_by_drain: bool = False
 
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
         attempt = self.attempt
         async with attempt.operation(operation, within) as (scope, record):
-            # This step may have started background children. If this task is a retry and skips the step, the
-            # retry must still get those children. A finished step is always skipped. A withdrawn (cancelled)
-            # step may be skipped too, because the replay waits for the handler to cancel it again.
+            # A retry of the task may skip this step, but still needs the background children that the step
+            # started. A finished step is always skipped. A withdrawn step is one that the handler cancelled
+            # earlier. It is skipped if the handler cancels it again.
             if is_finished(record) or record.get("status") == "withdrawn":
                 await continue_children_in(attempt, scope)
             if is_finished(record):
@@ -208,8 +208,8 @@ class StepRun:
             raise error
 
         attempt.end_aborted(replay.abandon_try(scope))
-        # The failed try may have streamed output. Readers discard output only when a new attempt of the task
-        # begins, so the next try then needs a new attempt.
+        # If the failed try streamed output, the stream's readers must discard that output. They do so only
+        # when a new attempt of the task begins, so in that case the next try needs a new attempt.
         needs_new_attempt = replay.restart(scope, error)
         until = replay.now() + delay_ms
         if not isinstance(error, RetryLater):

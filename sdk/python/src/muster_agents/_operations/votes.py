@@ -65,14 +65,14 @@ async def vote(
     opening = Step(f"vote in {checked_str('a team', team)}")
     while True:
         id = await request_once(attempt, opening, open, vote_fields)
-        # Waiting with a timeout extends the task's deadline to cover the timeout. That is the only purpose of
-        # this timeout, which is a day longer than the vote. The server closes the vote by itself.
+        # This timeout exists only because waiting with a timeout extends the task's deadline. The server
+        # closes the vote by itself, a day before the timeout ends.
         event = await receive(attempt, DEAL_PREFIX + id, seconds + _DAY_SECONDS, None)
         # After an outage, the server may close the vote even later, so keep waiting.
         result = (event or await receive(attempt, DEAL_PREFIX + id, None, ...)).body
         if not isinstance(result, dict) or "winner" not in result:
             raise Fatal(f"the vote {id} has no result, because its team was erased or its record is damaged")
-        # A withdrawn vote was cancelled because the original task ended. This task is then a retry, so the
-        # loop opens a new vote.
+        # A vote is withdrawn when the task that opened it ends. If that has happened, this task must be a
+        # retry of that task, so the loop opens a new vote.
         if not result.get("withdrawn"):
             return cast(str | None, result["winner"])

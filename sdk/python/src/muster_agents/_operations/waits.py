@@ -23,9 +23,9 @@ from .._shared.values import Duration, Object, milliseconds, timestamp_ms
 from .race_waits import await_turn, await_turn_for_timer, timer_start
 
 _DAY_MS = 86_400_000
-# The limit between short and long waits. A short wait keeps the task on the worker, and extends the task's
-# deadline only if the wait would end after the deadline. A long wait extends the deadline far enough that a
-# day remains after the wait.
+# A wait counts as long if it lasts longer than this. For a long wait, the task's deadline is extended so that
+# a day remains after the wait. A shorter wait keeps the task on the worker, and the deadline is extended only
+# if the wait would end after it.
 _SHORT_SLEEP_MS = 2_000
 
 
@@ -144,8 +144,8 @@ async def unread_messages(attempt: Attempt) -> list[Object]:
     path = f"{path_of('tasks', attempt.task['id'])}/messages"
     steering = await attempt.api.request("GET", path, steering=True)
     if any(message["id"] not in attempt.message_ids for message in steering):
-        # A framework integration consumes a message by writing it as a step's output. The replay may not have
-        # reached that step yet, so look through all records.
+        # A framework integration marks a message as consumed by writing the message to a step's output. The
+        # replay may not have reached that step yet, so search the output of all records.
         attempt.message_ids.update(
             part["id"]
             for record in attempt.replay.records.all()

@@ -18,7 +18,8 @@ async def write_from_any_thread(attempt: Attempt, part: WorkerPart) -> None:
         return await attempt.write(part)
 
     attempt.raise_if_ended()
-    # A step's `generation` increases when a try is abandoned, so this skips tries that have timed out.
+    # Ignore the tries that were abandoned, for example after a timeout. Abandoning a try increases the step's
+    # `generation`, so the two numbers below then differ.
     running = [context for context in attempt.running_steps if context.generation == context.scope.generation]
     innermost = max(running, key=lambda context: len(context.scope.path), default=None)
     # The write belongs to the innermost step only if no other step could have made it. Every other running

@@ -44,15 +44,15 @@ class ChildStream:
         # The sequence numbers of the last chunk that was read, and of the last chunk that `take` returned.
         self.read_seq = 0
         self.taken_seq = 0
-        # When the child restarts, it may discard parts that `take` has already returned. This field is then
-        # the sequence number of the restart. Otherwise it is 0.
+        # When the child restarts, it may discard parts that `take` has already returned. If that has
+        # happened, this field holds the sequence number of the restart. Otherwise it is 0.
         self.restart_seq = 0
         self.has_ended = False
         self._child_id = child
         self._has_joined = False
-        # The last sequence number that the server is known to have stored. `take` returns nothing until the
-        # stream has been read this far. One of the stored chunks may say that the child restarted, which
-        # makes earlier chunks invalid.
+        # The last sequence number that the server is known to have stored. No part is copied until the stream
+        # has been read this far, because a later event may say that the child restarted and discarded the
+        # part.
         self._stored_seq = max(self.relayed_seq, state.get("restart", 0))
         self._step_seq = 0
         self._buffer: deque[tuple[int, Part]] = deque()
@@ -69,8 +69,8 @@ class ChildStream:
     def take(self) -> tuple[int, Part]:
         """Returns the next part and its sequence number. A `step` part means that the earlier parts are permanent."""
         seq, part = self._buffer.popleft()
-        # Skip every buffered `step` part except the last. Each one makes the parent commit, and one commit
-        # covers all earlier parts.
+        # Skip every buffered `step` part except the last. Each `step` part makes the parent *commit*, which
+        # means making all the output copied so far permanent. One commit at the end is therefore enough.
         while part["type"] == "step" and seq < self._step_seq:
             seq, part = self._buffer.popleft()
         self.taken_seq = seq
@@ -87,7 +87,7 @@ class ChildStream:
         return {"relayed": self.relayed_seq, "relayed_text": self._relayed_text, "restart": self.restart_seq}
 
     def finish_from(self, history: Turn) -> None:
-        """Continues from the child's history after its stream has expired.
+        """Reads the child's output from the child's history, because the child's stream has expired.
 
         Fails unless the history starts with the text that is already permanent in the parent's stream.
         """

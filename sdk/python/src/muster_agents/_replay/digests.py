@@ -1,8 +1,9 @@
-"""Hashes a step's arguments, so that a replay can match the step to its record. The arguments can be of any type.
+"""Hashes a step's arguments, so that a replay can match the step to its record. The arguments can be of any
+type.
 
-The hash is called a *digest*. It is *partial*, and starts with `PARTIAL_PREFIX`, if some arguments are too
-large or cannot be compared. `without_signatures` removes the signatures from file URLs, because they differ
-in each replay.
+The hash is called a *digest*. If some arguments are too large or cannot be compared, the digest is called
+*partial*, and starts with `PARTIAL_PREFIX`. File URLs are hashed without their signatures, because the
+signatures differ in each replay.
 """
 
 import dataclasses
@@ -39,8 +40,9 @@ class _ArgumentDescriber:
             return self._describe_text(str(value))
         if isinstance(value, list | tuple):
             return self._describe_list(value, value)
-        # A set is described only if all of its items fit within the limit. Its iteration order differs
-        # between processes, so its first few items would not be the same in a replay.
+        # A set that exceeds the limit cannot be cut short as a list is. Its iteration order differs between
+        # processes, so a replay would hash different items. A set is therefore included only if all of it
+        # fits.
         if isinstance(value, set | frozenset) and len(value) < _VALUES_MAX - self._value_count:
             return f"{{{sorted(map(self.describe, value))}}}"
         if isinstance(value, dict):

@@ -77,11 +77,11 @@ class EventQueues:
                 queue.last_consumed_number = max(queue.last_consumed_number, record["event"])
 
     def known_number(self, name: str) -> int:
-        """Returns the highest event number that this attempt has dealt with, or 0 if it has unconsumed
-        events.
+        """Returns the highest event number that this attempt has dealt with, or 0 if unconsumed events
+        remain.
 
-        The number is sent when the task is parked. If the server has an event with a higher number, it wakes
-        the task at once.
+        The worker sends this number to the server when the task leaves the worker to wait (is parked). If the
+        server has an event with a higher number, the server wakes the task at once.
         """
         queue = self.by_name[name]
         return 0 if queue.events else max(queue.last_read_number, queue.last_consumed_number)
@@ -109,20 +109,21 @@ class EventQueues:
         return queue.receivers
 
     def withdraw_inside(self, key: str, records: Records) -> list[Scope]:
-        """Puts the events that a race's losing branches consumed back into their queues.
+        """Puts back the events that a race's losing branches consumed, and returns the operations to wake.
 
-        A branch keeps an event if the branch began another operation after receiving the event. This function
-        reads the records and not the running scopes, because a replay may know the winner before any losing
-        branch runs. Returns the operations to wake.
+        An event is not put back if its branch went on to begin another operation.
+
+        This function reads the records and not the running scopes, because a replay may know the winner
+        before any losing branch runs.
         """
         woken: list[Scope] = []
         for loser in filter(is_open, records.children_of(key)):
             inner = records.children_of(loser["key"])
             last_began = max((record.get("began", 0) for record in inner), default=0)
             for record in inner:
-                # Put the event back only if the branch began no operation after receiving it. `order` counts
-                # operations as they end, so it says when the event was received. `last_began` is the value of
-                # that count when the branch last began an operation.
+                # Put the event back only if the branch began no operation after receiving it. Both numbers
+                # are readings of a counter of ended operations. `order` was read when the event was received,
+                # and `last_began` when the branch began its last operation.
                 if "event" in record and record["order"] > last_began:
                     self._put_back(record["key"], record["result"], records)
                     woken += self.by_name[record["name"]].receivers
@@ -132,8 +133,8 @@ class EventQueues:
     def _put_back(self, key: str, event: TaskEvent, records: Records) -> None:
         queue = self.by_name[event["name"]]
         queue.add(event)
-        # Once the withdrawal is stored, the server lists this event again. Remember its number, so that the
-        # event is not added twice.
+        # Once the record below is stored, the server lists this event as unconsumed again. Remember the
+        # event's number, so that the next read does not add the event a second time.
         queue.put_back_numbers.add(event["number"])
         if "event" in records.get(key):
             records.put(key, {"status": "withdrawn", "event": None, "result": None, "order": None})

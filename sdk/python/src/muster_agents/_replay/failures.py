@@ -1,11 +1,12 @@
-"""Tracks the operations that have failed, and decides which of them the next try runs again.
+"""Tracks the operations that have failed, and decides which of them run again. This module does no I/O.
 
-If the handler caught a step's error and carried on, the next try raises the recorded error again. If the
-error ended the try, the step must run again.
+A *try* is one run of a handler or of a step. Suppose that a step fails during a try of the handler. If the
+handler catches the error and carries on, the handler's next try gets the recorded error again. If the error
+ends the try, the step must run again in the next try.
 
-A step that runs again also writes its output again. A replay normally drops output up to a *mark*, the
-operation at which the already stored output ends. So this module moves the mark back to before the failed
-step. It does no I/O.
+A replay normally drops the output that is already stored. The operation at which the stored output ends is
+called the *mark*. A step that runs again must write its output again, so this module moves the mark back to
+before the failed step.
 """
 
 from collections import defaultdict
@@ -27,8 +28,9 @@ class _Failure:
 def _group_name(record: Record) -> str:
     """Returns a string that is the same for all operations with this record's name.
 
-    `_flag_cleanup` uses it to tell a cleanup from a loop. If an operation has the same name as a failed one,
-    it is probably the loop's next iteration.
+    An operation that follows a failure may be a cleanup. But if it has the same name as the failed operation,
+    it is probably just the next iteration of a loop. `_flag_cleanup` compares these strings to tell the two
+    cases apart.
     """
     return f"call {record['name']}" if record["kind"] == "call" else stem_of(record["key"])
 
@@ -97,9 +99,10 @@ class Failures:
         for failure in inside:
             del self._failures[failure.scope]
 
-        # A replay drops the scope's output until it reaches the marked operation. If that operation came
-        # after the scope's last write, it may be in an `except` or `finally` block. A successful next try
-        # would never reach it, and would drop all new output. So move the mark back to the last write.
+        # A replay drops the scope's output until it reaches the operation at the mark. If that operation came
+        # after the scope's last write, it may be in an `except` or `finally` block. A next try that succeeds
+        # may never enter that block, and would then drop all of its new output. So move the mark back to the
+        # last write.
         if outer.key in self._last_writes:
             self._move_mark_back(outer.key, self._last_writes.pop(outer.key))
         elif not outer.is_replaying:
@@ -148,7 +151,8 @@ class Failures:
         """
         if len(self._records) > 0:
             earlier = self._records.get(ROOT_KEY).get("marks", {}).get("scopes", {})
-            # A completed step never runs again, and its marks would make this record grow with every retry.
+            # Leave out the marks of completed steps, which never run again. Otherwise the handler's record
+            # would grow with every retry.
             scopes = [
                 key for key in {*earlier, *moved} if self._records.get(key).get("status") != "completed"
             ]

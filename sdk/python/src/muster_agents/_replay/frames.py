@@ -1,8 +1,10 @@
 """The types of the messages that the server and a worker exchange about one attempt at a task.
 
-An `Assignment` gives a claimed task to the worker. A `Frame` goes the other way: it streams output, renews
-the claim, releases the task until a wait is over, or ends the task. A *record* stores the progress or result
-of one operation on the server, so that a replay can skip the operation.
+The server sends an `Assignment` to give a task to the worker. The worker sends a `Frame` to stream output, to
+renew its hold on the task, to release the task until a wait is over, or to end the task.
+
+A *record* stores the progress or result of one operation on the server, so that a replay can skip the
+operation.
 """
 
 from __future__ import annotations
@@ -68,9 +70,9 @@ class FrameFields(TypedDict, total=False):
     expires_ms: int | None
     needs_ms: int
     charged: str
-    # For `release`, which says when the server should wake the task. `tasks` has the ids of the awaited
-    # children, `unanswered` has the ids of the awaited questions, and `events` has the last known number for
-    # each awaited event name.
+    # For `release`. These fields say when the server should wake the task. `tasks` has the ids of the awaited
+    # children, and `unanswered` has the ids of the awaited questions. `events` maps each awaited event name
+    # to the last known event number.
     wake_at_first: bool
     wake_at_message: bool | None
     tasks: list[str]

@@ -1,9 +1,9 @@
 """Queues the output and the step records of one attempt until they are sent to the server.
 
 Output is sent in *chunks*, and records are sent in groups that are called *commits*. Only one request is in
-flight at a time, so a retried request cannot change their order.
+flight at a time, so chunks and commits arrive in order even if a request is retried.
 
-A commit may include a marker for the output stream, the `step` part. Readers keep all output before that
+A commit may also add a marker, the `step` part, to the output stream. Readers keep all output before that
 marker, even if the worker crashes.
 """
 
@@ -17,10 +17,11 @@ from .._shared.values import encode
 from .frames import Action, FrameFields, LogLine
 from .records import Record
 
-# This many characters are at most 64 KiB in UTF-8, which is the server's limit for a chunk.
+# The server limits a chunk to 64 KiB, and a character takes at most four bytes in UTF-8.
 _CHUNK_CHARS = 16 * 1024
 _UNSENT_SIZE_MAX = 1024 * 1024
-# Commits are merged only up to this size, so that the largest possible result still fits into the same request.
+# A commit stops taking in other commits at this size. That leaves room in the request for the largest
+# possible result.
 _MERGED_SIZE_MAX = 64 * 1024
 _TEXT_FIELDS = {"text": "text", "reasoning": "text", "tool_call": "arguments"}
 
@@ -110,7 +111,8 @@ class Outbox:
     ) -> int:
         """Queues a commit and returns its number.
 
-        The commit is merged with an unsent one of the same kind, so that parallel branches share a request.
+        If possible, the commit is merged into the previous unsent commit, so that parallel branches share a
+        request. Both commits must have the same `is_step`.
         """
         commit = self._last_commit
         if not (

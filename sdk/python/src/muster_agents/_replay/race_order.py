@@ -1,19 +1,22 @@
 """Decides in which order the branches of a race continue. This module does no I/O.
 
-`task.race` runs several pieces of code, called *branches*, until one branch finishes. The winner must not
-depend on how soon a worker resumes the waiting task. The branches therefore continue in the order in which
-their waits ended, by the server's timestamps. Suppose that a worker resumes this race at second 100:
+`task.race` runs several pieces of code, called *branches*, until one branch finishes. While the branches
+wait, the task may be *parked*: it leaves its worker, and its handler is replayed later. The winner must not
+depend on how soon that happens. The branches therefore continue in the order in which their waits ended, by
+the server's timestamps. Each branch has a virtual *clock*, which shows the time that the branch has reached.
+
+Suppose that a worker resumes this race at second 100:
 
     paid:      receive("paid"), stored at second 3;  step("ship")
     too_late:  sleep, which ends at second 15;       step("cancel")
 
-An operation's *competitors* are the open operations in the other branches. The operation is *blocked* while a
-competitor may still end earlier. Here, `receive` continues first, and sets the virtual *clock* of its branch
-to second 3. The clock advances while "ship" runs, and the sleep ends only if the clock reaches second 15.
+Both waits are over, but `receive` ended first. Its branch therefore continues, with its clock set to
+second 3. The clock advances while "ship" runs. The other branch continues only if that clock reaches second
+15 before "ship" finishes.
 
-A *timer* is a sleep or the timeout of a wait. docs/replay-contract.md has the full rules.
-
-To *park* a task is to free its worker during a wait, and to replay the handler afterwards.
+The open operations in the other branches are called an operation's *competitors*. An operation is *blocked*
+while a competitor may still end earlier. A *timer* is a sleep or the timeout of a wait.
+docs/replay-contract.md has the full rules.
 """
 
 import math
@@ -70,14 +73,14 @@ class Clock:
     running_since: int
     # If the branch's last wait was a timer, the real time at which that timer was set. Otherwise 0.
     timer_set_at: int
-    # Whether the clock jumps to real time at `runs_from`. A replay uses this if no record shows how far the
-    # branch got, so that its virtual time is unknown.
+    # Whether the clock jumps to real time at `runs_from`. A replay sets this when no record shows how far the
+    # branch got, because the branch's virtual time is then unknown.
     jumps_to_real_time: bool = False
     has_waited: bool = False
     # Whether no step or race has begun since the last wait.
     follows_wait: bool = False
-    # The time at which a wait that began outside the race ended, if this branch may be awaiting that wait.
-    # This field is used only if `jumps_to_real_time` is true.
+    # The branch may be awaiting an operation that began outside the race. This is the time at which that
+    # operation ended. It is used only if `jumps_to_real_time` is true.
     outside_end: int | None = None
 
     @staticmethod
@@ -124,7 +127,8 @@ class RaceOperation:
         self.backoff: Backoff | None = None
         self._is_timer = False
         self._is_restored = False
-        # Whether the function has returned and the record is being stored. The clock runs during that time.
+        # Whether the operation's code has returned, and its record is being stored. The clock keeps running
+        # in the meantime.
         self._is_committing = False
 
         if parent:
@@ -159,9 +163,8 @@ class RaceOperation:
         self.is_blocked = True
         self._is_timer = timer_set_at is not None
         self.backoff = None
-        # Remember when the timer (a sleep or a timeout) was set. The exception is a timer that directly
-        # follows another wait. That timer counts from the end of the earlier wait, so the clock keeps the
-        # earlier wait's value.
+        # Remember when the timer was set, unless the timer directly follows another wait. Such a timer counts
+        # from the end of that wait, so `timer_set_at` stays unchanged.
         if self.is_wait and not (self._is_timer and self.clock.follows_wait):
             self.clock = replace(self.clock, timer_set_at=timer_set_at or 0)
 
@@ -225,8 +228,9 @@ class RaceOperation:
     def record_outside_wait_end(self, stored: int, now: int) -> None:
         """Handles the end of a wait that was started outside the race.
 
-        The library cannot see which branch awaits that wait. If a branch has no recorded operations and
-        continues right after the wait ends, the library assumes that this branch was awaiting it.
+        One of the branches may be awaiting that wait, but the library cannot see which. So it guesses: a
+        branch was awaiting the wait if the branch has no recorded operations and continues right after the
+        wait ends.
         """
         clock = self.clock
         if self.kind == "branch" and clock.jumps_to_real_time and not self.children:
@@ -252,8 +256,8 @@ class RaceOperation:
             return
 
         runs_from = now if self.kind == "step" else now + _PAUSE_MS
-        # The old clock did not measure this attempt's time, because it was estimated or restored from a
-        # record. Start a new clock at `end`.
+        # A clock that was estimated, or restored from a record, has not measured the time in this attempt.
+        # Replace such a clock with a new one that starts at `end`.
         if not has_waited and (clock.jumps_to_real_time or self._is_restored):
             restarted = Clock.starting(end, runs_from, clock.timer_set_at)
             self.clock = replace(restarted, follows_wait=clock.follows_wait)

@@ -24,7 +24,7 @@ A digest gets this prefix if the step has no arguments, or if some of its argume
 
 
 class RecordMatcher:
-    """Assigns the record keys for one name. `stem` is the part of those keys before the `#`."""
+    """Assigns record keys to the operations that share a name. `stem` is the part of the keys before `#`."""
 
     def __init__(self, stem: str, recorded: list[Record]) -> None:
         self._stem = stem
@@ -37,9 +37,9 @@ class RecordMatcher:
         # Whether an operation has used the record at its own position, although that record had a different
         # digest.
         self._has_ignored_digest = False
-        # The digests of the records that were matched by a guess. A guess is a match in which either the
-        # position or the digest differs. If a later operation has one of these digests, the record may really
-        # belong to that operation, so the task fails.
+        # The digests of the records that were matched by a guess, which means by position alone or by digest
+        # alone. If a later operation has one of these digests, the guess may have been wrong, so the task
+        # fails.
         self._blocked_digests: set[str] = set()
         # Whether every operation so far began at a predictable moment, after the previous one had ended.
         self._is_sequential = True
@@ -66,9 +66,10 @@ class RecordMatcher:
 
     @property
     def is_decided(self) -> bool:
-        """Whether the matcher already knows how to treat a step whose arguments differ from its record's.
+        """Whether the matcher already knows how to treat a step whose arguments differ from the recorded
+        ones.
 
-        Until then, such a step must wait to see which other steps begin.
+        Until the matcher knows, such a step must wait to see which other steps begin.
         """
         return self._is_unordered or self._is_reordered or self._has_ignored_digest
 
@@ -128,9 +129,10 @@ class RecordMatcher:
         return self._new_key(position)
 
     def key_of_step(self, position: int, digest: str, name: str, has_waited: bool) -> str:
-        """Returns the key for a step, or an empty string if the match depends on which other steps begin soon.
+        """Returns the key for a step, or an empty string if the match depends on which other steps begin
+        soon.
 
-        After an empty string, the caller waits for those steps and calls again with `has_waited`.
+        If the result is empty, the caller waits for those steps, and calls again with `has_waited` set.
         """
         expected = self._unused_record_at(position)
         # Records that were converted from a checkpoint have no digest.
@@ -170,9 +172,9 @@ class RecordMatcher:
             self._is_reordered |= match is not expected
             return self._use(match["key"])
 
-        # In sequential code, the operations begin in the same order as before. But an earlier operation may
-        # have taken this position's record, because its changed arguments happened to match that record. The
-        # earlier operation's own record is then unused, so use that record here.
+        # Sequential code begins its operations in the same order as before, so this position's record should
+        # still be free. But an earlier operation may have taken it, if that operation's arguments changed and
+        # happened to match. The earlier operation then left its own record unused, so use that one instead.
         if self._is_sequential and f"{self._stem}#{position}" in self._used_keys:
             expected = next(self._unused_records(), expected)
 

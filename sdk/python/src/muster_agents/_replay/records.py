@@ -41,8 +41,8 @@ class RecordState(TypedDict, total=False):
     unordered: bool  # Steps of this name began in an order that can vary.
     repeated: bool  # Several steps of this name had these arguments.
     until: int  # The end of a sleep, a backoff or the wait for an event.
-    # Set only in a race, where each branch has a virtual clock. This is that clock's time when the operation
-    # ends, or when its delay before the next try ends.
+    # In a race, each branch has a virtual clock. This is the time on that clock at which the operation ends,
+    # or at which the delay before its next try ends. Outside a race, the field is not set.
     at: int
     failures: int  # The tries that count against a step's own retries.
     exhausted: bool  # The step has no retries left.
@@ -63,8 +63,8 @@ class RecordState(TypedDict, total=False):
     text: str | None  # The text of a child that has ended. Only records from a checkpoint have it.
 
 
-# An output *mark* tells a replay how much of a scope's output readers already have. The mark is the key of
-# the operation at which that output ends.
+# A replay must not send output again that readers already have. The key of the operation at which that output
+# ends is called the scope's output *mark*.
 class Marks(TypedDict):
     # The version of these marks. If two records disagree, the higher version is the current one.
     at: int
@@ -194,7 +194,10 @@ class Records:
         return {"at": self._revision + 1, "scopes": {scope: self.marks.get(scope) for scope in scopes}}
 
     def put(self, key: str, changes: RecordChanges, parent_key: str = ROOT_KEY) -> Record:
-        """Updates or adds a record, which the next commit sends. The parent must exist. None removes a field."""
+        """Updates or adds a record, and queues it to be sent to the server.
+
+        The parent record must exist. A value of None in `changes` removes that field.
+        """
         identity = self._by_key.get(key) or {
             "number": 0 if key == ROOT_KEY else self._last_number + 1,
             "key": key,

@@ -1,5 +1,12 @@
 """Matches operations to their records, and decides which output is sent, buffered or dropped. This module does no I/O.
 
+The handler and its operations form a tree of *scopes*. Each operation has a *key* that identifies its record.
+A *part* is one item of output. A `step` part is a marker that has no content.
+
+To *commit* is to send records together with a `step` part. A commit makes all earlier output *permanent*,
+which means that readers keep the output after a crash. Output after the last commit is called *unfinished*.
+The first chunk of a new attempt discards the unfinished output.
+
 Suppose that the worker of this handler crashes after writing "Done":
 
     write("Hi. ");  step("a", lambda: write("A"));  write("Done");  step("b", …)
@@ -7,23 +14,17 @@ Suppose that the worker of this handler crashes after writing "Done":
     attempt 1   sends "Hi. ", "A", then a `step` part with the record of /step:a#1, then "Done".
     attempt 2   drops "Hi. ", gets the result of /step:a#1 without running it, sends "Done", and runs /step:b#1.
 
-The handler and its operations form a tree of *scopes*. Each operation has a *key* that identifies its record.
-
-To *commit* is to send records together with a `step` part. A commit makes all earlier output *permanent*,
-which means that readers keep the output after a crash. Output after the last commit is *unfinished*. The
-first chunk of a new attempt discards the unfinished output, which here is the first "Done".
-
-A scope's *mark* is the operation at which its permanent output ends, here /step:a#1. A replay drops what the
-scope writes until the scope reaches that operation.
+The first "Done" is unfinished, so readers discard it. The operation at which a scope's permanent output ends
+is called the scope's *mark*, here /step:a#1. Until the scope reaches its mark, `is_replaying` is true, and
+whatever the scope writes is dropped.
 
 Parallel steps buffer their output until they end. Their records store the *order* in which they ended, and
 every replay ends them in the same order.
 
-A *part* is one item of output. A `step` part is a marker that has no content. A scope `is_replaying` until it
-reaches its mark. A record whose `attempt` is 0 was copied from an earlier task, which this task retries. A
-*checkpoint* is the format in which older releases saved progress. A *race* (`task.race`) runs several pieces
-of code, called *branches*, until one finishes. A *steering message* is a message that a user sends to a task
-while the task is running.
+A record whose `attempt` is 0 was copied from an earlier task, which this task retries. A *checkpoint* is the
+format in which older releases saved progress. A *race* (`task.race`) runs several pieces of code, called
+*branches*, until one finishes. A *steering message* is a message that a user sends to a task while the task
+is running.
 """
 
 import heapq
@@ -85,7 +86,8 @@ class Replay:
         # The open operations that are inside races.
         self.scopes_in_races: dict[RaceOperation, Scope] = {}
         self._attempt = attempt
-        # A heap of the open operations whose end order is known. An entry is stale if its scope's order has changed.
+        # A heap of the open operations, sorted by the order in which they must end. It has only the
+        # operations whose order is known. An entry is stale if its scope's order has changed since.
         self._end_order_heap: list[tuple[int, int, Scope]] = []
         self._tie_breaker = itertools.count()
         self._reached_keys: set[str] = set()
@@ -94,8 +96,7 @@ class Replay:
             self.records, saved.get("entries", {}), max(attempt - 1, 1), now()
         )
 
-        # The scope that wrote the stream's newest output, which is not yet committed. (A commit ends with a
-        # `step` part.)
+        # The scope that wrote the newest output in the stream since the last commit.
         self._writing_scope = self.root
         # Whether a step has failed since the last `step` part.
         self._has_failed = False
@@ -317,8 +318,8 @@ class Replay:
         """Restores a scope's output from its finished record. Returns whether that output still has to be committed."""
         output = record.get("output", [])
         # Work out how much of the recorded output is already in the stream. If the record has `marks`, all of
-        # it is. If the step failed, `final` says how many parts are. If this task is a retry and copied the
-        # record (attempt 0), ignore `final`, because a retry starts with an empty stream.
+        # it is there. If the step failed, `final` is the number of parts that are there. But a retry starts
+        # with an empty stream, so ignore `final` in a record that a retry copied (attempt 0).
         permanent_count = state_of(record).get("final", 0) if record["attempt"] else 0
         scope.permanent_parts = list(output) if "marks" in record else output[:permanent_count]
         if len(scope.permanent_parts) == len(output):
@@ -406,12 +407,16 @@ class Replay:
         return {"ended_ms": self.now(), "order": self.records.last_order}
 
     def finish(self, scope: Scope, changes: RecordChanges) -> Record:
-        """Records the end of an operation. The record includes the output, which a retried task sends again."""
+        """Records the end of an operation.
+
+        The record includes the operation's output, so that a retry of the task can send that output again.
+        """
         parts = _extend_parts([], [*scope.permanent_parts, *scope.unfinished_parts, *scope.buffered_parts])
         size = len(encode(parts)) if parts else 0
         if size > _OUTPUT_BYTES_ALWAYS_KEPT and size + len(encode(changes)) > _RECORD_BYTES_MAX:
             changes = {**changes, "state": {**state_of(changes), "output_omitted": True}}
-        # A race does not store output, because a replay always runs the winning branch, whose record has it.
+        # A race's record needs no output. The winning branch has the output in its own record, and a replay
+        # always runs that branch.
         elif parts and scope.operation.kind != "race":
             changes = {**changes, "output": parts}
 
@@ -422,7 +427,10 @@ class Replay:
         return record
 
     def end_later(self, scope: Scope) -> None:
-        """Gives a failed operation a new end order, because its error was delayed while others ended."""
+        """Moves a failed operation to the last place in the order in which operations end.
+
+        The operation's error was held back, and other operations may have ended in the meantime.
+        """
         record = self.records.put(scope.key, {"order": self.end_fields()["order"]})
         self.set_order(scope, record["order"])
 
@@ -497,7 +505,10 @@ class Replay:
         return self._send(is_step=False, charged=charged)
 
     def withdraw_inside(self, key: str) -> None:
-        """Withdraws every open operation inside a record. The server then cancels those questions and child tasks."""
+        """Marks every open operation inside a record as withdrawn.
+
+        If such an operation has a question or a child task, the server then cancels it.
+        """
         for record in filter(is_open, self.records.children_of(key)):
             self.records.put(record["key"], {"status": "withdrawn", "ended_ms": self.now()})
             self.withdraw_inside(record["key"])
@@ -526,10 +537,9 @@ class Replay:
             self._check_mark(scope)
 
     def check_waits(self) -> None:
-        """Fails if the replay begins a new wait before it reaches the output mark (the end of the stored
-        output).
+        """Fails if the replay begins a new wait before it has reached the output mark.
 
-        Every later replay would stop at the same wait, and would never reach the mark either.
+        The mark would never be reached, because every later replay would stop at the same wait.
         """
         for outer in {outer for scope in self._waiting for outer in scope.path}:
             outer.check_effects()

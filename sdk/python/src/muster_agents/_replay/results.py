@@ -206,7 +206,10 @@ def _decode_dataclass(cls: Any, payload: Object) -> Any:
 
 
 def _decode_model(cls: Any, fields: Object, fields_set: list[str], private: Object | None) -> Any:
-    """Restores a model as pickle does, so no validator runs. A field that was added since then gets its default."""
+    """Restores a model as pickle does, so no validator runs.
+
+    If the class has gained a field since the value was recorded, that field gets its default.
+    """
     values = {}
     for name, field in cls.model_fields.items():
         if name in fields:

@@ -44,8 +44,8 @@ class Operation:
     matching: Literal["step", "sleep"] | None = None
     # What `name` was in an earlier version of the handler.
     former_name: str | None = None
-    # For a call to an agent id, a hash of the capability and the price agreement. `name` includes neither, so
-    # this hash tells different calls to the same agent apart.
+    # Tells apart different calls to the same agent id. This is a hash of the call's capability and price
+    # agreement, because `name` includes neither.
     variant: str | None = None
     # Whether this step makes a charge or sends a message. The digest of such a step covers all of its
     # arguments.
@@ -84,11 +84,12 @@ class Scope:
         # is dropped, which sets `has_dropped_output`.
         self.is_replaying = False
         self.has_dropped_output = False
-        # Whether the scope failed and its buffered output was discarded without being sent. If so, later
-        # commits inside the scope must not move the scope's output mark forward. The mark would tell a replay
-        # that readers have this output, but they never got it.
+        # Whether the scope failed, and its buffered output was discarded without being sent. If so, the
+        # scope's output mark must not move forward any more. A replay assumes that readers have all output
+        # before the mark, but they never got the discarded output.
         self.has_discarded_output = False
-        # The scope's output: the permanent parts, the parts sent since then, and the parts buffered until it ends.
+        # The scope's output. Permanent parts survive a crash. Unfinished parts have been sent, but a crash
+        # would discard them. Buffered parts are held back until the scope ends.
         self.permanent_parts: list[Part] = []
         self.unfinished_parts: list[Part] = []
         self.buffered_parts: list[Part] = []
@@ -96,9 +97,9 @@ class Scope:
         self.wait: Wait | None = None
         # Set if the operation is a race or is inside one.
         self.race_operation: RaceOperation | None = None
-        # The server's time for the end of this wait. A branch of a race may await a wait that began outside
-        # the race, and then sets its virtual clock to this time. The field is set only for such outside
-        # waits, and only if an earlier attempt began the wait.
+        # The server's time for the end of this wait. It is set only if the wait began outside any race, and
+        # in an earlier attempt. A branch of a race may still await such a wait, and then sets its virtual
+        # clock to this time.
         self.stored_end: int | None = None
         # The operation's position in the order in which operations ended, once that is known.
         self.order: int | None = None

@@ -27,9 +27,9 @@ class TextDigest:
     def current(self) -> tuple[int, str]:
         """Returns the length of the text, and what `digest` returns for it."""
         text = "".join(self._unhashed)
-        # The last word may be an incomplete signed URL, and a URL's signature must not be hashed. Every URL
-        # starts with the "h" of "http". If the last word contains an "h", keep the text from there on for the
-        # next call.
+        # A URL's signature must not be hashed, and the last word may be the beginning of a signed URL. Every
+        # URL starts with the "h" of "http". So if the last word contains an "h", leave everything from that
+        # "h" onward in `_unhashed` until the next call.
         start = text.find("h", text.rfind(" ") + 1)
         end = len(text) if start == -1 else start
         # The slices remove the JSON quotes, so that the pieces add up to one JSON string.

@@ -11,7 +11,8 @@ from .targets import agent_id
 
 
 async def discover(api: Api, capability: str, filter: AgentFilter) -> list[DiscoveredAgent]:
-    # The server would ignore a misspelled filter, and return agents that the caller meant to exclude.
+    # Reject a misspelled filter here. The server would ignore it, and would return agents that the caller
+    # meant to exclude.
     if unknown := sorted(filter.keys() - AgentFilter.__optional_keys__):
         raise InvalidRequest(
             f"{unknown[0]!r} is not a filter of discover(): see AgentFilter for the valid names",
@@ -23,8 +24,8 @@ async def discover(api: Api, capability: str, filter: AgentFilter) -> list[Disco
     online = query.pop("online", None)
     query |= {"capability": capability, "online_only": online or None}
     found = await api.items("/api/v1/agents/discover", sys.maxsize if limit is None else limit, **query)
-    # The server ranks the agents again for each page, so one agent can appear twice. Offline agents are
-    # removed here too, because `status` overrides `online_only` on the server.
+    # Remove duplicates, which occur because the server ranks the agents again for each page. Also apply the
+    # `online` filter here, because the server ignores `online_only` if `status` is set.
     by_id = {agent["id"]: agent for agent in found if agent["online"] or not online}
     return [agent | {"capability": capability} for agent in by_id.values()]
 

@@ -52,7 +52,8 @@ def bearer(key: str) -> dict[str, str]:
 async def back_off(failures: int, at_least_ms: float = 0) -> None:
     """Sleeps before a retry.
 
-    The delay stays well below ten seconds, after which the server takes a disconnected worker's tasks away.
+    The delay stays well below ten seconds, because the server takes away the tasks of a worker that has been
+    disconnected for that long.
     """
     await asyncio.sleep(at_least_ms / 1000 + 0.125 * 2 ** min(failures, 4) * random.uniform(0.5, 1))
 

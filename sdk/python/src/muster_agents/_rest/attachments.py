@@ -3,8 +3,8 @@
 The server's history has only a `muster:file:<id>` URL for each stored file. This module replaces such a URL
 with the file's content or with a signed URL.
 
-A replay loads the same files as the first run. The choice depends only on the order and sizes of the files,
-and a stored file never changes.
+Which files are loaded depends only on their order and sizes, and a stored file never changes. A replay
+therefore loads the same files as the first run.
 """
 
 import asyncio
@@ -23,8 +23,8 @@ T = TypeVar("T")
 HistoryFiles = Literal["content", "reference", "url"]
 """Specifies whether a history contains each file's content, its `muster:file:<id>` reference, or a signed URL."""
 
-# The most file content to load for one history. Encoded as base64, this much still fits within Anthropic's
-# limit of 32 MB for a request.
+# The maximum total size of the files that are loaded for one history. After base64 encoding, the files still
+# fit within Anthropic's limit of 32 MB for a request.
 _BYTES_MAX = 20 * 1024 * 1024
 FILES_MAX = 100
 # The media types that model providers can fetch from a URL.

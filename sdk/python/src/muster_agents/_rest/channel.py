@@ -71,7 +71,8 @@ class Channel:
         """
         if socket := self._socket:
             self._disconnected_socket = socket
-            # The transport has no socket if it is already closed. uvloop allows `shutdown` only on a duplicate.
+            # The socket is duplicated because uvloop allows `shutdown` only on a duplicate. Errors are
+            # ignored because the transport may already be closed, and then has no socket.
             with suppress(OSError, AttributeError), socket.transport.get_extra_info("socket").dup() as raw:
                 raw.shutdown(SHUT_RDWR)
 
@@ -131,8 +132,8 @@ class Channel:
             max_size=None,
             open_timeout=5,
             close_timeout=1,
-            # Detect a dead node in well under 20 seconds. After that time, the cluster takes away the tasks
-            # of the workers that were connected to the node.
+            # When a node has been dead for 20 seconds, the cluster takes away the tasks of the workers that
+            # were connected to it. These pings detect a dead node well before then.
             ping_interval=3,
             ping_timeout=10,
             **proxy_options,

@@ -47,7 +47,11 @@ def option_ms(name: str, duration: Duration) -> int:
 
 
 def zone_name(zone: str | tzinfo | None) -> str | None:
-    """Returns the zone's name. The server validates it, and explains what to use instead of a fixed offset."""
+    """Returns the time zone's name.
+
+    The name is not validated here. The server does that, and its error explains what to use instead of a
+    fixed offset.
+    """
     return str(getattr(zone, "key", None) or zone) if isinstance(zone, tzinfo) else zone
 
 
@@ -108,8 +112,8 @@ def schedule_request(
         )
 
     task = task_request(name, encoded, task_options, is_typed=bool(task_type) and conversation is None)
-    # Drop the random key and the trace context that `task_request` added. Every scheduled task would share
-    # them.
+    # Drop the random key and the trace context that `task_request` added. Otherwise all of the schedule's
+    # tasks would have the same key and trace context.
     request["task"] = without_none(
         **{**task, "key": task_options.get("key"), "metadata": task_options.get("metadata")}
     )

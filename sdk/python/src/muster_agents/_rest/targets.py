@@ -29,8 +29,8 @@ class Callee(NamedTuple):
     options: Mapping[str, Any]
     # The text by which a replay recognises a call to this target.
     key: str
-    # A hash of the capability and the price agreement. It is set only if `key` does not include them, so that
-    # a replay can still tell two calls to the same agent apart.
+    # A hash of the capability and the price agreement, with which a replay tells apart two calls to the same
+    # agent. It is set only if `key` does not already include that hash.
     variant: str | None = None
 
 
@@ -50,7 +50,8 @@ def callee_of(target: "Target | Typed", options: Mapping[str, Any], *, may_strea
 
     selectors = without_none(capability=options.get("capability"), agreement_id=options.get("agreement_id"))
     if isinstance(target, Deal | Mapping):
-        # A deal becomes a dict when it is another task's input or output. TypeScript writes its keys in camel case.
+        # A deal that was passed as a task's input or output arrives as a dict. If the TypeScript library
+        # wrote that dict, its keys are in camel case.
         fields: Mapping[str, Any] = asdict(target) if isinstance(target, Deal) else target
         provider = fields.get("provider_agent_id") or fields.get("providerAgentId")
         agreement = fields.get("agreement_id") or fields.get("agreementId")
@@ -85,8 +86,8 @@ def agent_name(agent: AgentTarget | Mapping[str, Any]) -> str:
 async def agent_id(api: Api, name: str) -> str:
     """Resolves a decentralized identifier (DID) to an agent id. Any other name is returned unchanged.
 
-    Call this function only while sending a request. A replay skips recorded requests, so it then skips the
-    lookup too, and is not affected if the lookup's result has changed.
+    The result of the lookup can change, which must not affect a replay. So call this function only as part of
+    sending a request. A replay skips a recorded request, and thereby skips the lookup too.
     """
     if not _DID.fullmatch(name):
         return name

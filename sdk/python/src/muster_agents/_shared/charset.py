@@ -30,8 +30,8 @@ _WEB_ALIASES = {
     "gbk": "gb18030",
     "utf_16": "utf_16_le",
 }
-# Only these encodings can be declared, so that a sender cannot select a codec such as unicode_escape. A
-# declaration of ASCII is ignored on purpose, because many programs declare ASCII even for text that is not
+# A declared encoding is used only if it matches this pattern, so that a sender cannot select a codec such as
+# unicode_escape. ASCII is left out on purpose, because many programs declare ASCII even for text that is not
 # ASCII.
 _WEB_ENCODING = re.compile(
     r"utf_16_[lb]e|cp(125\d|866|874|932|949|950)|iso8859_\d\d?|koi8_[ru]|mac_roman|gb18030|big5hkscs|(euc|iso2022)_jp"

@@ -1,4 +1,8 @@
-"""Parses durations such as "15m". Like Muster's commands, it follows the cases in sdk/tests/spellings.json."""
+"""Parses durations such as "15m".
+
+This module must accept the same spellings as Muster's commands. sdk/tests/spellings.json has their shared
+test cases.
+"""
 
 import re
 from fractions import Fraction

@@ -106,7 +106,10 @@ def checked_depth(what: str, value: T) -> T:
 
 
 def checked_name(name: str) -> str:
-    """Rejects an invalid name early. The server would only reject it when storing it, which would fail the task."""
+    """Rejects an invalid name early.
+
+    Otherwise the server would reject the name later, while storing it, and that would fail the task.
+    """
     if _SURROGATE.search(name):
         raise Fatal(f"the name {name!r} is not valid Unicode, because it has an unpaired surrogate")
     return name

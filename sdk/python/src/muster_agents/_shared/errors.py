@@ -87,7 +87,7 @@ class Retry(Exception):
 class RetryLater(Retry):
     """Raise this error to run the step or handler again after a delay. This does not use up a try.
 
-    Use this error when a model provider reports a rate limit, for example.
+    For example, raise `RetryLater` when a model provider reports a rate limit.
     """
 
     def __init__(self, after: Duration, message: str = "the handler asked to run again later") -> None:
@@ -145,7 +145,8 @@ def make_fatal(error: Exception) -> None:
 def refusals_as_fatal() -> Iterator[None]:
     """Makes the server's permanent errors fatal, because every try would get the same error.
 
-    Use it outside the step, so that it also covers an error that a replay raises from the step's record.
+    If the request runs in a step, put the `with` block around the step and not inside it. A replay does not
+    run the step's function, but raises the recorded error, which must be fatal too.
     """
     try:
         yield

@@ -102,7 +102,10 @@ def to_file_part(file: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def files_of(input: Any) -> list[TaskFile]:
-    """Returns the files in a task's input. For a turn, only its message is searched, and not its context."""
+    """Returns the files in a task's input.
+
+    If the input is a chat message with its context, the files in the context are left out.
+    """
     match input:
         case {"text": str(), "message": {"parts": list(parts)}}:
             return _files_in(parts)

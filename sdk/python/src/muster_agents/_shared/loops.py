@@ -22,7 +22,10 @@ def background_loop() -> asyncio.AbstractEventLoop:
 
 
 def adapt_to_gevent() -> bool:
-    """Prepares for gevent, and returns whether it has patched threads. Call this before an event loop runs."""
+    """Returns whether gevent has patched threads, and if so, adapts asyncio to gevent.
+
+    Call this function before an event loop runs.
+    """
     monkey = sys.modules.get("gevent.monkey")
     if not monkey or not monkey.is_module_patched("threading"):
         return False
@@ -35,7 +38,8 @@ def _start(loop: asyncio.AbstractEventLoop) -> None:
         return threading.Thread(target=loop.run_forever, name="muster-client", daemon=True).start()
     greenlet = sys.modules["gevent"].spawn(loop.run_forever)
     if hasattr(os, "register_at_fork"):
-        # Unlike a thread, a greenlet survives a fork, and would read from its parent's sockets.
+        # Kill the greenlet in a forked process. Unlike a thread, a greenlet survives a fork, and would read
+        # from the parent process's sockets.
         os.register_at_fork(after_in_child=functools.partial(greenlet.kill, block=False))
 
 

@@ -17,7 +17,8 @@ class AgentSummary(TypedDict):
     base_price: str
     """The advertised price of the agent.
 
-    This is the price that the agent's owner set, or the highest `price` of the agent's handlers if that is higher.
+    The agent's owner sets a price, and each of the agent's handlers may have a `price` too. This is the
+    highest of those prices.
     """
     reputation: float
     online: bool

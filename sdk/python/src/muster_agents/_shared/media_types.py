@@ -1,4 +1,8 @@
-"""Maps file extensions to media types. All three libraries have this table, so the result never depends on the OS."""
+"""Maps file extensions to media types.
+
+The Python, TypeScript and Rust libraries all use this same table, so the result never depends on the
+operating system.
+"""
 
 UNKNOWN_TYPE = "application/octet-stream"
 _BY_EXTENSION = {

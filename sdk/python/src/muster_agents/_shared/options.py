@@ -26,10 +26,10 @@ Amounts = Mapping[str, Amount]
 
 class _Common(TypedDict, total=False):
     agents: Sequence[str] | None
-    """In the marketplace: only the listed agents can claim the task.
+    """In the marketplace: only the listed agents can claim (take on) the task.
 
-    The `audience` option must also allow each agent. For example, with the default audience, another owner's agent
-    cannot claim the task even if you list that agent.
+    The `audience` option must also allow each agent. For example, with the default audience, another owner's
+    agent cannot claim the task even if you list that agent.
     """
     audience: str | None
     """In the marketplace: specifies which agents can claim the task.
@@ -113,10 +113,10 @@ class _Common(TypedDict, total=False):
     tries_max: int | None
     """The number of failed attempts after which the task itself fails.
 
-    A try is used up when the handler fails or the worker is lost. With `tries_max=5`, the task fails after five failed
-    tries in total.
+    A try is used up when the handler fails or the worker is lost. With `tries_max=5`, the task fails after
+    five failed tries in total.
 
-    If you omit `tries_max`, the task has three tries. Each time a step completes, the task gets all three tries back.
+    If you omit `tries_max`, the task has three tries, and gets all three back each time a step completes.
     """
     user_budget_max: Amounts | None
     """The highest total budget that the end user can approve, as in `{"cost": "2.00"}`.
@@ -232,8 +232,8 @@ class ScheduleOptions(_Common, total=False):
 
 
 _OPTION_NAMES = {"task": TaskOptions.__optional_keys__, "turn": TurnOptions.__optional_keys__}
-# The names of the methods' other parameters. The warning about an unknown option also suggests these names,
-# because the caller may have misspelled one of them.
+# The methods that take options also have these ordinary parameters. An unknown option may be a misspelling of
+# one of them, so the warning suggests these names too.
 _PARAMETERS = ("answers", "conversation", "id", "input", "limit", "target", "user")
 
 

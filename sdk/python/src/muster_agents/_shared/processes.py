@@ -8,8 +8,8 @@ from collections.abc import Mapping
 from contextlib import suppress
 from subprocess import DEVNULL, CompletedProcess
 
-# How long a program has to exit after SIGTERM. This must be shorter than the time that a worker gives a
-# stopped handler to exit.
+# The time that a program is given to exit after SIGTERM. It must be shorter than the time that the worker
+# allows for a stopped handler to exit.
 _TERMINATE_SECONDS = 2
 _LAST_OUTPUT_SECONDS = 1
 _OUTPUT_BYTES_MAX = 16 * 1024 * 1024
