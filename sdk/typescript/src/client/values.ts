@@ -1,7 +1,7 @@
 // The types of the API's JSON documents, and small helpers for JSON values.
 //
-// The field names are those of the REST API. There, the "client" is the agent that submitted a task, the "provider" is
-// the agent that runs the task, and `external_client` is the id of the end user.
+// The field names come from the REST API. In these names, "client" means the agent that submitted a task, and
+// "provider" means the agent that runs it. `external_client` is the id of the end user.
 
 import type { Part } from "./tasks/parts.js";
 
@@ -45,7 +45,7 @@ export interface OpenQuestion extends Question {
   created_at: string;
 }
 
-/** One message of a conversation, together with the answer. `id` is the id of the task that handles the turn. */
+/** One message of a conversation, together with the answer. `id` is the id of the task that answers the message. */
 export interface Turn extends Fields {
   id: string;
   status: string;
@@ -102,7 +102,10 @@ export interface TaskView {
   schedule?: { name: string; due_at: string };
   deadline_at?: string;
   tries?: number;
-  /** What the parked task is waiting for, such as `input` (the answer to a question) or `tasks` (child tasks). */
+  /**
+   * What the task is waiting for while it is parked (paused). Examples are `input` (the answer to a question) and
+   * `tasks` (child tasks).
+   */
   waiting_for?: string[];
   client_agent_id?: string;
   provider_agent_id?: string | null;
@@ -120,8 +123,8 @@ export interface TaskView {
   trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string };
   questions?: Question[];
   /**
-   * Tells a cleanup task how the original task ended. The original task is the one that called `task.defer`. Only
-   * cleanup tasks have this field. Only the worker that runs the cleanup receives `output` and `error`.
+   * Only cleanup tasks have this field. It describes how the task that called `task.defer` ended. The fields `output`
+   * and `error` are sent only to the worker that runs the cleanup.
    */
   outcome?: { task_id: string; status: "completed" | "failed" | "cancelled"; output?: unknown; error?: unknown };
 }

@@ -6,8 +6,8 @@ import { Unavailable } from "../client/errors.js";
 import type { UserClient } from "../react/user-client.js";
 
 /**
- * How many connections in a row may break within `STEADY_MS` before the error is thrown. Without a limit, an unreadable
- * stream would be retried forever.
+ * How many times in a row to reconnect before giving up. The count starts again after a connection that lasted longer
+ * than `STEADY_MS`. Without a limit, an unreadable stream would be retried forever.
  */
 const DISCONNECTS_MAX = 5;
 const STEADY_MS = 10_000;
@@ -22,14 +22,14 @@ const SPANS: Record<string, [string, string]> = {
 };
 
 /**
- * Tracks the messages, tool calls and sub-agents that a run has started but not ended. The AG-UI client throws if one
- * of them starts twice, or is still open when the run ends.
+ * Tracks the messages, tool calls and sub-agents that a run has started but not ended. These are called open spans. The
+ * AG-UI client throws if a span starts twice, or is still open when the run ends.
  */
 class OpenSpans {
   #pendingEnds: RunEvent[] = [];
   /**
-   * Whether each sub-agent is still open, by its id. The key `undefined` stands for the run itself. Entries are kept
-   * after the end, because the AG-UI client allows only one start for each id.
+   * Maps each sub-agent's id to whether the sub-agent is still open. The key `undefined` stands for the run itself. A
+   * sub-agent that has ended stays in the map, because the AG-UI client does not allow its id to start again.
    */
   readonly #isOpenById = new Map<unknown, boolean>();
 
@@ -56,15 +56,16 @@ class OpenSpans {
   }
 
   /**
-   * Returns the end events for all open spans except the sub-agents. After a reconnect, the server sends the start
-   * events again.
+   * Returns the end events for all open spans except the sub-agents. These spans must end before a reconnect, because
+   * the server will send their start events again.
    */
   closeForReconnect(): RunEvent[] {
     return this.#pendingEnds.splice(0);
   }
 
   /**
-   * Returns an end event for each sub-agent that is still open. Its real end event was lost when a connection broke.
+   * Returns an end event for each sub-agent that is still open when the run finishes. The server's own end event for
+   * such a sub-agent was lost when a connection broke.
    */
   finish(): RunEvent[] {
     const open = [...this.#isOpenById].filter(([id, isOpen]) => id !== undefined && isOpen);
@@ -73,8 +74,9 @@ class OpenSpans {
 }
 
 /**
- * Yields a run's events across reconnects. A reconnect sends the same input again, and the server recognises the run
- * instead of starting a new one. Its response begins with a snapshot that replaces the page's messages.
+ * Yields a run's events, and reconnects if the connection breaks. A reconnect sends the same input again, so the server
+ * recognises the run instead of starting a new one. The server then begins its response with a snapshot that replaces
+ * the page's messages.
  */
 export async function* runWithReconnects(
   client: UserClient,

@@ -1,7 +1,7 @@
 // Loads a file, and hosts its exported classes that extend this library's `Agent`.
 //
-// To host a class is to connect this process to Muster and run the class's instances on demand. `slots` is the maximum
-// number of instances in memory.
+// Hosting a class means connecting this process to Muster and running the class's instances on demand. The `slots`
+// argument of `hostFile` limits how many instances are in memory.
 
 import { existsSync } from "node:fs";
 import { pathToFileURL } from "node:url";
@@ -29,8 +29,8 @@ export async function loadFile(file: string): Promise<Exports | undefined> {
       !classes.some(isAgentClass) && classes.some((Class) => Class.prototype instanceof DurableObject);
     return hasOnlyDurableObjects ? undefined : exported;
   } catch (error) {
-    // The file uses a package such as @cloudflare/ai-chat. That package imports a name from `agents`, and this library
-    // does not export the name. The file must therefore run as a Cloudflare project.
+    // This error means that a package such as @cloudflare/ai-chat imports something from `agents` that this library
+    // does not export. A file that uses such a package must run as a Cloudflare project.
     if (
       error instanceof SyntaxError &&
       /^file:.*node_modules.*module 'agents' does not provide/s.test(inspect(error))

@@ -48,7 +48,7 @@ export interface AgentOptions {
   /**
    * The name of the instance that handles tasks and notifications. All instances on a host share one agent account, so
    * you choose one instance to receive everything that is sent to that account. For example, with
-   * `marketplace: "desk"`, the instance named "desk" receives them in its `onTask` and `onNotice` hooks. If you define
+   * `marketplace: "desk"`, Muster calls the `onTask` and `onNotice` hooks of the instance named "desk". If you define
    * either hook but omit this option, Muster uses the instance named "default". Pass `false` to receive no tasks or
    * notifications.
    */
@@ -327,8 +327,8 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   }
 
   /**
-   * Several public methods list schedules. They all call this private method, and never call each other. Otherwise a
-   * subclass that overrides one public method to call another could cause infinite recursion.
+   * The public methods that list schedules all use this private method, instead of calling each other. If public method
+   * A called public method B, a subclass that overrides B to call A would recurse forever.
    */
   #schedules<T>(criteria: ScheduleCriteria): Schedule<T>[] {
     const all = this.#instance.timers.list("schedule").map(toSchedule<T>);

@@ -48,8 +48,8 @@ const REVIVERS: Revivers = {
 /**
  * Returns the value as a serialized structured clone, or an empty string if JSON is sufficient.
  *
- * The result is a promise only if the value contains an HTTP body, which must be read first. Otherwise the result is
- * synchronous, so that calls between agents are sent in the order in which they were made.
+ * The function returns a promise only if it must first read an HTTP body inside the value. In all other cases it
+ * returns the string directly, so that calls between agents are sent in the order in which they were made.
  */
 export function cloneOf(value: unknown): string | Promise<string> {
   if (value === undefined || isJson(value)) return "";

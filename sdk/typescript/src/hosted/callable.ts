@@ -34,7 +34,10 @@ function* prototypeChain(object: object): Generator<object> {
   for (let owner = object; owner !== Object.prototype; owner = Object.getPrototypeOf(owner) as object) yield owner;
 }
 
-/** Finds a method through its property descriptor, so that a name chosen by a client cannot run a getter. */
+/**
+ * Finds a method by name. The name may come from a client, and reading `agent[name]` could run a getter. The function
+ * therefore reads property descriptors instead.
+ */
 export function findMethod(agent: object, name: string): Method | undefined {
   if (name === "constructor") return undefined;
   for (const owner of prototypeChain(agent)) {

@@ -66,8 +66,8 @@ export async function handleCall(
     const args = clone ? (fromClone(clone) as unknown[]) : jsonArgs;
     if (!options?.streaming) {
       const result = await method.apply(agent, args);
-      // Return a structured clone only if the caller can read one. A caller shows that it can by sending the `clone`
-      // field, which may be an empty string.
+      // A caller that can read structured clones always sends the `clone` field, even if only as an empty string. Other
+      // callers get the result as plain JSON.
       return reply.doneValue(clone === undefined ? result : await wrapResult(result));
     }
 

@@ -65,8 +65,8 @@ export function hostedClasses(classes: Record<string, AgentClass>): Map<string, 
     const options = optionsOf(Class);
     checkOptions(className, options);
 
-    // The result is unused. The call only logs a warning at startup if the class has a `fetch` method that does not
-    // look like a request handler.
+    // This call is made only for its warning. If the class's `fetch` method does not look like a request handler, the
+    // developer then finds out at startup.
     hasFetchHook(Class.prototype as object);
 
     // A class that is exported under two names receives tasks under the first name.
@@ -132,8 +132,9 @@ const OPTION_NAMES: string[] = [
 ] satisfies (keyof AgentOptions)[];
 
 /**
- * Validates a class's options, because a misspelt `access` would leave the class open to everyone. An unknown option
- * name causes only a warning, because code written for Cloudflare may use options that Muster lacks.
+ * Validates a class's options. An invalid `access` value throws, because a typo there would otherwise leave the class
+ * open to everyone. An unknown option name causes only a warning, because code written for Cloudflare may use options
+ * that Muster lacks.
  */
 function checkOptions(className: string, options: AgentOptions): void {
   for (const name of Object.keys(options)) {

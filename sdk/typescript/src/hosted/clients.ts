@@ -87,8 +87,9 @@ export class Clients {
       scope.request = request;
       return (await fetch(request)).status;
     } catch (error) {
-      // The agent's `fetch` accepted the client and then tried to copy the response, for example to add a header.
-      // Node's `Response` throws for the status 101, but the handshake has succeeded.
+      // After accepting the client, the agent's `fetch` may copy the response, for example to add a header. The copy
+      // throws, because Node's `Response` does not allow status 101. The handshake has already succeeded, so ignore
+      // that error.
       if (isAccepted && error instanceof RangeError && error.message.includes("status")) return 101;
       throw error;
     }

@@ -4,8 +4,8 @@
 import { DevalueError, parse, stringify } from "devalue";
 
 /**
- * Maps type names to functions. Each function returns a serializable replacement if the value has its type, and a falsy
- * value otherwise.
+ * Maps the name of a type to a function. Given a value of that type, the function returns a serializable replacement.
+ * Given any other value, it returns something falsy.
  */
 export type Reducers = Record<string, (value: unknown) => unknown>;
 export type Revivers = Record<string, (reduced: never) => unknown>;
@@ -54,8 +54,8 @@ const REDUCERS: Reducers = {
   Error: (value) => value instanceof Error && reduceError(value),
   // The bytes are copied, because a small Buffer shares its memory with other Buffers.
   Bytes: (value) => Buffer.isBuffer(value) && new Uint8Array(value),
-  // An array with named properties, such as a regular expression's match. `Object.keys` lists names after indexes, so
-  // it is enough to check the last key.
+  // An array that also has named properties, such as the result of a regular expression match. `Object.keys` lists the
+  // numeric indexes first, so only the last key needs to be checked.
   NamedArray: (value) =>
     Array.isArray(value) &&
     /\D/.test(Object.keys(value).at(-1) ?? "") && { ...(value as object), length: value.length },

@@ -45,8 +45,8 @@ export class Connection<State = unknown> {
   #readonly: boolean;
   #protocol: boolean;
   /**
-   * Whether the agent's hooks have accepted the client. The first `connection` frame makes Muster send the instance's
-   * name and state to the client. That frame must therefore not be sent before the client is accepted.
+   * Whether the agent's hooks have accepted the client. Until they have, no `connection` frame may be sent, because the
+   * first such frame makes Muster send the instance's name and state to the client.
    */
   #admitted: boolean;
   #open = true;

@@ -1,6 +1,6 @@
-// Encodes values for the connection between a host (a process that runs agent instances) and Muster. Encoding an
-// invalid value throws, so the error reaches the code that produced the value. If the value were sent, Muster would
-// drop the connection, and every instance on the host would stop.
+// Encodes values for the connection between a host (a process that runs agent instances) and Muster. If Muster received
+// an invalid value, it would drop the connection, and every instance on the host would stop. These functions therefore
+// throw before such a value is sent, so that the error goes to the code that produced the value.
 
 import type { FrameContent } from "./frames.js";
 
@@ -17,7 +17,10 @@ export function checkSize(what: string, text: string, bytesMax: number): string 
   return text;
 }
 
-/** Like `JSON.stringify`, but with a helpful error for a bigint, which SQL queries return for large integers. */
+/**
+ * Like `JSON.stringify`, but throws a more helpful error if the value contains a bigint. That can happen because SQL
+ * queries return large integers as bigints.
+ */
 export function stringify(what: string, value: unknown): string {
   try {
     return JSON.stringify(value);

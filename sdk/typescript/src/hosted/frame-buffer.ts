@@ -43,8 +43,8 @@ export class FrameBuffer {
       this.#bufferedChars -= length;
     }
 
-    // Remove acknowledged frames only once they fill half of the array. Removing them after every acknowledgement would
-    // be slow, because `splice` moves all remaining frames.
+    // `splice` moves all remaining frames, so calling it after every acknowledgement would be slow. Wait until half of
+    // the frames in the array have been acknowledged.
     if (this.#head * 2 >= this.#frames.length) {
       this.#frames.splice(0, this.#head);
       this.#next -= this.#head;

@@ -61,8 +61,8 @@ export interface TaskRecord<Input = unknown> {
   client_agent_id: string;
   provider_agent_id: string;
   /**
-   * The number of times that the task has been claimed, starting at 1. The field is present only if the task was
-   * claimed from a capability's queue.
+   * How many times the task has been taken from its capability's queue, starting at 1. The field is absent if the task
+   * did not come from a queue.
    */
   attempt?: number;
   audience?: string;

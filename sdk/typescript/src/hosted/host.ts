@@ -167,8 +167,8 @@ export class Host<C extends Classes = Classes> {
    */
   async close(): Promise<void> {
     this.#services.link.drain();
-    // Release the running tasks, so that other hosts can continue them. Muster may send a released task back to this
-    // host if the task's instance has not stopped yet. In that case, the task runs here until the instance stops.
+    // Return the running tasks to their queues, so that other hosts can continue them. Muster may send such a task back
+    // to an instance on this host that has not stopped yet. The task then runs here until that instance stops.
     for (const instance of this.#instances.values()) {
       if (instance instanceof Instance) instance.handOverTasks();
     }
@@ -206,8 +206,8 @@ export class Host<C extends Classes = Classes> {
     }
     const instance = hosted.start(this.#services, start);
     this.#instances.set(start.i, instance);
-    // An instance starts once all its stored connections and database pages have arrived. If it has none, nothing will
-    // arrive to trigger the start. `loaded(0)` starts it in that case.
+    // An instance starts when the last of its stored connections and database pages arrives. An instance with nothing
+    // to load would wait forever, so `loaded(0)` starts it right away.
     instance.loaded(0);
   }
 

@@ -85,8 +85,9 @@ export function headOf({ status, headers: allHeaders, type, encodeBody }: Respon
   status: number;
   headers: HeaderList;
 } {
-  // `fetch` decompresses a response's body, but leaves the headers that describe the compressed body. Cloudflare would
-  // compress the body again. Muster sends it uncompressed, so those headers must be removed.
+  // `fetch` decompresses a response's body, but keeps the headers that describe the compressed body. On Cloudflare that
+  // is harmless, because Cloudflare compresses the body again. Muster sends the body uncompressed, so those headers
+  // must be removed.
   const staleHeaders =
     (type !== "default" || encodeBody === "automatic") && allHeaders.has("content-encoding")
       ? ["content-encoding", "content-length"]

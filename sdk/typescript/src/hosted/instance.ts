@@ -80,8 +80,8 @@ export class Instance extends InstanceRun {
   }
 
   /**
-   * Handles a frame from the server. If the instance is busy, the frame is deferred to its own tick of the event loop.
-   * Otherwise two handlers could start in the same tick, and their `ctx.storage` calls would interleave.
+   * Handles a frame from the server. While the instance is busy, each frame is deferred to its own tick of the event
+   * loop. The reason is that two handlers that start in the same tick would interleave their `ctx.storage` calls.
    */
   override receive(frame: InstanceFrame): void {
     if (frame.t === "stop") {

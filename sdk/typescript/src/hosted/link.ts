@@ -18,9 +18,9 @@ import { FrameBuffer } from "./frame-buffer.js";
 import { sizesOf } from "./size-limits.js";
 
 /**
- * The host ends its session, and stops its instances, if it cannot reconnect within `RESUME_WITHIN_MS` or hears nothing
- * for `SILENCE_MAX_MS`. Muster waits longer than that before it starts the instances on another host, so that they
- * stop on this host first.
+ * The host ends its session and stops its instances in two cases: it cannot reconnect within `RESUME_WITHIN_MS`, or it
+ * receives nothing from Muster for `SILENCE_MAX_MS`. Muster's own timeouts are longer, so the instances have stopped
+ * here before Muster starts them on another host.
  */
 const RESUME_WITHIN_MS = 1_500;
 const SILENCE_MAX_MS = 6_000;
@@ -66,7 +66,8 @@ export class Link {
   #isWelcomed = false;
   #wasKeyRejected = false;
   /**
-   * Counts disconnects. If the count changes while the `key` function is running, that connection attempt is abandoned.
+   * Counts disconnects. Before connecting, the host waits for the `key` function. If this count changes during the
+   * wait, the host does not go on to connect with that key.
    */
   #disconnects = 0;
   #flushPending = false;
@@ -195,7 +196,8 @@ export class Link {
     // Bun has its own implementation of `ws`, which does not expose the TCP socket.
     if (!process.versions.bun) socket.on("upgrade", (response) => (this.#tcp = response.socket));
     socket.on("open", () => {
-      // Any received bytes show that the connection is alive. A complete frame may take too long on a slow network.
+      // On a slow network, a whole frame may take a long time to arrive. So count any received bytes as a sign that the
+      // connection is alive.
       this.#tcp?.on("data", () => (this.#lastReceivedAt = performance.now()));
       socket.send(
         json({

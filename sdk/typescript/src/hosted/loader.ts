@@ -1,8 +1,9 @@
 // Node module hooks that let `muster-agents` run code that was written for a bundler. Such code may use TypeScript,
 // decorators and imports without file extensions.
 //
-// On recent Node versions, `registerHooks` runs the hooks in this thread. Otherwise they run in a separate thread,
-// where their `next` argument returns a promise, so the hooks must handle both cases.
+// The hooks must work both synchronously and asynchronously. On recent Node versions, `registerHooks` runs them in this
+// thread. Older versions run them in a separate thread, where the `next` function that a hook receives returns a
+// promise.
 
 import { readFileSync } from "node:fs";
 import module, { type LoadHook, type ResolveHook } from "node:module";
@@ -109,8 +110,8 @@ function resolveAsBundler(specifier: string, importer: string): string | undefin
 
 function needsCompiling(file: string): boolean {
   if (/\.(m?ts|[jt]sx|json)$/.test(file)) return true;
-  // Even plain JavaScript is compiled, because Node does not report the location of a syntax error in an imported
-  // module.
+  // Node could load a `.mjs` file directly, but it does not say where a syntax error in an imported module is. The file
+  // is compiled to get a better error message.
   if (file.endsWith(".mjs")) return true;
   return file.endsWith(".js") && /^\s*@\w|@callable/m.test(readFileSync(file, "utf8"));
 }

@@ -77,8 +77,9 @@ async function readSavedProgress(
     return { checkpoint, charged, records: await api.request<RecordPage>("GET", `${pathOf("tasks", id)}/records`) };
   } catch (error) {
     if (error instanceof Unavailable) throw error;
-    // Do not fail the task yet. A handler that only streams output needs no records, so its host may lack REST access
-    // or the `read` scope. The error is thrown if the handler starts a step or another operation.
+    // The host may have no access to the REST API, or its key may lack the `read` scope. That does not matter to a
+    // handler that only streams output, so do not fail the task yet. The error is thrown later, if the handler starts a
+    // step or another operation that needs the records.
     const message =
       "The task cannot continue, because the host could not read its finished steps. Check that the host's key has " +
       `the \`read\` scope, and then retry the task. The request failed with: ${(error as Error).message}`;
@@ -104,8 +105,8 @@ export async function handleTask(
   instance: Instance,
 ): Promise<void> {
   if (!instance.agent.onTask) throw new Error("This agent does not accept tasks, because it does not implement onTask");
-  // A task that is addressed directly to this agent is not claimed from a queue. If it has an `attempt`, that number is
-  // left over from an earlier run.
+  // `attempt` counts how often a task was taken from a queue. A task that is addressed directly to this agent does not
+  // come from a queue, so any `attempt` on it is left over from an earlier run.
   const isDirect = record.audience === "provider";
   // `again` means that the event is being delivered again. `retry_of` is set if this task is the retry of another task.
   const mayHaveProgress = again || (isDirect && record.attempt) || record.retry_of;
@@ -117,10 +118,9 @@ export async function handleTask(
     task: { ...record, ...(saved.charged && { charged: saved.charged }) },
     attempt: isDirect ? undefined : record.attempt,
     ...saved,
-    // The attempt only checks whether `last_seq` is above 0, which means that an earlier attempt may have streamed
-    // output. The real number is not known here, so pass 1 if an earlier attempt has left a checkpoint or a step
-    // record. Records whose `attempt` is 0 do not count, because they were copied from another task, of which this task
-    // is a retry.
+    // `Attempt` uses `last_seq` only as a flag: a value above 0 means that an earlier attempt may have streamed output.
+    // The real value is not known here, so pass 1 if an earlier attempt has left a checkpoint or a step record. When a
+    // task is a retry, the records copied from the original task have `attempt` 0 and do not count.
     last_seq: (saved.checkpoint ?? saved.records?.records.some(({ attempt }) => attempt)) ? 1 : 0,
   };
 
@@ -155,8 +155,8 @@ export async function handleTask(
     instance.attempts.delete(attempt),
   );
 
-  // Muster normally completes the task when this event ends. If the task was parked or released instead, this message
-  // tells Muster to leave it open.
+  // Muster normally completes the task when this event ends. But the task may instead have paused to wait for
+  // something, or gone back to the queue. This message tells Muster to leave such a task open.
   reply.partValue("released");
   // An interrupted handler may still be running. Wait for it, so that the instance counts as busy until then.
   await running?.catch(() => {});

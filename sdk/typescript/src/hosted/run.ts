@@ -1,6 +1,7 @@
-// A run is one period in which an instance is in memory on this host, from Muster's `start` frame to the host's
-// `stopped` frame. This base class serves both agents and Durable Objects. It holds back an instance's outgoing
-// messages until the earlier database writes have been sent, and detects when the instance is idle.
+// A run is one period in which an instance is in memory on this host. It begins with Muster's `start` frame and ends
+// with the host's `stopped` frame. This base class serves both agents and Durable Objects. It detects when the instance
+// is idle. It also holds back each outgoing message until the database writes that came before the message have been
+// sent.
 //
 // Each instance has a SQLite database in memory, and the Muster server stores its pages. Messages are held back so that
 // a client never learns of a write that could still be lost in a crash.
@@ -49,8 +50,8 @@ export abstract class InstanceRun {
   #busyCount = 0;
   #keepAliveCount = 0;
   /**
-   * The time at which `checkIdle` first found the instance idle. Any activity resets it to `undefined`. Only
-   * `checkIdle` reads the clock, which keeps message handling fast.
+   * The time at which `checkIdle` first found the instance idle. Any activity resets it to `undefined`. Recording the
+   * time of the last activity instead would mean reading the clock for every message, which is slower.
    */
   #idleSince: number | undefined;
   #stopDeadline: NodeJS.Timeout | undefined;

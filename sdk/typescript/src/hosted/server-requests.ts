@@ -1,5 +1,5 @@
-// Sends requests from this process to the Muster server, and matches the responses to them. Agent instances use such
-// requests to set timers and to call other instances, for example.
+// Sends requests from this process to the Muster server, and matches each response to its request. For example, an
+// agent instance sends a request to set a timer or to call another instance.
 //
 // Each request is a JSON message of the type `ask`. Its field `q` is a number that the response repeats.
 

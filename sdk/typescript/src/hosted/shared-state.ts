@@ -42,7 +42,8 @@ export class SharedState {
     const { className, sizes } = this.#instance;
     const { text, value, problem } = encodeSharedState(initialState, sizes.messageBytesMax);
 
-    // Only warn about a problem in `initialState`. Throwing an error here would make every read of the state fail.
+    // A problem in `initialState` gets a warning instead of an error, because throwing here would make every read of
+    // the state fail.
     if (problem && !warnedClasses.has(className)) {
       warnedClasses.add(className);
       console.warn("%s.initialState: %s", className, problem);
@@ -52,7 +53,7 @@ export class SharedState {
 
   set(value: unknown): void {
     const scope = eventContexts.getStore();
-    // Code that handles a read-only client's call or message must not change the state either.
+    // A read-only client must not change the state indirectly, through the code that handles its call or message.
     if (scope?.forClient && scope.connection?.readonly) throw new Error(READONLY);
     this.#change(value, "server");
   }
@@ -71,7 +72,7 @@ export class SharedState {
   #change(value: unknown, source: Connection | "server"): void {
     if (this.#instance.isDestroyed) throw new Error("The agent is destroyed");
     const verdict: unknown = this.#instance.agent.validateStateChange(value, source);
-    // Reject an `async` validator. Its errors would come too late, so every change would be accepted.
+    // An `async` validator would throw only after the change had been applied, so it could never reject anything.
     if (verdict instanceof Promise) throw new TypeError("validateStateChange must be synchronous");
 
     const encoded = encodeSharedState(value, this.#instance.sizes.messageBytesMax);

@@ -28,8 +28,8 @@ export function encodeSharedState(state: unknown, bytesMax: number): { text: str
 }
 
 /**
- * Whether to store the result of the value's `toJSON` method instead of the value itself. `Date` and `Buffer` are
- * exceptions, because a structured clone can store them with their original types.
+ * Whether to store the result of the value's `toJSON` method instead of the value itself. This is true for any value
+ * with such a method, except a `Date` or a `Buffer`. A structured clone can store those two with their original types.
  */
 const hasOwnJson = (value: unknown): value is { toJSON: () => unknown } =>
   typeof (value as { toJSON?: unknown } | null)?.toJSON === "function" &&

@@ -1,5 +1,6 @@
 // Sends the requests of a task that a hosted agent is running. The task's output and result go over the host's
-// WebSocket connection. Its step records (the stored outcomes for replays) and its requests to wait go over REST.
+// WebSocket connection. REST is used when the task pauses to wait for something, and for its step records. A step
+// record stores the outcome of a step, so that the step is not repeated when the task runs again.
 
 import { randomUUID } from "node:crypto";
 import { TASK_SLOTS } from "./classes.js";
@@ -94,21 +95,21 @@ export class TaskTransport implements Transport {
   async send(action: Action, payload: Fields): Promise<void> {
     const reply = this.#reply;
     if (action === "complete") return reply.done({ value: payload.output });
-    // Report an ordinary error of the handler as the failure of the event. Three cases are excluded: a fatal error, a
-    // `Retry` error, and a step that has used all its retries (`exhausted`). They need extra options, which only the
-    // REST request below supports.
+    // If the handler threw an ordinary error, it is enough to fail the reply to the event. That does not work for a
+    // fatal error, a `Retry` error, or a step that has used all its retries (`exhausted`). Those need extra options,
+    // which only the REST request below supports.
     if (action === "fail" && payload.retry && !payload.exhausted && !(this.#failure instanceof Retry)) {
       const { step } = (payload.error as { details: Fields }).details;
       if (!step) return reply.fail(this.#failure);
-      // A failed reply cannot name the step that failed. Build the same error here, add the step's name, and send it by
-      // REST.
+      // `reply.fail` has no way to say which step failed. So build the error that it would produce, add the step's
+      // name, and send the error by REST.
       const error = { type: "failed", message: errorText(this.#failure), details: { step } };
       return this.#sendByRest(action, { ...payload, error, retry: undefined });
     }
 
     this.#hasRecords ||= Array.isArray(payload.records) && payload.records.length > 0;
-    // Drop the log lines of a task without step records. Storing them needs REST access, which a host that only streams
-    // output may not have.
+    // Log lines are stored over REST, and a host that only streams output may have no REST access. So drop the log
+    // lines unless the task has sent step records, which need REST anyway.
     if (payload.logs && !this.#hasRecords) return;
     if (payload.records) await awaitRecordSupport(this.api, String(payload.task_id));
 
@@ -127,13 +128,13 @@ export class TaskTransport implements Transport {
   async #sendByRest(action: Action, payload: Fields): Promise<void> {
     // The request must not overtake earlier chunks or state changes, which go over the WebSocket connection.
     await this.#reply.flush();
-    // The reply was cancelled, so nothing was sent. Wait until the attempt is interrupted. Otherwise the handler would
-    // assume that its step was stored, and would start the next one.
+    // If Muster has cancelled the event, the request is not sent. Do not return until the handler has been interrupted,
+    // because otherwise the handler would assume that its step was stored, and would start the next one.
     if (!this.#reply.isOpen) return this.#interrupting;
 
-    // The server drops a chunk whose idempotency key it has already seen. Keys are normally numbered from 1 within an
-    // attempt. But a task that was sent directly to the agent can run several times within one attempt, and each run
-    // would reuse the same keys. So use a random key.
+    // The server drops a chunk whose idempotency key it has already seen. Normally, each attempt at a task numbers its
+    // keys from 1. But a task that was sent directly to the agent can run again without getting a new attempt number,
+    // and would then repeat its earlier keys. So use a random key.
     await sendByRest(this.api, action, {
       ...payload,
       idempotency_key: action === "stream_chunk" ? randomUUID() : undefined,

@@ -17,7 +17,10 @@ export function explicitEntries(namedValues: unknown): unknown {
   return Object.fromEntries(entries.map(([name, value]) => [name, value ?? null]));
 }
 
-/** Preserves undefined entries and NaN limits. An option that is itself `undefined` still counts as omitted. */
+/**
+ * Rewrites the values that JSON would lose. An `undefined` tag or amount becomes `null`, and a NaN limit becomes the
+ * string "NaN". If a whole option is `undefined`, it still counts as omitted.
+ */
 export function explicitOptions(options: Fields): Fields {
   const explicit = (name: string, value: unknown): unknown => {
     if (NAMED_VALUES.includes(name)) return explicitEntries(value);

@@ -38,8 +38,9 @@ const asSent = (input: unknown): unknown =>
   isFields(input) ? Object.fromEntries(Object.entries(input).filter(([, value]) => value !== undefined)) : input;
 
 /**
- * Returns the input of a typed task as it should be sent. The input is wrapped in a message in two cases: if the worker
- * would otherwise mistake it for a chat message, or if `options` would be mixed into its fields.
+ * Prepares the input of a typed task for sending. Usually the input is sent as it is, but in two cases it goes into the
+ * `data` part of a chat message. In the first case, the input itself looks like a chat message, so the worker would
+ * misread it. In the second case, the call has `options`, which would get mixed with the input's own fields.
  */
 export function asTaskInput(input: unknown, hasOptions: boolean): unknown {
   const sent = asSent(input);
@@ -48,9 +49,9 @@ export function asTaskInput(input: unknown, hasOptions: boolean): unknown {
 }
 
 /**
- * Returns the input to store in a schedule. A run of the schedule may become a conversation turn or a plain task, and
- * the worker can decode this input in both cases. A turn supports options only with text input, so the function throws
- * if other input has options.
+ * Returns the input to store in a schedule. Each run of the schedule either sends the input to a conversation or starts
+ * a plain task, so the result is in a form that the worker can decode in both cases. A conversation accepts options
+ * only with text. The function therefore throws if there are options and the input cannot be sent as text.
  */
 export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: boolean): unknown {
   const sent = asSent(input);
@@ -67,8 +68,8 @@ export function asScheduledInput(input: unknown, isTyped: boolean, hasOptions: b
 }
 
 /**
- * Finds and validates the typed value in a task's input. If the task is a conversation turn, the value is in the
- * message's first `data` part, or else in the text that a person has typed.
+ * Finds and validates the typed value in a task's input. If the input is a chat message, the value is in its first
+ * `data` part. Without such a part, the value is read from the text that a person has typed.
  */
 export async function findInput(
   taskInput: unknown,

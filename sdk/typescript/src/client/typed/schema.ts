@@ -41,13 +41,17 @@ export async function validateSchema(schema: Schema, input: unknown): Promise<Va
   return { issue: { field: fieldOf(first), reason: first.message } };
 }
 
-/** Returns the JSON Schema of a schema's input, if its library implements Standard JSON Schema. */
+/**
+ * Returns a JSON Schema that describes the values that `schema` accepts. Returns `undefined` if the schema library does
+ * not implement Standard JSON Schema.
+ */
 export function jsonSchemaOf(schema: Schema): object | undefined {
   const { vendor, jsonSchema } = schema["~standard"] as {
     vendor?: string;
     jsonSchema?: { input(options: Fields): object };
   };
-  // By default, Zod fails for the whole schema if one field cannot be represented, such as `z.coerce.date()`.
+  // Some fields, such as `z.coerce.date()`, cannot be expressed in JSON Schema. By default, one such field makes Zod
+  // fail the whole conversion, so tell Zod to allow any value there.
   const libraryOptions = vendor === "zod" ? { unrepresentable: "any" } : undefined;
   return jsonSchema?.input({ target: "draft-2020-12", libraryOptions });
 }

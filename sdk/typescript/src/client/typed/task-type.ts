@@ -80,8 +80,8 @@ export function inputSchemaOf({ capability, input, inputSchema }: TaskType): obj
 }
 
 /**
- * Validates a JSON value. If the schema rejects `null`, `undefined` is tried too, because JSON represents both as
- * `null`.
+ * Validates a JSON value. A `null` in JSON may originally have been `undefined`. So if the schema rejects `null`, the
+ * function also tries `undefined`.
  */
 async function validateJson(schema: Schema, value: unknown): Promise<ValidationResult> {
   const checked = await validateSchema(schema, value ?? null);
@@ -115,8 +115,8 @@ export async function checkOutput({ output }: TaskType, json: unknown): Promise<
 export async function decodeOutput({ output }: TaskType, json: unknown): Promise<unknown> {
   if (!output) return json;
   const checked = await validateJson(output, json);
-  // If a child task returns nothing, its streamed text becomes its result. The caller may expect no result at all. So
-  // if the schema rejects a string, try `null` instead.
+  // The schema may say that the task returns nothing. Such a child task can still produce a string, because its
+  // streamed text becomes its result. So if the schema rejects a string, try `null` instead.
   const asNull = checked.issue && typeof json === "string" ? await validateJson(output, null) : checked;
   return valueOf("output", asNull.issue ? checked : asNull);
 }

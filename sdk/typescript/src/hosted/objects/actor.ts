@@ -65,7 +65,8 @@ export class Actor {
     this.signal.throwIfAborted();
     const { database } = this.options;
 
-    // Reject access from outside the open transaction, because a rollback would also undo the unrelated write.
+    // While one handler has a transaction open, other handlers must not use the database. Their writes would become
+    // part of that transaction, and a rollback would undo them.
     if (database.isInTransaction && !this.gate.admits(currentScope().section)) {
       throw new Error(
         "This Durable Object's storage is locked, because another handler has an open transaction. Wait for " +
@@ -93,7 +94,10 @@ export class Actor {
     );
   }
 
-  /** Waits for `work`, and keeps the instance busy meanwhile. The result rejects early if the actor is aborted. */
+  /**
+   * Waits for `work`, and keeps the instance busy meanwhile. If the actor is aborted, the returned promise rejects
+   * without waiting any longer.
+   */
   unlessAborted<T>(work: Promise<T>): Promise<T> {
     return this.#track((resolve, reject) => void Promise.resolve(work).then(resolve, reject));
   }

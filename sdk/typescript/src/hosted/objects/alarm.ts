@@ -1,9 +1,10 @@
 // The alarm of a Durable Object. Its time is stored in the object's database, so that it commits together with other
 // writes. A timer on the Muster server wakes the instance at that time.
 //
-// The timer and the database cannot change atomically, so the order of the changes matters. If the alarm moves earlier,
-// the timer is updated before the commit. If the alarm moves later, the timer is updated after the commit. A crash in
-// between can then only make the timer fire too early. That is harmless, because the host then corrects the timer.
+// The timer and the database cannot change atomically, so a crash can leave them with different times. The changes are
+// ordered so that the timer is never the later of the two. To move the alarm earlier, the timer is updated before the
+// database commit. To move it later, the timer is updated after the commit. A timer that fires too early is harmless,
+// because the host then corrects it.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Frame, TimerEntry } from "../frames.js";

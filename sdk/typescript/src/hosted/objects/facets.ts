@@ -1,5 +1,5 @@
-// Implements `ctx.facets`. A facet is a child object of a Durable Object with its own database, whose pages are stored
-// as rows in the instance's database.
+// Implements `ctx.facets`. A facet is a child object of a Durable Object. Each facet has its own database, and the
+// pages of that database are stored as rows in the instance's database.
 //
 // The instance (`run`) is the top-level Durable Object together with all its facets. An `Actor` is one of those objects
 // in memory.
@@ -151,8 +151,9 @@ export class Facets {
   }
 
   /**
-   * Writes a facet's changes to the instance's database. If the instance has an open transaction, the write waits until
-   * that transaction ends. Otherwise a rollback would undo changes that the facet has already committed.
+   * Writes a facet's changes to the instance's database. The facet has already committed these changes, so a rollback
+   * in the instance must not undo them. If the instance has an open transaction, the write therefore waits until that
+   * transaction ends.
    */
   #write(change: (database: Database) => unknown): void {
     const { run } = this.#parent;

@@ -32,8 +32,9 @@ export class IdentityTransformStream extends TransformStream<string | Uint8Array
 }
 
 /**
- * Wraps the `crypto.subtle` methods, so that a Durable Object receives no other event while one of them runs. Programs
- * rely on that, because Cloudflare runs these methods synchronously, whereas Node runs them in a thread.
+ * Cloudflare runs the `crypto.subtle` methods synchronously, so programs assume that a Durable Object receives no other
+ * event during such a call. Node runs these methods in a thread. This function wraps them to hold back other events
+ * until the call finishes.
  */
 function installCrypto(): void {
   const { subtle } = crypto;

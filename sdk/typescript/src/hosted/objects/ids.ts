@@ -1,7 +1,7 @@
 // The ids of Durable Objects.
 //
-// Muster identifies an instance by its name, so the name must be recoverable from the id. An id is therefore not a
-// hash, as it is on Cloudflare. An id has four parts: a checksum, a type byte (named or unique), the name or random
+// On Cloudflare, an id is a hash. That would not work here, because Muster identifies an instance by its name and must
+// recover the name from the id. So an id has four parts: a checksum, a type byte (named or unique), the name or random
 // bytes, and padding up to 64 hex digits.
 
 import { createHash, randomBytes } from "node:crypto";

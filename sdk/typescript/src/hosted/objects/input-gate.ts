@@ -5,9 +5,9 @@
 // two consecutive storage calls.
 
 /**
- * The maximum number of event loop ticks to schedule in advance. Each tick admits one event. With several ticks, the
- * replies to a burst of events go out in one write. There is a limit because the scheduled ticks are wasted if the gate
- * closes.
+ * The maximum number of event loop ticks to schedule in advance. Each tick admits one event. Scheduling several ticks
+ * at once lets the replies to a burst of events go out in one write. The number is limited, because the scheduled ticks
+ * are wasted if the gate closes.
  */
 const TICKS_MAX = 64;
 

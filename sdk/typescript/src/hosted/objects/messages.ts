@@ -1,7 +1,7 @@
 // Extends Node's `Request`, `Response` and `fetch` to behave as they do in Cloudflare Workers.
 //
-// In a Durable Object, `fetch` also waits at both ends. It sends the request only after the object's earlier storage
-// writes are durable. It returns the response only when the object is free to handle another event.
+// In a Durable Object, `fetch` also waits twice. Before sending the request, it waits until the object's earlier
+// storage writes are durable. Before returning the response, it waits until the object is free to handle another event.
 
 import type { IncomingMessage } from "node:http";
 import { Readable } from "node:stream";

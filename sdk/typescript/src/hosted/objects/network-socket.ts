@@ -7,11 +7,14 @@ import type { Sink } from "../tunnels.js";
 import type { Port } from "./port.js";
 import { currentScope, throughOutputGate } from "./scope.js";
 
-/** A socket with more unsent data than this is closed, because a program has no way to wait for a slow reader. */
+/**
+ * A program cannot wait for a slow reader to catch up, so unsent data could pile up forever. A socket is closed once it
+ * has more unsent data than this.
+ */
 const UNREAD_BYTES_MAX = 64 * 1024 * 1024;
 /**
- * The interval between pings. Pings stop proxies from closing a silent connection, which they do after a minute. Pings
- * also detect a dead peer.
+ * The interval between pings. Without pings, a proxy may close the connection after a minute of silence. Pings also
+ * detect a dead peer.
  */
 const PING_EVERY_MS = 25_000;
 

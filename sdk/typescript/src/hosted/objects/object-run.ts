@@ -22,8 +22,9 @@ const BACKGROUND_MS_MAX = 15 * 60_000;
 
 export interface ObjectOptions {
   /**
-   * The Durable Object class. It is undefined for a name that exists only for routing. For example, if the binding
-   * `ROOMS` refers to the class `Chat`, clients can connect to "rooms", but the objects are stored under "chat".
+   * The Durable Object class. It is undefined if this instance only routes requests and holds no object. For example,
+   * suppose that the binding `ROOMS` refers to the class `Chat`. Clients can connect to "rooms", but the objects are
+   * stored under "chat", so "rooms" has no class.
    */
   Class: ObjectClass | undefined;
   /** The `fetch` handler of the project's default export. */
@@ -96,9 +97,9 @@ export class ObjectRun extends InstanceRun {
   }
 
   /**
-   * Checks whether the instance is idle, and also sends an empty `part` frame for each unfinished event. That frame
-   * makes Muster stop counting the event against its limit on concurrent events. Without it, handlers that wait for a
-   * later event could use up the limit, and the later event would never arrive.
+   * Checks whether the instance is idle, and exempts unfinished events from Muster's limit on concurrent events.
+   * Sending an empty `part` frame is what exempts an event. Without the exemption, handlers that wait for a later event
+   * could use up the limit, and that later event would never arrive.
    */
   override checkIdle(now: number): void {
     for (const [eventNumber, reply] of this.replies) {

@@ -1,5 +1,5 @@
-// Tracks the Durable Object for which the current async code runs, and passes its input and output through that
-// object's gates. The input gate admits events one at a time. The output gate holds messages back until earlier storage
+// Tracks which Durable Object the current async code belongs to. The code's input and output go through that object's
+// two gates. The input gate admits events one at a time. The output gate holds messages back until earlier storage
 // writes are durable.
 
 import { AsyncLocalStorage } from "node:async_hooks";

@@ -136,8 +136,8 @@ export class WebSocket extends EventTarget {
       code !== undefined &&
       (!Number.isInteger(code) || code < 1000 || code > 4999 || [1004, NO_STATUS, ABNORMAL, 1015].includes(code));
 
-    // A reserved code is allowed in response to the peer's close, because handlers often echo the code that they
-    // received.
+    // When the peer closes, handlers often close their own end with the code that they received. That code may be a
+    // reserved one, so allow reserved codes once the peer has closed.
     if (isReserved && !port.peer.hasSentClose) {
       throw new DOMException(`Invalid WebSocket close code: ${code}.`, "InvalidAccessError");
     }

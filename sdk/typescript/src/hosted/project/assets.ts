@@ -10,7 +10,10 @@ import { readText } from "../../client/http/env-file.js";
 import { warn } from "./bindings.js";
 import { type AssetsConfig, type Config, readConfig } from "./config.js";
 
-/** These files are never served. If the assets folder is the project's root, it may contain secrets such as `.env`. */
+/**
+ * Files that are never served. The list includes secrets such as `.env`, because a project may use its root folder as
+ * the assets folder.
+ */
 const NEVER_SERVED = ["/.assetsignore", "/_headers", "/_redirects", ".env*", ".dev.vars*", ".git", ".muster"];
 
 /** Finds the assets folder. For a Vite project, that is the output of its last build. */

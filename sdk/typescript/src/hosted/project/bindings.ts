@@ -55,7 +55,8 @@ const ACCEPTED_KEYS = new Set([
 export const warn = (text: string): void => console.error(`muster-agents: ${text}`);
 
 /**
- * Adds the variables. Secrets files take precedence over `vars`, which takes precedence over the process's environment.
+ * Adds the variables to `env`. If a name is defined more than once, the secrets files win, then `vars`, and then the
+ * process's environment.
  */
 export function addVariables(config: Config, environment: string | undefined): void {
   const configured = { ...config.vars, ...readSecrets(config.folder, environment) };

@@ -45,8 +45,8 @@ export function notExportedMessage(main: string, name: string, exported: string[
 }
 
 /**
- * Throws if two classes have the same stored name. All classes are first looked up with `classOf`, which throws for a
- * missing class. A misspelt class name therefore gets that clearer error instead of a conflict error.
+ * Throws if two classes have the same stored name. A misspelt class name can look like such a conflict. So every class
+ * is first looked up with `classOf`, which throws a clearer error if the class does not exist.
  */
 export function checkClasses(storedNames: Map<string, string>, classOf: (name: string) => unknown): void {
   const classes = [...storedNames].map(([name, storedName]) => ({ name, storedName, Class: classOf(name) }));

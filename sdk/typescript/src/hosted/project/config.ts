@@ -122,7 +122,10 @@ function checkList(key: string, list: unknown, fields: string[]): void {
   }
 }
 
-/** Validates `assets` strictly, because a mistake could serve files without the access check in the default export. */
+/**
+ * Validates `assets` strictly. A project may check access to its files in its default export, and a mistake in `assets`
+ * could let requests bypass that check.
+ */
 function checkAssets(assets: unknown = {}): void {
   if (!isPlain(assets)) throw new Error("assets must be an object");
   for (const [key, value] of Object.entries(assets)) {
@@ -151,8 +154,8 @@ export function readConfig(file: string, environment?: string): Config {
 }
 
 /**
- * Reads secrets from `.dev.vars`, or else from the `.env` files. Folders with these names, such as a Python virtual
- * environment, are skipped.
+ * Reads secrets from `.dev.vars`, or else from the `.env` files. Folders are skipped, because `.env` is also a common
+ * name for a Python virtual environment.
  */
 export function readSecrets(folder: string, environment: string | undefined): Record<string, string> {
   const existing = (...names: string[]) =>

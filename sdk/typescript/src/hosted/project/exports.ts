@@ -27,9 +27,9 @@ export function entrypointOf(exported: unknown, props: unknown = {}): Handlers {
 
 export function serviceOf(exported: () => unknown, props?: unknown): object {
   const endpoint = localEndpoint((event) => {
-    // Run the entry point with the caller's instance (`run`), so that its output waits until the caller's storage
-    // writes are durable. Omit the calling Durable Object, so that the entry point does not queue behind that object's
-    // other events.
+    // Keep the caller's instance (`run`) in the scope, so that the entry point's output waits until the caller's
+    // storage writes are durable. Leave the calling Durable Object (`actor`) out of the scope, so that the entry point
+    // does not queue behind that object's other events.
     const { run } = currentScope();
     return deliver(run ? { run } : {}, () => event(entrypointOf(exported(), props)));
   });

@@ -1,7 +1,8 @@
 // Hosts a project that was written for Cloudflare's Workers.
 //
-// To host the project is to run its Durable Objects in this process, which connects to the Muster server. The server
-// stores their data under each class's stored name, which stays the same if a migration renames the class.
+// Hosting means that this process connects to the Muster server and runs the project's Durable Objects. The server
+// keeps each class's data under a name called the stored name. The stored name does not change if a migration renames
+// the class.
 
 import { isAgentClass } from "../classes.js";
 import { type DeclaredClass, Host } from "../host.js";

@@ -19,7 +19,8 @@ import { RESTART } from "../tunnels.js";
 const DRAIN_MS = 30_000;
 const BODY_BYTES_MAX = 100 * 1024 * 1024;
 /**
- * These headers describe a single connection. They are removed, because the program may forward a request or response.
+ * These headers apply to only one connection. They are removed, because the program may forward a request or response
+ * over a different connection.
  */
 const HOP_HEADERS = ["connection", "keep-alive", "transfer-encoding", "expect"];
 /**
@@ -41,7 +42,10 @@ export function parseAddress(text: string): Address {
   return { host: host || "127.0.0.1", port: Number(port) };
 }
 
-/** Returns a body that is read on demand, so that Node discards it if the program ignores it. */
+/**
+ * Returns the request's body as a stream that reads nothing until the program asks. If the program never asks, Node
+ * discards the body.
+ */
 function bodyOf(incoming: IncomingMessage): ReadableStream {
   const chunks = incoming.iterator({ destroyOnReturn: false }) as AsyncIterator<Buffer, undefined>;
   let bytes = 0;
@@ -191,8 +195,8 @@ export class Server {
   }
 
   /**
-   * Handles an upgrade request that is not for a WebSocket, such as an offer of HTTP/2, as an ordinary request. Node
-   * does not parse the body of an upgrade request, so the request is fed to the server again without its `upgrade`
+   * Declines an upgrade to anything other than WebSocket, such as HTTP/2, and handles the request as an ordinary one.
+   * Node does not parse the body of an upgrade request, so the request is fed to the server again without its `upgrade`
    * header.
    */
   #declineUpgrade(incoming: IncomingMessage, tcp: Socket, head: Buffer): void {

@@ -8,11 +8,11 @@ import { PageFile } from "./page-file.js";
 import { type Bindable, query } from "./statement.js";
 
 /**
- * The SQLite `application_id` that marks newer databases. In these, a JavaScript integer is bound as a float, as on
- * Cloudflare.
+ * The SQLite `application_id` that marks newer databases. In a newer database, a JavaScript integer in a query
+ * parameter is bound as a float, as on Cloudflare.
  *
- * Older databases lack this id, and must keep binding integers. Their TEXT columns already contain values such as "5".
- * A float would be compared as "5.0", and would not match.
+ * Older databases lack this id, and must keep binding integers as integers. Their TEXT columns already contain values
+ * such as "5". A float would be compared as "5.0", and would not match.
  */
 const APPLICATION_ID = 0x4d_53_54_52;
 const BEGIN = "SAVEPOINT _cf_work";
@@ -92,8 +92,8 @@ export class Database {
   }
 
   #run<Row>(sql: string, bindings: Bindable[], isRestricted: boolean): SqlCursor<Row> {
-    // Refuse to use an oversized database. If a change to it were sent, Muster would close the connection of the whole
-    // host.
+    // Refuse to use a database that is over the size limit. If Muster received a write to such a database, it would
+    // close the connection that all instances on this host share.
     if (this.file.bytes > this.bytesMax) {
       throw new Error(
         "The database is larger than limits.hosted_database_bytes_max. Ask the operator to increase that " +
@@ -148,7 +148,10 @@ export class Database {
     return handle;
   }
 
-  /** Whether an internal table exists. Reads do not create tables, so an instance that only reads stores nothing. */
+  /**
+   * Whether an internal table exists. Code that only reads checks this instead of creating the table, so that an
+   * instance that never writes has nothing to store.
+   */
   hasTable(name: string): boolean {
     if (this.file.bytes === 0 && this.#depth === 0) return false;
     if (!this.#tables.has(name) && !this.run("SELECT 1 FROM sqlite_schema WHERE name = ?", name).next().done) {

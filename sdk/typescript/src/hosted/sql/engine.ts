@@ -44,7 +44,10 @@ export let sqlite: Sqlite3Static;
 let isRestricted = false;
 let hasDeniedTransaction = false;
 let loading: Promise<void> | undefined;
-/** The only file that SQLite can currently open, so that no query can reach another instance's database. */
+/**
+ * The file that `openDatabase` is opening. SQLite cannot open any other file, so no query can reach another instance's
+ * database.
+ */
 let fileToOpen: PageFile | undefined;
 
 /**
@@ -99,8 +102,9 @@ export function isInTransaction(database: Database): boolean {
 }
 
 /**
- * Exits the process if the error is a WebAssembly trap (a crash inside SQLite). All instances share one SQLite engine,
- * and its state is unknown after a trap. The instances then restart from their stored data on another host.
+ * Exits the process if the error is a WebAssembly trap (a crash inside SQLite). A trap leaves SQLite in an unknown
+ * state, and all instances share that one engine. After the exit, the instances restart from their stored data on
+ * another host.
  */
 export function exitIfTrapped(error: unknown): void {
   if (!(error instanceof Error) || !(error.name === "RuntimeError" || error.message.startsWith("Maximum call stack"))) {

@@ -71,7 +71,8 @@ export class KeyValues {
     }
     if (limit !== undefined && !(limit >= 1)) throw new TypeError("List limit must be positive.");
 
-    // UTF-8 never contains the byte 255, so the prefix followed by that byte sorts after every key with the prefix.
+    // The last two conditions select the keys that start with the prefix. The upper bound is the prefix plus the
+    // byte 255. That bound is above all such keys, because UTF-8 never contains this byte.
     const bounds = [
       ["key >= ?", start],
       ["key > ?", startAfter],

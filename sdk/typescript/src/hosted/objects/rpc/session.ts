@@ -25,8 +25,8 @@ type PacketHeader =
   | ["call", id: number, target: number, path: string[]]
   | ["return" | "throw" | "release" | "chunk" | "end" | "taken", id: number];
 /**
- * A function that handles an incoming call and passes the result to `finish`. It must call `finish` inside the callee's
- * async context, so that any references in the result are registered as the callee's.
+ * A function that handles an incoming call and passes the result to `finish`. It must call `finish` inside the async
+ * context of the called object, so that any references in the result are registered as belonging to that object.
  */
 type Serve = (path: string[], args: unknown[] | undefined, finish: (result: unknown) => Promise<void>) => Promise<void>;
 
@@ -46,12 +46,12 @@ export function writeError(thrown: unknown): string {
 }
 
 /**
- * Delivers each chunk of a stream argument in its own tick of the event loop. Unlike other input, the chunks do not
- * wait at the Durable Object's input gate, which admits events one at a time.
+ * Delivers each chunk of a stream argument in its own tick of the event loop. Other input waits at the Durable Object's
+ * input gate, which admits events one at a time. These chunks skip the gate.
  *
- * Waiting there could deadlock. Node starts to read a request's body as soon as the request is copied. If the object
- * then calls `blockConcurrencyWhile`, the gate holds back that read until the callback ends. A callback that reads the
- * body would therefore wait for ever.
+ * Waiting at the gate could deadlock. Node starts to read a request's body as soon as the request is copied. If the
+ * object then calls `blockConcurrencyWhile`, the gate holds back that read until the callback ends. A callback that
+ * reads the body would therefore wait forever.
  */
 const inOwnTick: Gate = (arrival) => arrival.then(nextImmediate);
 

@@ -1,5 +1,5 @@
-// The two ends of a byte stream that is passed by RPC. The sender may send a fixed number of bytes that the reader has
-// not consumed yet. A short body is therefore sent completely even if nobody reads it.
+// The two ends of a byte stream that is passed by RPC. The sender may get ahead of the reader by `WINDOW_BYTES` before
+// it has to wait. A short body is therefore sent completely even if nobody reads it.
 
 import { Deferred } from "../../../deferred.js";
 import { toBuffer } from "../../encoding.js";
@@ -73,8 +73,8 @@ export class StreamReceiver {
   }
 
   /**
-   * Returns the readable stream. This object keeps no reference to the stream. If the program abandons the stream, it
-   * is garbage-collected, and `release` is called.
+   * Returns the readable stream. The receiver deliberately keeps no reference to the stream, so that a stream that the
+   * program abandons can be garbage-collected. When that happens, `release` is called.
    */
   stream(gate: Gate, onRead: (bytes: number) => void, release: () => void): ReadableStream<Uint8Array> {
     const pull = async (controller: ReadableStreamDefaultController<Uint8Array>) => {

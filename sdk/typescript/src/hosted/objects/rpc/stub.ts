@@ -25,7 +25,10 @@ export class RpcStub {
 }
 
 const invokers = new WeakMap<object, Invoke>();
-/** Releases a remote reference when it is garbage-collected, in case the program forgot to dispose of it. */
+/**
+ * A program may forget to dispose of a stub or stream. This registry releases the remote object when the local one is
+ * garbage-collected.
+ */
 export const releaseWhenCollected = new FinalizationRegistry<() => void>((release) => release());
 
 export const isStub = (value: unknown): boolean => invokers.has(value as object);

@@ -1,5 +1,5 @@
-// Encodes the values that RPC supports beyond structured clone. HTTP messages are passed by value, and streams,
-// functions and RPC targets by reference.
+// Encodes the values that RPC supports but structured clone does not. HTTP requests and responses are passed by value.
+// Streams, functions and RPC targets are passed by reference.
 
 import { deserialize, serialize } from "../../clone.js";
 import { headOf } from "../../http.js";
