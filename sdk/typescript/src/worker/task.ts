@@ -232,7 +232,7 @@ export interface WorkerTask<Input = Json> {
     ): Promise<Stored<Awaited<Result>>>;
   };
   /**
-   * Returns an idempotency key for the current step, which you can pass to a payment API, for example. The key is the
+   * Returns an idempotency key for the current step. For example, you can pass the key to a payment API. The key is the
    * same in every attempt and retry, but it can change if you pass `from` to `retry`. Call this method inside a step.
    */
   idempotencyKey: () => Promise<string>;
@@ -538,8 +538,8 @@ function checkedPart(value: unknown): Part {
 }
 
 /**
- * Maps a task's abort signal to its attempt (the current run of the handler). The framework integrations use it to get
- * from a task object to the attempt.
+ * Lets the framework integrations find the attempt (the current run of the handler) behind a task object. The key is
+ * the task's abort signal.
  * @internal
  */
 export const attempts = new WeakMap<object, Attempt>();
@@ -613,8 +613,8 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     step: (name: string | StepOptions, work: (...args: unknown[]) => unknown, ...args: unknown[]) => {
       const options = (isFields(name) ? name : { name }) as StepOptions;
       if (typeof work !== "function") {
-        // Do not reword this message. A waiting task may already have passed it as input to a child task, and a replay
-        // of that task must build the same input.
+        // Do not reword this message. A task that is still waiting may have used the message in the input of a child
+        // task. When the waiting task is replayed, it must build the same input again.
         throw new Fatal(`step "${options.name}" needs a function, not the result of calling it`);
       }
       return awaitedLater<never>(step(attempt, options, attempt.transport.stepMocks?.get(options.name) ?? work, args));
@@ -655,8 +655,8 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
 }
 
 /**
- * Returns a handler's output. If the handler is a generator, each yielded item is written first. `for await` cannot be
- * used, because it drops the generator's return value.
+ * Returns a handler's result. If the handler is a generator, this function also writes each item that it yields. The
+ * loop cannot use `for await`, because that would drop the generator's return value.
  * @internal
  */
 export async function outputOf(

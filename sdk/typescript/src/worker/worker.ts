@@ -1,8 +1,8 @@
 // The `Worker` class, which registers handlers, connects to the server, and shuts down gracefully on a signal.
 //
 // The worker receives tasks through `Consumer` objects. Each consumer is one connection, and serves one capability (a
-// named kind of task). A background thread, the `Watchdog`, keeps the worker's tasks claimed and answers health probes
-// while a handler blocks the event loop.
+// named kind of task). If a handler blocks the event loop, a background thread (the `Watchdog`) answers the health
+// probes, and tells the server that the worker is still running its tasks.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { Api } from "../client/http/api.js";
@@ -45,8 +45,8 @@ const STICKY_MS_MAX = 3_600_000;
 const RELEASE_MS = 3_000;
 const SIGNALS = ["SIGINT", "SIGTERM"] as const;
 /**
- * `muster-agents check` sets this environment variable. If the program under check spawns another worker process, that
- * process inherits the variable and does not claim real tasks.
+ * `muster-agents check` sets this environment variable, so that no worker takes real tasks during a check. The variable
+ * also reaches any worker process that the checked program spawns.
  */
 export const CHECKING = "MUSTER_CHECKING";
 const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", "sticky", ...SCHEMA_OPTIONS];

@@ -66,16 +66,16 @@ export async function ensureChild(attempt: Attempt, request: ChildRequest): Prom
   const key = callKey(request);
   const child = await createChild(attempt, request, replay.records.get(key)?.number);
   const name = `started ${request.capability ?? request.provider_agent_id}`;
-  // `began` says how many operations had ended when the record's operation began. A task can be retried `from` a given
-  // step, which drops all records that began later. With `began: 0`, this record is never dropped.
+  // A task can be retried `from` a given step, which drops the records of all operations that started later. `began: 0`
+  // dates this record to the very start of the task, so that it is never dropped.
   replay.put(replay.root, key, { kind: "call", name, status: "waiting", child, tries: 1, began: 0 });
   return child;
 }
 
 /**
- * Returns the requests for the background children that this step started and that this task has not continued yet. A
- * retry of a task skips finished steps, so it needs this list to continue their children. If the step is the winning
- * branch of a race, the children of the losing branches are included.
+ * A retry of a task skips finished steps, but must still continue the background children that those steps started.
+ * This function returns the requests for one step's children, except those that have been continued already. If the
+ * step is the winning branch of a race, the children of the losing branches are included.
  */
 export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest[] {
   const { records } = attempt.replay;
@@ -86,8 +86,9 @@ export function requestsToContinue(attempt: Attempt, scope: Scope): ChildRequest
 }
 
 /**
- * Continues background children in a retry. If that fails, the whole task fails and the handler never sees the error.
- * Otherwise the handler would think that the step which started the children had failed, although it succeeded.
+ * Continues background children in a retry. An error here fails the whole task, and is hidden from the handler. If the
+ * handler saw the error, it would conclude that the step which started the children had failed, although that step
+ * succeeded.
  */
 export async function continueChildren(attempt: Attempt, requests: ChildRequest[]): Promise<void> {
   for (const request of requests) {

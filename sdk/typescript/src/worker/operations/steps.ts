@@ -105,8 +105,8 @@ export async function step(
   const settings = { ...options, runsUserCode: true };
   if (!schema) return runOnce(attempt, operationOf(options, args), run, settings);
 
-  // The result is also checked before it is recorded, so that an invalid result fails this step and a retry runs it
-  // again.
+  // Validate the result inside the step too, before it is recorded. An invalid result then fails the step, so a retry
+  // runs the step again.
   async function checked(): Promise<unknown> {
     const value = await run();
     await parse(name, schema as Schema, decodeResult(encodeResult(`the result of step "${name}"`, value)));
@@ -185,7 +185,7 @@ export function runOnce(
     if (isFinished(record)) return replayOutcome(attempt, scope, record);
 
     const { participant } = scope;
-    // An earlier attempt ended during the delay between two tries, so wait for the rest of the delay.
+    // If an earlier attempt ended during the delay between two tries, wait for the rest of the delay.
     if (record?.status === "waiting") {
       await extendDeadlineForRetry(attempt, record);
       await backOff(attempt, scope, record.state?.until ?? 0, false);
@@ -285,7 +285,8 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
 
   attempt.signalAborted([...replay.abandonTry(scope), scope]);
   scope.isExecuting = false;
-  // If the failed try streamed output, the next try needs a new attempt, because only that can retract the output.
+  // If the failed try streamed output, that output must be removed from the stream before the next try. Only a new
+  // attempt (a new run of the whole handler) can remove it.
   const needsNewAttempt = replay.restart(scope, error);
 
   const until = replay.now() + Math.round(delayMs);

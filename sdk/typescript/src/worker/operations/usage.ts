@@ -1,6 +1,6 @@
-// Implements `task.use` and `task.acquire`. It reports a task's usage, such as tokens, and waits while a rate limit or
-// a budget has no capacity. A long wait parks the task (releases it from the worker) unless a replay would repeat paid
-// work.
+// Implements `task.use` and `task.acquire`. Both report a task's usage, such as tokens. `task.acquire` also waits until
+// the rate limits and budgets have capacity for that usage. During a long wait, the task is parked (released from the
+// worker). The exception is a task whose replay would repeat paid work.
 //
 // A replay runs the handler's code again, and must not report the same usage twice. A report is therefore identified by
 // its place in the code. That place is given by `scope.lastOrder`, the number of the last operation that ended before
@@ -18,8 +18,8 @@ import type { UsageReports, Scope } from "../replay/scope.js";
 import { waitUntil } from "./waits.js";
 
 /**
- * A task is not parked for a wait that is this short. If a longer wait cannot park the task either, the task polls the
- * server at this interval.
+ * Only a wait that is longer than this parks the task. If the task cannot be parked, it polls the server at this
+ * interval instead.
  */
 const SHORT_WAIT_MS = 2_000;
 /** How often a step polls while other branches prevent its task from being parked. */
@@ -67,9 +67,9 @@ function reportsOf(scope: Scope): UsageReports {
 }
 
 /**
- * Whether parking the task now would make a replay repeat paid work, which is work whose usage has been reported. A
- * step is repeated from its start, so inside a step the result is true after any report. Outside steps, the result is
- * true only if usage was reported after the handler's last operation ended.
+ * Whether parking the task now would make a replay repeat paid work. Work counts as paid once its usage has been
+ * reported. A step is repeated from its start, so inside a step the result is true after any report. Outside steps, the
+ * result is true only if usage was reported after the handler's last operation ended.
  */
 function wouldRepeatUsage(scope: Scope): boolean {
   const { lastOrder } = reportsOf(scope);
@@ -83,9 +83,9 @@ const scopeIfParkable = (scope: Scope): Scope | undefined => (scope.path.some(wo
  * of the original task count too.
  */
 function isPassedThrough({ replay, lastInheritedOrder }: Attempt, scope: Scope): boolean {
-  // An earlier attempt got this far in either of two cases. The last operation may have been copied from the original
-  // task into this retry, so that its number is at most `lastInheritedOrder`. Or the handler may be repeating code
-  // whose output is already in the stream (`isReplaying`).
+  // There are two signs that an earlier attempt got this far. One is that the last operation's record was copied from
+  // the original task into this retry (its number is at most `lastInheritedOrder`). The other is that the handler is
+  // repeating code whose output is already in the stream (`isReplaying`).
   if (scope.lastOrder > 0) return scope.lastOrder <= lastInheritedOrder || (scope.isReplaying && !scope.parent);
   return replay.records.inside(scope.key).some(({ attempt }) => attempt !== replay.attempt);
 }

@@ -15,8 +15,8 @@ import type { Scope, Wait } from "../replay/scope.js";
 
 const DAY_MS = 86_400_000;
 /**
- * A sleep up to this long is short, and does not park the task. A short sleep extends the task's deadline only if the
- * sleep would otherwise end after that deadline.
+ * The longest sleep that counts as short. A short sleep does not park the task (release it from the worker). It extends
+ * the task's deadline only if the sleep would otherwise end after that deadline.
  */
 const SHORT_SLEEP_MS = 2_000;
 
@@ -56,8 +56,8 @@ export async function waitUntil(
   wait: Wait & { until: number },
   msMax = Infinity,
 ): Promise<void> {
-  // `needsNewAttempt` means that a failed step has streamed output, which only a new attempt can retract. The condition
-  // is never true, so the wait lasts until the task is parked.
+  // `needsNewAttempt` means that a failed step has streamed output, which only a new attempt can remove. In that case,
+  // wait on a condition that is never true, so that the wait lasts until the task is parked.
   if (wait.needsNewAttempt) return attempt.wait(scope, wait, () => false);
   const { now } = attempt.replay;
   const until = Math.min(wait.until, now() + msMax);
@@ -90,8 +90,8 @@ export function sleep(attempt: Attempt, durationMs: number): Promise<void> {
         // A sleep that would end after the task's deadline is an error, except in a race. There the sleep serves as a
         // timeout, and another branch may finish first.
         if (!(await extendDeadline(attempt, ms)) && !scope.path.some(({ operation }) => operation.kind === "race")) {
-          // Do not reword this message. A waiting task may already have passed it as input to a child task, and a
-          // replay of that task must build the same input.
+          // Do not reword this message. A task that is still waiting may have used the message in the input of a child
+          // task. When the waiting task is replayed, it must build the same input again.
           throw new Fatal(`a sleep of ${ms} ms would end after the deadline that the task's caller has set`);
         }
         await attempt.commitWaiting(scope, { state: { until } });

@@ -1,8 +1,8 @@
 // A call with `stream: true` copies its child task's output to the parent's stream. This module buffers the parts that
 // have been read from the child but not copied yet. It does no I/O.
 //
-// If the child restarts, it retracts everything that it wrote after its last `step` part. Output before that part is
-// called final. A `seq` is the sequence number of a chunk in the child's stream.
+// If the child restarts, everything that it wrote after its last `step` part is removed from its stream (retracted).
+// Output before that part is called final. A `seq` is the sequence number of a chunk in the child's stream.
 
 import type { StreamEvent } from "../../client/tasks/task-handle.js";
 import { isFields, type Part, textOf, type Turn } from "../../client/values.js";

@@ -44,8 +44,8 @@ export class TextDigest {
   current(): [number, string] {
     const text = this.#unhashed;
     // The end of the text may be the first half of a surrogate pair, or the beginning of a signed URL. Both are hashed
-    // differently once they are complete, so do not hash that end yet. A URL contains no space and starts with "h", so
-    // an incomplete URL can start only at an "h" in the last word.
+    // differently once they are complete, so do not hash that end yet. A URL starts with "http" and contains no space.
+    // So to hold back an incomplete URL, it is enough to stop at the first "h" in the last word.
     const lastWordStart = text.lastIndexOf(" ") + 1;
     const end = lastWordStart + text.slice(lastWordStart).search(/h|[\ud800-\udbff]?$/);
     this.#hash.update(quoted(text.slice(0, end)).slice(1, -1));

@@ -62,7 +62,8 @@ export function checkedDepth<T>(what: string, value: T): T {
 }
 
 /**
- * Throws if a name is not valid Unicode. The server would reject the name only later, which would fail the whole task.
+ * Throws if a name is not valid Unicode. Without this check, the server would reject the name later, and the whole task
+ * would fail.
  */
 export function checkedName(name: string): string {
   if (/\p{Surrogate}/u.test(name)) {

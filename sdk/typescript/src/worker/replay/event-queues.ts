@@ -37,8 +37,8 @@ export class Inbox {
   pendingFetch: Promise<void> | undefined;
 
   /**
-   * The event number to send to the server when the task is parked. If the server has an event with a higher number, it
-   * wakes the task immediately.
+   * The event number to send to the server when the task is parked (released from the worker while it waits). If the
+   * server has an event with a higher number, the server wakes the task immediately.
    */
   get knownNumber(): number {
     return this.events.length > 0 ? 0 : Math.max(this.lastFetchedNumber, this.lastConsumedNumber);
@@ -143,8 +143,8 @@ export class Inboxes {
   #requeue(key: string, event: StoredEvent, records: Records): void {
     const inbox = this.forName(event.name);
     inbox.add(event);
-    // Once the change is stored, the server lists this event as unconsumed again. Remember it, so that it is not added
-    // twice.
+    // Once the server has stored the withdrawn record, a fetch returns this event again. Remember the event's number,
+    // so that the event is not added to the inbox twice.
     inbox.requeuedNumbers.add(event.number);
     if (records.get(key)?.event) {
       records.put(key, { status: "withdrawn", event: undefined, result: undefined, order: undefined });

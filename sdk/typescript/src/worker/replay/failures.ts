@@ -129,13 +129,14 @@ export class Failures {
 
   /**
    * Stores the marks that a failure has moved back. A mark says up to which operation a scope's output is already in
-   * the stream. Normally an operation sets a mark when it commits, and stores the mark in its own record. No operation
-   * set these marks, so they are stored in the handler's record.
+   * the stream. Normally a mark is stored in the record of the operation that set it. A moved mark belongs to no
+   * operation, so it is stored in the handler's record.
    */
   #recordMarks(movedScopes: Set<string>): void {
     if (this.#records.size === 0) return;
     const earlier = Object.keys(this.#records.get(ROOT)?.marks?.scopes ?? {});
-    // Leave out the marks of completed steps. Those steps never run again, and the record would grow with every retry.
+    // Leave out the marks of completed steps, because those steps never run again. Keeping their marks would make the
+    // record grow with every retry.
     const marks = this.#records.marksOf(
       [...earlier, ...movedScopes].filter((key) => this.#records.get(key)?.status !== "completed"),
     );

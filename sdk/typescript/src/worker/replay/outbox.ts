@@ -1,17 +1,17 @@
 // Queues the stream chunks and commits (batches of step records and log lines) that an attempt has yet to send. Only
 // one request is in flight at a time, so that resending it cannot change their order.
 //
-// A commit is sent in one of two ways. If it is to make the earlier output final, it is sent with a `step` part, which
-// is a marker in the task's stream. A later attempt cannot retract output that precedes this marker. Any other commit
-// is sent in a `renew` request.
+// A commit is sent in one of two ways. Some commits make the output so far final, which means that a later attempt
+// cannot remove it. Such a commit is sent with a `step` part, which marks that point in the task's stream. Any other
+// commit is sent in a `renew` request.
 
 import { isDeepStrictEqual } from "node:util";
 import { asText, type Fields, type Part } from "../../client/values.js";
 import type { LogLine, StepRecord } from "./records.js";
 
 /**
- * A chunk of this many characters stays under the server's limit of 64 KiB. A split may fall inside a surrogate pair,
- * because the server joins the two halves again.
+ * A chunk of this many characters stays under the server's limit of 64 KiB. It is safe to split text inside a surrogate
+ * pair, because the server joins the two halves again.
  */
 const CHUNK_CHARS = 16 * 1024;
 const UNSENT_SIZE_MAX = 1024 * 1024;

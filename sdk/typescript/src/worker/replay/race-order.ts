@@ -18,8 +18,8 @@
 import { isFinished, type RecordKind, type Records, type StepRecord } from "./records.js";
 
 /**
- * After a wait ends, the branch's clock stands still for this long. The time that the branch's code takes to reach its
- * next operation then does not decide a close race.
+ * After a wait ends, the branch's clock stands still for this long. The branch's code needs a moment to reach its next
+ * operation, and that moment should not decide a close race.
  */
 const PAUSE_MS = 100;
 /**
@@ -120,7 +120,9 @@ export class RaceParticipant {
   #isWait: boolean;
   #isTimer = false;
   #isRestored = false;
-  /** Whether the operation's function has ended. Its clock keeps running while its record is stored. */
+  /**
+   * Whether the operation's function has ended. The clock keeps running while the operation's record is being saved.
+   */
   #isCommitting = false;
 
   constructor(
@@ -211,9 +213,8 @@ export class RaceParticipant {
     const backoffMs = this.#backoffHoldsUntil(held) - now;
     if (backoffMs > 0) return backoffMs;
 
-    // Handle the case in which this operation is a wait. If the wait has certainly not ended, `held` can continue.
-    // Otherwise the wait might have ended first, so `held` must wait. But a wait that began after `held` ended cannot
-    // have ended first.
+    // If this operation is a wait, it holds `held` back only if it might have ended first. That is ruled out if it has
+    // certainly not ended yet, or if it began after `held` ended.
     if (this.mayHaveEnded && !this.isBeingChecked && !this.mayHaveEnded()) return 0;
     if (this.#isWait || this.mayHaveEnded) return this.began <= end.time ? Infinity : 0;
 
@@ -224,8 +225,8 @@ export class RaceParticipant {
   }
 
   /**
-   * Whether this operation is held back by a step in another branch that is waiting for its retry delay. Nothing can
-   * happen until that delay ends, so the task may be parked.
+   * Whether this operation is held back by a step in another branch, and that step is waiting for its retry delay.
+   * Nothing can happen until the delay ends, so the task may be parked (released from the worker while it waits).
    */
   get awaitsBackoff(): boolean {
     // Only a sleep, an event wait or a call allows parking here. Parking during a branch's own code would make a replay
@@ -305,14 +306,14 @@ export class RaceParticipant {
   }
 
   /**
-   * Whether `held`, an operation in another branch, must wait for this branch to catch up. A branch is behind if the
-   * worker resumed the task late, so that the branch's virtual clock shows an earlier time than the real clock. `since`
-   * is the real time at which this branch's code began to run.
+   * Whether `held`, an operation in another branch, must wait for this branch to catch up. This branch is behind when
+   * its virtual clock shows an earlier time than the real clock. That happens if the worker resumed the task late.
+   * `since` is the real time at which this branch's code began to run.
    */
   #lagCounts(held: RaceParticipant, since: number): boolean {
-    // Suppose that this branch is late in handling an event from second 3, and that the competitor starts a sleep at
-    // second 5. This branch was already more than `START_MS` behind when the sleep began, so the sleep does not wait
-    // for it.
+    // A timer does not wait for a branch that was already more than `START_MS` behind when the timer was set. For
+    // example, this branch may be late in handling an event from second 3, while the competitor started its sleep at
+    // second 5.
     if (this.clock.origin + START_MS < held.clock.timerSetAt) return false;
     return held.#isTimer || (held.end !== undefined && held.end.time < since);
   }

@@ -17,8 +17,8 @@ export const PARTIAL = "?";
 
 export class RecordMatcher {
   /**
-   * Whether the operations may start in a different order in a replay. This is set when an operation starts after a
-   * delay of unknown length, such as I/O, while another operation of the same name is still running.
+   * Whether the operations may start in a different order in a replay. The flag is set when two operations of the same
+   * name overlap, and the later one started after a delay of unknown length, such as I/O.
    */
   #isUnordered: boolean;
   /** Whether an operation has found its arguments in a record at a different position. */
@@ -41,9 +41,9 @@ export class RecordMatcher {
   readonly #byDigest = new Map<string, StepRecord[]>();
   readonly #takenKeys = new Set<string>();
   /**
-   * The digests (argument hashes) of records that were matched by a guess, because either the arguments or the position
-   * differed. If a later operation has one of these digests, the record may really belong to that later operation, so
-   * the guess cannot be trusted.
+   * A match is only a guess if the operation differs from the record in its arguments or its position. This set holds
+   * the digests (argument hashes) of the records that were matched in that way. If a later operation has one of these
+   * digests, the record may belong to that operation instead, so the guess cannot be trusted.
    */
   readonly #suspectDigests = new Set<string>();
   readonly #countByDigest = new Map<string, number>();
@@ -192,9 +192,9 @@ export class RecordMatcher {
       return this.#take(match.key);
     }
 
-    // An earlier operation has taken the record at this position. These operations run one after another, so they
-    // cannot have swapped places. The earlier operation's arguments must have changed, and matched this record by
-    // coincidence. The earlier operation's own record is then still unmatched, so use that record here.
+    // An earlier operation may already have taken the record at this position. If the operations run one after another,
+    // the two cannot have swapped places. So the earlier operation's arguments must have changed, and it matched this
+    // record by coincidence. Its own record is then still unmatched, so use that record here.
     if (this.#isSequential && this.#takenKeys.has(`${this.keyPrefix}#${position}`)) {
       [recordAtPosition] = this.#unmatchedRecords();
     }
@@ -228,7 +228,8 @@ export class RecordMatcher {
   #keyInAnyOrder(position: number, digest: string, name: string, isInterchangeable: boolean): string {
     const recordCount = this.#byDigest.get(digest)?.length ?? 0;
     const match = this.#match(digest);
-    // Equal arguments do not prove that two steps are the same, because their functions may be different closures.
+    // If several steps have the same arguments, there is no safe way to match them. They may still do different things,
+    // because their functions may be different closures.
     if (
       !isInterchangeable &&
       (recordCount > 1 || Number(this.#countByDigest.get(digest)) > 1) &&

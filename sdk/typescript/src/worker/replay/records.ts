@@ -15,8 +15,8 @@ export const ROOT = "";
 /** The key prefix of the record that names a child of `task.start`. No operation of the handler has such a key. */
 export const STARTED_CHILD_PREFIX = "/started:";
 /**
- * Every record stores this language name. One record would not be enough, because a retry may keep any subset of the
- * records.
+ * The language name that every record stores. Storing it in just one record would not be enough, because a retry may
+ * keep any subset of the records.
  */
 export const LANGUAGE = "TypeScript";
 
@@ -114,10 +114,10 @@ export interface StepRecord {
   cleanup?: boolean;
   error?: unknown;
   /**
-   * Says how much output was permanently in the task's stream when this record was committed. `scopes` maps the key of
-   * a scope (the handler or a step) to the key of its last operation whose output is in the stream. If several records
-   * name the same scope, the record with the highest `at` applies. The field is absent until this record's own output
-   * is permanently in the stream.
+   * Says how much output was permanently in the task's stream when this record was sent. `scopes` maps the key of each
+   * scope (the handler or a step) to the scope's mark. `at` orders the marks: if several records name the same scope,
+   * the one with the highest `at` applies. `marks` is absent until this record's own output is permanently in the
+   * stream.
    */
   marks?: { at: number; scopes: Record<string, string | null> } | undefined;
   state?: RecordState;
@@ -211,7 +211,9 @@ export class Records {
     return { at: this.#revision + 1, scopes: Object.fromEntries(entries) };
   }
 
-  /** Updates a record, or adds it inside an existing parent record. The change is sent with the next commit. */
+  /**
+   * Updates a record, or adds it inside an existing parent record. The change is sent with the next batch of records.
+   */
   put(key: string, changes: RecordChanges, parentKey = ROOT): StepRecord {
     const earlier = this.#byKey.get(key);
     const number = key === ROOT ? 0 : this.#lastNumber + 1;

@@ -9,8 +9,8 @@
 //   attempt 2   drops "Hi. ", gets the result of /step:a#1 without running it, sends "Done", and runs /step:b#1.
 //
 // The handler and its operations form a tree of scopes, and each operation has a key that names its record. A `step`
-// part makes all earlier output final. The first chunk of a new attempt retracts the output that is not final, which
-// here is the first "Done".
+// part makes all earlier output final. Output that is not final is removed from the stream (retracted) when a new
+// attempt sends its first chunk. In the example, that happens to the first "Done".
 //
 // A scope's mark is the operation at which its final output ends, here /step:a#1. A replay drops what the scope writes
 // until it has reached that operation. Parallel steps hold back their output until they end, and their records store an
@@ -256,7 +256,8 @@ export class Replay {
   // Output
 
   /**
-   * Whether the scope's output can be sent at once. Otherwise it is buffered, because parallel branches are running.
+   * Whether the scope's output can be sent at once. While parallel branches are running, output has to be buffered
+   * instead.
    */
   maySend(scope: Scope): boolean {
     return this.#writer === scope || scope.path.every(({ open, buffered }) => open.size <= 1 && buffered.length === 0);
@@ -438,9 +439,9 @@ export class Replay {
     const isStep =
       scope.operation.kind === "step" || scope.operation.kind === "branch" || scope.operation.kind === "race";
 
-    // An earlier step has failed, and this step wrote no output. This step may be a cleanup, after which the handler
-    // rethrows the error. So save the record without a `step` part. That part would make the failed step's output
-    // final, and the next try could not retract it.
+    // After a step has failed, a later step that writes no output may be a cleanup, after which the handler rethrows
+    // the error. Save the record of such a step without a `step` part. That part would make the failed step's output
+    // final, and the next try could then not retract the output.
     if (this.#hasFailed && isSilent && isStep) return this.save();
 
     for (const outer of scope.path) {

@@ -17,10 +17,11 @@ export interface Wait {
   isBackoff?: boolean;
   /** True if the worker is shutting down, and leaves the operation to the next worker. */
   isHandover?: boolean;
-  /** Whether a call is relaying the output of a running child, so that its task should not be parked. */
+  /** Whether a call is copying the output of a running child. If so, the task should stay on the worker. */
   keepsSlot?: () => boolean;
   /**
-   * True if the task must be parked, because the stream has output of a failed try that only a new attempt can retract.
+   * True if the task must be parked (released from the worker). A failed try has left output in the stream, and only a
+   * new attempt can remove that output.
    */
   needsNewAttempt?: boolean;
 }
@@ -42,8 +43,8 @@ export interface Operation {
   /** True for a step that pays or sends something. */
   isEffect?: boolean | undefined;
   /**
-   * Set for a call whose target is an agent id. It is a hash of the call's capability and agreement. Two calls to the
-   * same agent can differ only in these two values, so a replay needs the hash to tell the calls apart.
+   * Set for a call whose target is an agent id. It is a hash of the call's capability and agreement. These two values
+   * may be all that distinguishes two calls to the same agent, so a replay needs the hash to tell the calls apart.
    */
   variant?: string | undefined;
 }
@@ -76,14 +77,14 @@ export class Scope {
   isReplaying = false;
   hasDropped = false;
   /**
-   * True if the scope failed while it had buffered output, which was then never sent. From then on, later commits must
-   * not count that output as streamed. They therefore leave the scope's mark unchanged. The mark is the point up to
-   * which a replay discards the scope's output.
+   * True if the scope failed while it had buffered output, which was then never sent. A replay drops a scope's output
+   * up to a recorded point, called the mark. Once this flag is set, the mark no longer advances, so that the unsent
+   * output does not count as streamed.
    */
   hasDiscarded = false;
-  /** The output that is permanently in the task's stream. A new attempt cannot retract it. */
+  /** The output that is permanently in the task's stream. A new attempt cannot remove it. */
   final: Output[] = [];
-  /** The output that has been sent since the last `step` part. A new attempt retracts it. */
+  /** The output that has been sent since the last `step` part. A new attempt removes it from the stream. */
   unfinished: Output[] = [];
   /** The output that is buffered until the scope ends, because parallel branches are running. */
   buffered: Output[] = [];
@@ -108,7 +109,10 @@ export class Scope {
   isExecuting = false;
   /** True if the operation has lost its race or timed out. Anything that it still does is ignored. */
   isAborted = false;
-  /** Increases when a try of the step is abandoned, so that calls from that try's function can be recognised. */
+  /**
+   * Increases when a try of the step is abandoned. The function of that try may still be running, and its older number
+   * shows that its calls are out of date.
+   */
   generation = 0;
 
   reports: UsageReports | undefined;

@@ -17,8 +17,9 @@ const PING_MS = 1_000;
 /** The server closes a socket that is silent for this long, so that a blocked worker gets no more tasks. */
 export const SILENCE_MS = 5_000;
 /**
- * The worker pings the server every second, and reconnects after this many unanswered pings. If one server of a cluster
- * dies, its workers have 20 seconds to reach another server. After that, their tasks are given to other workers.
+ * The worker pings the server every second, and reconnects after this many unanswered pings. The number must leave time
+ * to reconnect: if one server of a cluster dies, its workers have 20 seconds to reach another server before their tasks
+ * are given to other workers.
  */
 const UNANSWERED_PINGS_MAX = 14;
 

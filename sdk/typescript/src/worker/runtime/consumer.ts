@@ -1,6 +1,6 @@
-// Receives the tasks of one capability on one connection, and runs an attempt (one run of the handler) for each. The
-// server gives the worker a claim on each task, which the worker must keep renewing. Each running task occupies one of
-// the connection's slots.
+// Receives the tasks of one capability on one connection, and runs an attempt (one run of the handler) for each. With
+// each task, the worker gets a claim, which is the exclusive right to run the task. The worker must keep renewing its
+// claims. A connection has a fixed number of slots, and each running task occupies one.
 //
 // A capability is a named kind of task, such as "translate". The consumer asks for tasks with a `work.ready` message,
 // which says how many slots the connection has and which claims the worker still holds.
@@ -32,13 +32,13 @@ import type { Watchdog } from "./watchdog.js";
  */
 const FRAME_BYTES_MAX = 256 * 1024;
 /**
- * If the socket closes this many times while a message is being sent, the message is sent over REST, which returns a
- * proper error. The message itself may be closing the socket, for example because its JSON nests too deeply.
+ * A message can itself make the server close the socket, for example if its JSON nests too deeply. So after the socket
+ * has closed this many times during one message, the message is sent over REST, which returns a proper error.
  */
 const DISCONNECTS_MAX = 2;
 /**
- * The interval for renewing claims. A task's `quiet_ms` is how long its claim lasts without a renewal, and this
- * interval is well below the lowest allowed value.
+ * The interval for renewing claims. Without a renewal, a claim lasts for the task's `quiet_ms`. This interval is well
+ * below the lowest `quiet_ms` that is allowed.
  */
 const RENEW_MS = 3_000;
 const UPGRADE_POLL_MS = 2_000;
@@ -208,7 +208,8 @@ export class Consumer implements Transport, ChannelListener {
     if (this.#attempts.size === 0 && !this.channel.isReady) return;
 
     await this.#closeSlots();
-    // Wait briefly, because the server may have assigned another task just before it learned that the slots are closed.
+    // Wait briefly, because the server may have assigned another task just before it learned that this worker takes no
+    // more.
     await sleep(200);
     await this.#changed.until(() => this.#attempts.size === 0);
     await this.#closeSlots({ holding: [] });

@@ -26,9 +26,9 @@ export class InterruptedHandlers {
   }
 
   /**
-   * Whether the given attempt must wait for an interrupted handler, whose cleanup code could undo the attempt's work.
-   * This is the case if both belong to the same task or the same conversation. It is also the case if the interrupted
-   * handler registered the attempt's task with `task.defer`.
+   * Whether the given attempt must wait for an interrupted handler, because that handler's cleanup code could undo the
+   * attempt's work. The attempt waits if the handler belongs to the same task or the same conversation. It also waits
+   * if the handler registered the attempt's task with `task.defer`.
    */
   conflictsWith({ task: { id, conversation_id, outcome } }: Attempt): boolean {
     return [...this.#attempts].some(

@@ -29,8 +29,8 @@ async function runChain(
   if (!first) return work();
   let inner: Promise<unknown> | undefined;
   const result = await first(call, () => {
-    // Reject a second call of `next`. The wrapped code would write its output twice, and its steps would no longer line
-    // up with their records in a replay.
+    // Reject a second call of `next`. If the wrapped code ran twice, it would write its output twice, and its steps
+    // would no longer line up with their records in a replay.
     if (inner) {
       throw new Fatal(
         "a middleware may call next() only once. To repeat a failed step, set the step's `retries` option",

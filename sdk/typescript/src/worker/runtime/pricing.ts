@@ -35,7 +35,8 @@ export interface CapabilityOptions extends HandlerOptions {
 }
 
 /**
- * Returns a handler's name as the server compares it. Capabilities ignore case, but message types do not.
+ * Normalizes a handler's name in the way that the server does before comparing names. Capabilities are
+ * case-insensitive, but message types are not.
  * @internal
  */
 export function canonicalName(name: string): string {

@@ -20,8 +20,8 @@ function contain(error: unknown): boolean {
   if (isInterruption(error)) return true;
 
   const { attempt, scope, generation } = context;
-  // Only warn if the error comes from abandoned code. That is the case if the attempt has ended, if the step (`scope`)
-  // was aborted, or if the step has begun a new try (`generation`).
+  // An error from abandoned code causes a warning, and nothing more. Code is abandoned if the attempt has ended, if the
+  // step (`scope`) was aborted, or if the step has begun a new try (`generation`).
   if (attempt.hasEnded || scope.isAborted || scope.generation !== generation) {
     warn(
       `task ${attempt.task.id}: the handler started background work without awaiting it, and that work ` +
@@ -59,8 +59,8 @@ export function containUncaught(): void {
     if (contain(error)) process.once("uncaughtException", () => {});
   });
 
-  // Turn a handler's `process.exit` into an exception. A model's tool may use an argument parser such as commander or
-  // yargs, which exits on bad arguments.
+  // Turn a handler's `process.exit` into an exception, because a handler can call it by accident. For example, a
+  // model's tool may use an argument parser such as commander or yargs, which exits on bad arguments.
   const exit = process.exit.bind(process);
   process.exit = (...args): never => {
     const attempt = currentContext.getStore()?.attempt;

@@ -1,6 +1,6 @@
-// A background thread that keeps working while a handler blocks the main event loop, when the worker cannot use its
-// connections. The thread renews the worker's claims (its right to run its tasks), fails the tasks whose handler has
-// timed out, and answers the health probes.
+// While a handler blocks the main event loop, the worker cannot use its connections. The watchdog is a background
+// thread that keeps working during that time. It renews the worker's claims (the right to run its tasks), fails the
+// tasks whose handler has timed out, and answers the health probes.
 
 import { once } from "node:events";
 import { Worker as Thread } from "node:worker_threads";
