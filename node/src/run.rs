@@ -540,7 +540,7 @@ async fn close_sockets(app: &App, duration: Duration) {
 }
 
 /// The time limit for moving streams to other nodes. It starts when all clients have left this
-/// node.
+/// node, or when the wait for them has timed out.
 const STREAM_HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 /// Pause between two batches of closes, on average.
 const DRAIN_BATCH_PAUSE: Duration = Duration::from_millis(20);

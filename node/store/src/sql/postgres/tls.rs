@@ -37,7 +37,8 @@ pub(super) enum VerifyMode {
 pub(super) struct PostgresTls {
     pub verify: VerifyMode,
     /// The file of trusted certificates: the name of the setting that specified the file, and its
-    /// path. If `None`, the system's certificates are trusted.
+    /// path. If `None`, the system's certificates are trusted. With `VerifyMode::Optional`, `None`
+    /// means that any certificate is accepted.
     pub roots: Option<(&'static str, PathBuf)>,
     /// The file with the certificate revocation lists.
     pub revoked: Option<PathBuf>,

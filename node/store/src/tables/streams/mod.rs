@@ -147,8 +147,8 @@ pub async fn read_head(
 }
 
 impl SqlStore {
-    /// Returns the in-memory copy of the chunks that are in the journal, but have not yet been
-    /// moved to their streams' own rows. Only SQLite has such a copy.
+    /// Returns the in-memory copy of the chunks that are in SQLite's journal, but have not yet been
+    /// moved to their permanent tables. Returns `None` on PostgreSQL.
     fn memtable(&self) -> Option<&Mutex<Memtable>> {
         match &self.database {
             Backend::Embedded(database) => Some(&*database.memtable),
