@@ -76,7 +76,7 @@ impl DealWaits {
                 self.end_deal(due.wait).await?;
                 // The deal may have been erased together with an agent. In that case there was no
                 // deal to end, so this write gives the row its result. If the deal did exist,
-                // ending it has incremented the row's revision, and this write has no effect.
+                // ending it normally increments the row's revision, so this write has no effect.
                 return Ok(store
                     .set_deal_result(
                         deal,

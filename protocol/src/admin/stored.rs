@@ -119,8 +119,8 @@ pub struct TaskRow {
     /// Whether it waits in a queue for a worker.
     pub waiting: bool,
     /// What the task is waiting for: `input`, `tasks`, `time`, `rule`, `budget`, `event` or `turn`.
-    /// The value `turn` means that the task waits for an earlier turn of its conversation. Waiting
-    /// for a worker is not listed here.
+    /// The value `turn` means that the task waits for an earlier turn of its conversation, or for
+    /// an earlier cleanup. Waiting for a worker is not listed here.
     pub waiting_for: Vec<String>,
     /// The name of the rule that keeps the task from starting. A rule is a limit that an owner puts
     /// on tasks.

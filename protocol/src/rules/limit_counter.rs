@@ -20,8 +20,9 @@ use crate::tasks::record::budget::RuleIncreaseRequest;
 
 pub type LimitCounterId = [u8; 16];
 
-/// How long a counter's row is kept when no job is waiting for the counter. If the counter still
-/// includes running tasks after this time, the row is kept for another period of the same length.
+/// The delay until the next check of a counter that is new, or that includes running tasks while no
+/// job is waiting for it. The counter's row is kept until that check. A row that holds usage can be
+/// kept for longer (see [`LimitCounterState::expires_at`]).
 pub const IDLE_RETENTION_MS: i64 = 3_600_000;
 
 /// The maximum amount of a meter in one period. Amounts are in millionths.

@@ -30,8 +30,8 @@ use crate::wire::websocket::CloseCode;
 
 /// A client may write a new state while an older state from the server is still on its way to that
 /// client. When the older state arrives, it overwrites the client's copy, so the server must send
-/// the current state again. The server cannot see whether this happened. It assumes so unless it
-/// last sent the client a state at least this long before the client's write arrived.
+/// the current state again. The server cannot see whether this happened. It assumes so if it sent
+/// the client a state less than this long before the client's write arrived, or at any later time.
 const CROSSING_WINDOW_MS: u64 = 5_000;
 /// The state is sent to a client again only after the client has made no write for this long.
 const RESEND_DELAY_MS: u64 = 500;
