@@ -55,7 +55,7 @@ export class AgentRun {
 
   /**
    * Generates and records a random id for this run. Every later step of the run includes that id in its own id.
-   * `identity` is recorded as the arguments of this first step, so that a replay can tell parallel runs apart.
+   * `identity` is passed as the arguments of this first step, so that a replay can tell parallel runs apart.
    */
   async begin(identity: unknown[]): Promise<void> {
     this.#id = (await step(this.attempt, { name: "agent" }, () => randomBytes(6).toString("hex"), identity)) as string;

@@ -146,7 +146,7 @@ async def _await_outcome(attempt: Attempt, running: asyncio.Task[Any]) -> list[W
     """Waits until the handler is done or must stop. If the task should be parked, returns what it waits for."""
     replay = attempt.replay
     # The handler may end while other branches still have steps running. Wait for those steps, so that their
-    # results are stored. Otherwise, a retry of the task would repeat them.
+    # results are stored. Otherwise, the task's next try would repeat them.
     while not attempt.has_ended and (not running.done() or replay.working):
         # The task is idle, and may be parked, in any of three cases. (1) All of its operations are waiting.
         # (2) The only work left is in a race, which is waiting to retry a failed step. (3) The task is only

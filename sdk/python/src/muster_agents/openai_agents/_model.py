@@ -72,7 +72,7 @@ class RecordedModel(Model):
 
     def get_retry_advice(self, request: ModelRetryAdviceRequest) -> ModelRetryAdvice | None:
         if self._has_written:
-            # Half an answer is already in the stream, and only a retry of the whole task can discard it. So
+            # Half an answer is already in the stream, and only a new attempt of the task can discard it. So
             # tell the SDK not to retry the request.
             return ModelRetryAdvice(normalized=ModelRetryNormalizedError(is_abort=True))
         return self._model.get_retry_advice(request)

@@ -189,9 +189,10 @@ impl EventInboxes {
         }
     }
 
-    /// Returns the number of the last event with this name that the attempt has consumed. The
-    /// worker sends this number when it asks the server to suspend (park) the task. If the server
-    /// has a later event, the server wakes the task at once.
+    /// Returns the highest number of any event with this name that the attempt has read or
+    /// consumed, or 0 if unconsumed events remain. The worker sends this number when it asks the
+    /// server to suspend (park) the task. If the server has a later event, it wakes the task at
+    /// once.
     pub fn known_number(&self, name: &str) -> u64 {
         let inbox = self.0.get(name).filter(|inbox| inbox.events.is_empty());
         inbox.map_or(0, |inbox| inbox.read_to.max(inbox.taken_to))

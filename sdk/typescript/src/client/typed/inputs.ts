@@ -39,8 +39,8 @@ const asSent = (input: unknown): unknown =>
 
 /**
  * Prepares the input of a typed task for sending. Usually the input is sent as it is, but in two cases it goes into the
- * `data` part of a chat message. In the first case, the input itself looks like a chat message, so the worker would
- * misread it. In the second case, the call has `options`, which would get mixed with the input's own fields.
+ * `data` part of a chat message. In the first case, the input itself looks like a chat message or JSON text, so the
+ * worker would misread it. In the second case, the call has `options`, which would get mixed with the input's fields.
  */
 export function asTaskInput(input: unknown, hasOptions: boolean): unknown {
   const sent = asSent(input);

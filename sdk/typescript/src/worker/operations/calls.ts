@@ -81,8 +81,8 @@ const hasCallEnded = (
 
 /**
  * If a call's target is an agent id, returns a hash of the call's capability and agreement. The key of a call's record
- * contains neither value, so two different calls to the same agent can have the same key. A replay uses the hash to
- * tell such calls apart.
+ * contains neither value, so the key alone may not identify a call to that agent. A replay uses the hash to tell such
+ * calls apart.
  * @internal
  */
 export function variantOf(recordedAs: string, { capability, agreement_id }: TaskOptions): string | undefined {
