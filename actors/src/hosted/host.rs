@@ -193,8 +193,9 @@ impl HostSessionState {
         }
     }
 
-    /// Records that owner nodes have processed some of the host's bytes, and resumes reading if it
-    /// was paused.
+    /// Subtracts `bytes` from the count of unprocessed bytes. The host sent these bytes to the
+    /// nodes that own its instances. Reading from the host pauses while the count is too high. If
+    /// reading was paused, this wakes the socket so that it can resume.
     fn record_processed(&mut self, bytes: usize) {
         if self.unprocessed_bytes >= UNPROCESSED_BYTES_MAX
             && let Some(socket) = &self.socket

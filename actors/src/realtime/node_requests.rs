@@ -63,8 +63,8 @@ pub(super) enum NodeRequest {
     /// Reply once all earlier presence updates have been delivered.
     #[serde(rename = "Told")]
     FlushPresence,
-    /// Close the connections of the peer that this topic identifies, and reply with how many were
-    /// closed.
+    /// Close a peer's connections, and reply with how many were closed. The field is the peer's
+    /// topic, which names the app and the peer.
     #[serde(rename = "Remove")]
     DisconnectPeer(SmolStr),
     /// Write the app's usage to the store, and reply with its number of connections.

@@ -6,8 +6,8 @@
 //! * A *scan* reads jobs from the front of a lane.
 //! * A *turn* is a task that answers one message of a conversation.
 //!
-//! A *rule* is an owner's limit on tasks, and a *limit counter* tracks how much of one limit is in
-//! use. A *firing* is one run of a schedule.
+//! A *rule* sets an owner's limits on tasks. A *limit counter* tracks the usage of one limit. A
+//! *firing* is one run of a schedule.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;

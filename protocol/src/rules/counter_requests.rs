@@ -1,5 +1,8 @@
-//! Lists the limit counters that a batch (one transaction over many queued jobs) still has to read
-//! from the store. A limit counter tracks how much of one limit of a rule is in use.
+//! Lists the limit counters that a batch still has to read from the store. A batch is one
+//! transaction over many queued jobs.
+//!
+//! A rule sets limits, such as five running tasks at once. A limit counter tracks the usage of one
+//! limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 

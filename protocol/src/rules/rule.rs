@@ -38,7 +38,7 @@ pub enum RulePeriod {
 pub enum SpentBudgetAction {
     Wait,
     Fail,
-    /// The tasks wait. The first of them asks the owner whether to grant the same amount again.
+    /// The tasks wait. The first of them asks the owner to raise the budget by its original amount.
     Ask,
 }
 

@@ -109,7 +109,8 @@ impl JoinedChannel {
                 let channel = task_stream::TaskStreamChannel::join(push, task_id).await?;
                 return Ok(Self::TaskStream(channel));
             }
-            // A task's parties are the agents that submitted it and that run it.
+            // The permission check below needs the task's parties. They are the agent that
+            // submitted the task, that agent's owner, and the agent that runs the task.
             Topic::Task(Some(task_id)) => socket.core.streams.parties(task_id).await?,
             _ => None,
         };

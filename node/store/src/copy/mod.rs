@@ -1,9 +1,11 @@
 //! Copies a complete store into an empty one. Either side may be SQLite or PostgreSQL.
 //!
-//! The source's data is never changed. A source from an older release is migrated in a transaction
-//! that is never committed, or in a temporary file. The target receives everything or nothing, so
-//! an interrupted copy can simply be run again. Finally, the source is marked as copied, so that a
-//! node which starts on it logs a warning.
+//! The source keeps its data and its schema. A source from an older release needs a migration
+//! before it can be read. That migration is thrown away: it runs in a temporary file, or in a
+//! transaction that is never committed.
+//!
+//! The target receives everything or nothing, so an interrupted copy can be run again. At the end,
+//! the source is marked as copied. A node that starts on a marked store logs a warning.
 
 mod embedded;
 mod postgres;

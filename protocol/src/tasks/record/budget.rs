@@ -29,7 +29,7 @@ pub enum IfSpent {
     /// Each task fails at its next step.
     #[default]
     Fail,
-    /// The tasks wait, and the root asks whether to grant the same amounts again.
+    /// The tasks wait. The root asks to raise the budget by its original amounts.
     Ask,
     /// The tasks wait until their client raises the budget.
     Wait,

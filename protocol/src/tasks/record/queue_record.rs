@@ -169,8 +169,9 @@ pub struct QueueRecord {
     pub tries: u32,
     /// When the task becomes, or last became, claimable.
     pub available_at: Timestamp,
-    /// The agents that most recently claimed the task. These agents may still learn the task's
-    /// outcome after they have lost the task.
+    /// The agents that most recently claimed the task, newest first. They keep some rights after
+    /// their claim ends. For example, the server tells them if the task was cancelled or missed its
+    /// deadline. It may also accept a late result from them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[serde(rename = "workers")]
     pub recent_workers: Vec<AgentId>,
@@ -195,13 +196,14 @@ pub struct QueueRecord {
     #[serde(default, skip_serializing_if = "is_default")]
     #[serde(rename = "recorded")]
     pub replay: Option<ReplayRequirements>,
-    /// The earlier tasks that this retry resumes where they stopped, newest first. Every child of
-    /// those tasks counts as a child of this task, even if no step record mentions the child.
+    /// A retry can resume an earlier task from where that task stopped. This lists the tasks that
+    /// were resumed this way, newest first. All their children count as children of this task, even
+    /// children that no step record mentions.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues: Vec<TaskId>,
-    /// The earlier tasks whose work this retry continues only in part, newest first. A caller can
-    /// retry from a chosen step with the `from` option, and only the steps before that step are
-    /// then kept. All of these tasks are older than the tasks in `continues`.
+    /// A retry can start from a chosen step, with the `from` option. It then keeps only the steps
+    /// before that step. This lists the tasks that were retried this way, newest first. They are
+    /// all older than the tasks in `continues`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub continues_in_part: Vec<TaskId>,
     /// The earlier tasks whose work was discarded, because a retry started from scratch. This task

@@ -98,8 +98,8 @@ pub(super) async fn top_level_ids(
     };
 
     for window in TOP_LEVEL_WINDOWS {
-        // Find the oldest task in the window. There is none if the window covers all remaining
-        // tasks.
+        // Skip the newest `window` tasks, and read the id of the next one. The search stops at that
+        // id. If no task is left, `window_end` is `None` and the search covers all remaining tasks.
         let mut submitted_tasks = ListBuilder::new(sql.dialect(), "tasks", "id");
         submitted_tasks.restrict_to_role("client_owner", user);
         let window_end = read_ids_without_total(

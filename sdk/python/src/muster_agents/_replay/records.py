@@ -40,7 +40,7 @@ class RecordState(TypedDict, total=False):
     as_text: bool  # `result` is JSON text.
     unordered: bool  # Steps of this name began in an order that can vary.
     repeated: bool  # Several steps of this name had these arguments.
-    until: int  # The end of a sleep, a backoff or the wait for an event.
+    until: int  # The time at which a sleep or a backoff ends, or a wait for an event times out.
     # In a race, each branch has a virtual clock. This is the time on that clock at which the operation ends,
     # or at which the delay before its next try ends. Outside a race, the field is not set.
     at: int

@@ -388,7 +388,7 @@ class Replay:
         return self.put(scope.parent or self.root, scope.key, fields)
 
     def put(self, parent: Scope, key: str, changes: RecordChanges) -> Record:
-        """Changes a record directly inside `parent`.
+        """Creates or changes the record `key`. The record is a direct child of the scope `parent`.
 
         If the enclosing steps have no records yet, they are recorded too. A replay could not find the inner
         record without them.

@@ -16,7 +16,7 @@ from .._shared.parts import MessagePart
 from ._messages import id_of, items_in
 from ._saver import Writes
 
-# Returns the new messages for the node that calls it.
+# Holds an async function, or None outside `run`. A node calls the function to get its new steering messages.
 node_steering: ContextVar[Callable[[], Awaitable[HumanMessage | None]] | None] = ContextVar(
     "muster_node_steering", default=None
 )

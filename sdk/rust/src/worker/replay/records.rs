@@ -82,7 +82,8 @@ pub struct RecordState {
     /// Whether operations with this name can begin in a varying order. See `RecordMatcher`.
     #[serde(skip_serializing_if = "is_default")]
     pub unordered: bool,
-    /// The end of a sleep, a backoff or the wait for an event.
+    /// The time at which a sleep or a backoff ends, or a wait for an event times out. It is in
+    /// milliseconds since the Unix epoch.
     #[serde(skip_serializing_if = "is_default")]
     pub until: u64,
     /// In a race, the time on the branch's clock at which the operation or its backoff ends.

@@ -2,6 +2,12 @@
 //!
 //! This exists for `muster connect`, the command that forwards tasks to an existing agent. That
 //! command does not need steps, because it resumes a task from the conversation's history.
+//!
+//! * A worker *claims* a task in order to run it. Each claim starts one *attempt*, which is one run
+//!   of the handler.
+//! * To *report* is to record usage that has already happened, such as tokens spent.
+//! * To *acquire* is to ask before the usage happens. The call waits until rules such as rate
+//!   limits allow the usage. Then it records the usage.
 
 use std::sync::Arc;
 

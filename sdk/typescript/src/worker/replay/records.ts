@@ -42,7 +42,7 @@ export interface RecordState {
    */
   unordered?: boolean;
   repeated?: boolean;
-  /** The end of a sleep, a backoff or the wait for an event. */
+  /** The time at which a sleep or a backoff ends, or a wait for an event times out. */
   until?: number;
   /**
    * Set only in a race. It is the time at which the operation ended, or at which its retry delay ends. The time is

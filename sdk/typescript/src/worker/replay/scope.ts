@@ -1,6 +1,14 @@
 // A scope is the in-memory state of the handler, or of one of its operations (a step, call, sleep and so on), while it
 // runs. Scopes form a tree. An operation's record stores its outcome on the server, so that a later attempt can replay
 // it. See `replay.ts` for an example.
+//
+// * An *attempt* is one run of the handler on a worker. A *try* is one run of a step. A failed step can try again.
+// * A *part* is one piece of the task's output stream, such as some text.
+// * A *commit* sends the changed records together with a marker, the `step` part. All earlier output is then final.
+// * To *retract* output is to remove it from the stream. A new attempt retracts the output that is not final.
+// * Output is *dropped* when a replay does not send it, because the stream already has it.
+// * A try has *acquired* once it has called `acquire`. That call waits until the limits allow some usage, such as
+//   tokens, and then records the usage.
 
 import type { RaceParticipant } from "./race-order.js";
 import type { RecordMatcher } from "./record-matching.js";

@@ -1,11 +1,10 @@
-//! When a task ends, this module updates the rows in other tables that depended on the task being
-//! open:
+//! Updates other tables when a task ends:
 //!
-//! * If the task was waiting for a negotiation or a vote, that wait (a row of `deal_waits`) becomes
-//!   due, so that it is closed.
-//! * The task no longer counts against its owner's limits on open tasks.
-//! * If the task was created to handle a message (its `trigger`), the message gets its final
-//!   status, the `verdict`.
+//! * A task can wait for a negotiation or a vote. That wait is a row of `deal_waits`. The row
+//!   becomes due now, so that the wait gets closed.
+//! * The task stops counting against its owner's limits on open tasks.
+//! * A task can be created to handle a message (its `trigger`). The message now gets its final
+//!   status (the `verdict`), unless it expired first.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling;

@@ -149,7 +149,8 @@ struct AnswerSearch<'a> {
     task: TaskId,
     /// The ids of the answered questions whose answers have not been found yet.
     missing_questions: HashSet<&'a str>,
-    /// The answer part and its time, by question id. A node of an older release stores no time.
+    /// The answers that the search has read so far, by question id. Each value holds the answer
+    /// part and its time. The time is `None` if a node of an older release stored the answer.
     found: HashMap<String, (Json, Option<Timestamp>)>,
     /// All parts with this number or higher have been read.
     lowest_read_part: u32,

@@ -67,8 +67,8 @@ impl Replay {
         record
     }
 
-    /// Creates or changes a record directly inside the scope `parent`. The enclosing steps are
-    /// recorded too, so that a replay recognises them.
+    /// Creates or changes the record `key`. The record is a direct child of the scope `parent`. The
+    /// enclosing steps are recorded too, so that a replay recognises them.
     pub fn put(&mut self, parent: &str, key: &str) -> &mut Record {
         if parent != ROOT && self.is_open(parent) && !self.scope(parent).is_recorded {
             self.record(parent, RecordStatus::Running);
