@@ -36,7 +36,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::app::App;
 use crate::auth::OperatorToken;
-use crate::config::{Config, cluster_secret};
+use crate::config::{Config, cluster_secrets};
 use crate::console::session::ConsoleSession;
 use crate::event_loops::EventLoops;
 use crate::metric_definitions::{HttpMetrics, registry};
@@ -314,7 +314,7 @@ async fn join_cluster(
     let metrics = ClusterMetrics::register(registry);
     let nodes = muster_cluster::open(
         &config.cluster,
-        cluster_secret(),
+        cluster_secrets(),
         &config.limits,
         environment,
         metrics,

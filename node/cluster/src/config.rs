@@ -44,7 +44,8 @@ pub struct ClusterConfig {
     /// `redis_url` is set. With `redis`, nodes use only Redis.
     pub transport: TransportChoice,
     /// The URL of a Redis (6 or newer) or Valkey server, as `redis://USER:PASSWORD@HOST:PORT`. Use
-    /// `rediss://` for TLS, or `redis+unix:///PATH` for a Unix socket. You must also set
+    /// `rediss://` for TLS, or `redis+unix:///PATH` for a Unix socket. For Sentinel, use
+    /// `redis+sentinel://USER:PASSWORD@HOST:PORT,HOST:PORT/NAME`. You must also set
     /// `MUSTER_CLUSTER_SECRET` in the environment.
     pub redis_url: Option<RedisUrl>,
     /// A PEM file with the CA certificates for Redis over TLS. The default is the system's trust
@@ -85,11 +86,13 @@ impl std::fmt::Display for RedisUrl {
         };
 
         let (redacted_credentials, address) = match rest.rsplit_once('@') {
+            // The `@` may belong to a password in the query, which then continues after the `@`.
+            Some((before, _)) if before.contains('?') => ("…", ""),
             Some((_credentials, address)) => ("…@", address),
             None => ("", rest),
         };
 
-        // The query is removed, because a Unix socket URL has its password there.
+        // The query is removed, because Unix socket and Sentinel URLs have a password there.
         let address = address.split(['?', '#']).next().unwrap_or_default();
         write!(f, "{scheme}://{redacted_credentials}{address}")
     }
@@ -529,6 +532,14 @@ mod tests {
             (
                 "redis+unix:///run/r.sock?user=u&pass=hush",
                 "redis+unix:///run/r.sock",
+            ),
+            (
+                "redis+sentinel://:hush@s:1,t:2/main?sentinel_password=hush",
+                "redis+sentinel://…@s:1,t:2/main",
+            ),
+            (
+                "redis+sentinel://s/main?sentinel_password=a@hush",
+                "redis+sentinel://…",
             ),
             ("hush", "…"),
         ];

@@ -31,7 +31,7 @@ use self::direct_transport::DirectTransport;
 use self::links::connections::Dialler;
 use self::links::metric_definitions::ClusterMetrics;
 use self::links::nodes::{ClusterNodes, ClusterNodesParts};
-use self::redis::RedisTransport;
+use self::redis::{ClusterSecrets, RedisTransport};
 use self::tls::load_certificates;
 use self::transport::FallbackTransport;
 
@@ -56,13 +56,13 @@ pub fn identity(config: &ClusterConfig, environment: &Environment) -> Result<Nod
 }
 
 /// Binds the listener for other nodes. No peer is accepted until the caller starts the cluster.
-/// `secret` is the shared secret that the Redis transport needs.
+/// Only the Redis transport needs `secrets`.
 ///
 /// # Errors
 /// Fails if the configuration is invalid or the address cannot be bound.
 pub async fn open(
     config: &ClusterConfig,
-    secret: Option<String>,
+    secrets: ClusterSecrets,
     limits: &Limits,
     environment: &Environment,
     metrics: ClusterMetrics,
@@ -87,7 +87,7 @@ pub async fn open(
         Some(url) => Some(Arc::new(RedisTransport::new(redis::RedisTransportParts {
             config,
             url: url.reveal(),
-            secret: secret.as_deref(),
+            secrets: &secrets,
             limits,
             me: &local_node,
             environment,

@@ -25,6 +25,9 @@ pub trait FallbackTransport: Send + Sync + 'static {
     /// number changes, frames that were in flight may have been lost.
     fn connection_number(&self) -> Option<u64>;
 
+    /// Whether this node may receive frames from nodes that cannot receive this node's frames.
+    fn may_be_one_way(&self) -> bool;
+
     /// Queues a frame without blocking. Returns `false` if the transport is down or its queue is
     /// full, in which case the caller retries later.
     fn send(&self, to: &NodeKey, frame: Bytes) -> bool;
@@ -47,7 +50,7 @@ pub struct TransportStatus {
     pub up: bool,
     /// Milliseconds since `up` last changed.
     pub since_ms: u64,
-    /// The reason, if it is down.
+    /// The reason, if it is down or may not reach every node.
     pub problem: Option<String>,
     /// Bytes of frames queued for sending.
     pub queue_bytes: usize,

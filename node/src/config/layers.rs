@@ -21,8 +21,9 @@ pub struct ConfigSources {
 /// The prefix of Muster's environment variables.
 pub(super) const PREFIX: &str = "MUSTER_";
 /// Variables that Muster reads, but that are not settings.
-const OTHER_VARIABLES: [&str; 4] = [
+const OTHER_VARIABLES: [&str; 5] = [
     "MUSTER_ADMIN_TOKEN",
+    "MUSTER_CLUSTER_SECONDARY_SECRET",
     "MUSTER_CLUSTER_SECRET",
     "MUSTER_CONFIG",
     "MUSTER_URL",

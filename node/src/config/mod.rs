@@ -20,6 +20,7 @@ use muster_actors::context::settings::{
     TaskSettings,
 };
 use muster_cluster::config::ClusterConfig;
+use muster_cluster::redis::ClusterSecrets;
 use muster_platform::error::ConfigError;
 use muster_protocol::agents::audience::DefaultAudience;
 use muster_protocol::agents::protocol_version::{ProtocolVersion, VersionTable};
@@ -326,17 +327,19 @@ impl ProtocolConfig {
     }
 }
 
-/// Returns the secret that the nodes of a cluster share. Like the operator token, it is read only
-/// from the environment and is not a setting.
+/// Returns the secrets that the nodes of a cluster share. Like the operator token, they are read
+/// only from the environment and are not settings.
 #[must_use]
 #[allow(
     clippy::disallowed_methods,
     reason = "only this module may read environment variables"
 )]
-pub fn cluster_secret() -> Option<String> {
-    std::env::var("MUSTER_CLUSTER_SECRET")
-        .ok()
-        .and_then(|text| clean_value(&text))
+pub fn cluster_secrets() -> ClusterSecrets {
+    let read = |variable: &str| clean_value(&std::env::var(variable).ok()?);
+    ClusterSecrets {
+        current: read("MUSTER_CLUSTER_SECRET"),
+        secondary: read("MUSTER_CLUSTER_SECONDARY_SECRET"),
+    }
 }
 
 /// Returns the operator token from the environment. The token is not a setting, because it is a

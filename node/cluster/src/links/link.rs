@@ -181,7 +181,7 @@ impl LinkActor {
         let header = &frame.header;
         let key = header.from.clone();
         // A frame without a recipient is an announcement, which its sender broadcasts over Redis.
-        if header.to.is_none() && !self.has_session_with(&key) {
+        if header.to.is_none() && !self.is_announcement_trusted(header) {
             return self.reply_to_announcement(&key);
         }
 
@@ -276,6 +276,16 @@ impl LinkActor {
         self.send_queued();
     }
 
+    /// Returns whether an announcement shows the liveness of its sender.
+    ///
+    /// A node on a Redis replica receives the announcements of nodes that cannot hear it. If those
+    /// announcements kept their senders up, the node would never notice that it is isolated.
+    fn is_announcement_trusted(&self, header: &NodeFrameHeader) -> bool {
+        let fallback = self.nodes.fallback.as_ref();
+        let may_be_one_way = fallback.is_some_and(|fallback| fallback.may_be_one_way());
+        self.has_session_with(&header.from) && (header.goodbye || !may_be_one_way)
+    }
+
     fn has_session_with(&self, key: &NodeKey) -> bool {
         self.peer
             .state
@@ -285,9 +295,9 @@ impl LinkActor {
             .is_some_and(|open| open.key == *key)
     }
 
-    /// Replies to a broadcast from a process with which this node has no session yet. The sender is
-    /// not marked as up until it answers this reply. The broadcast alone does not prove that the
-    /// sender is alive, because it could be a delayed message from a process that has died.
+    /// Replies to a broadcast that is not trusted, such as one from a process with which this node
+    /// has no session yet. The sender is not marked as up until it answers this reply. The
+    /// broadcast could be a delayed message from a process that has died.
     fn reply_to_announcement(&self, key: &NodeKey) {
         let state = self.peer.state.lock();
         if let Some(fallback) = self.fallback() {

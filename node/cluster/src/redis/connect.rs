@@ -1,23 +1,26 @@
 //! Opens the connection to Redis. This module parses the address and credentials from the URL, sets
-//! up TLS, and limits the size of each message from Redis.
+//! up TLS, and limits the size of each message from Redis. If the URL lists Sentinels, the address
+//! comes from them.
 //!
 //! The RESP3 protocol (Redis 6 or newer, or Valkey) lets one connection both publish and subscribe.
 //! A message that is longer than the largest possible frame closes the connection.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use muster_actors::runtime;
 use muster_platform::error::ConfigError;
 use muster_platform::reloading::Reloading;
 use muster_platform::tls;
 use redis::aio::MultiplexedConnection;
 use redis::{
-    AsyncConnectionConfig, ConnectionAddr, IntoConnectionInfo, ProtocolVersion, RedisConnectionInfo,
+    AsyncConnectionConfig, ConnectionAddr, ConnectionInfo, IntoConnectionInfo, ProtocolVersion,
+    RedisConnectionInfo,
 };
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
@@ -25,32 +28,43 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpStream, UnixStream};
 use tokio_rustls::TlsConnector;
+use tokio_util::task::AbortOnDropHandle;
 
+use super::role::{ServerRole, ask_role};
+use super::sentinel::{SentinelUrl, Sentinels};
 use crate::config::ClusterConfig;
 use crate::stream::BoxedStream;
 
 /// Timeout for establishing a usable connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-enum RedisAddress {
-    Tcp(String, u16),
-    Tls(String, u16, Reloading<TlsConnector>),
-    Unix(PathBuf),
+/// Where the address of the server comes from.
+enum AddressSource {
+    Url(ConnectionAddr),
+    Sentinels(Sentinels),
 }
 
 /// The Redis address and credentials. The credentials are never displayed.
 pub struct RedisServer {
-    address: RedisAddress,
+    address_source: AddressSource,
+    tls: Option<Reloading<TlsConnector>>,
     info: RedisConnectionInfo,
+    sentinel_password: Option<String>,
     timeout: Duration,
     response_bytes_max: usize,
 }
 
-/// A connection and the future that drives it.
-pub type OpenedRedisConnection = (
-    MultiplexedConnection,
-    Pin<Box<dyn Future<Output = ()> + Send>>,
-);
+/// An open connection, which closes when it is dropped.
+pub struct RedisConnection {
+    pub commands: MultiplexedConnection,
+    /// The tokio task that reads and writes the socket. The task ends when the connection fails.
+    pub driver: AbortOnDropHandle<()>,
+    /// Bytes read since the last complete message or reply.
+    pub unparsed_bytes: Arc<AtomicUsize>,
+    pub address: ConnectionAddr,
+    /// The role that the server reported when the connection was opened.
+    pub role: Option<ServerRole>,
+}
 
 impl RedisServer {
     /// Parses the settings. `response_bytes_max` limits the size of one message from Redis, and
@@ -63,53 +77,54 @@ impl RedisServer {
         timeout: Duration,
         response_bytes_max: usize,
     ) -> Result<Self, ConfigError> {
-        let invalid = |problem: &str| ConfigError(format!("cluster.redis_url: {problem}"));
-        let info = url.into_connection_info().map_err(|_| {
-            invalid("must be redis://USER:PASSWORD@HOST:PORT, rediss://… for TLS, or redis+unix:///PATH")
-        })?;
-        let address = match info.addr() {
-            ConnectionAddr::Tcp(host, port) => RedisAddress::Tcp(host.clone(), *port),
-            ConnectionAddr::TcpTls {
-                host,
-                port,
-                insecure: false,
-                ..
-            } => {
-                let ca = config.redis_ca.clone();
-                let connector =
-                    Reloading::new("cluster.redis_ca", Vec::from_iter(ca.clone()), move || {
-                        let client = client_config(ca.as_deref()).map_err(|error| error.0)?;
-                        Ok(TlsConnector::from(Arc::new(client)))
-                    });
-                RedisAddress::Tls(host.clone(), *port, connector.map_err(ConfigError)?)
-            }
-            ConnectionAddr::TcpTls { .. } => {
-                return Err(invalid(
-                    "certificate verification cannot be disabled; set `cluster.redis_ca` to trust your CA",
-                ));
-            }
-            ConnectionAddr::Unix(path) => RedisAddress::Unix(path.clone()),
-            _ => {
-                return Err(invalid(
-                    "this type of address is not supported. Use a URL that begins with redis://, rediss:// or \
-                redis+unix://",
-                ));
-            }
-        };
+        let address_source;
+        let uses_tls;
+        let login;
+        let mut sentinel_password = None;
+        if let Some(url) = SentinelUrl::parse(url)? {
+            uses_tls = url.uses_tls;
+            login = url.primary_login.clone();
+            sentinel_password.clone_from(&url.sentinel_password);
+            let sentinels = Sentinels::new(url, config.redis_ca.clone())?;
+            address_source = AddressSource::Sentinels(sentinels);
+        } else {
+            let info = parse_server_url(url)?;
+            uses_tls = matches!(info.addr(), ConnectionAddr::TcpTls { .. });
+            login = info.redis_settings().clone();
+            address_source = AddressSource::Url(info.addr().clone());
+        }
 
+        let tls = uses_tls.then(|| load_connector(config)).transpose()?;
         // RESP3 interleaves pushed messages with replies on one connection.
-        let info = info
-            .redis_settings()
-            .clone()
+        let info = login
             .set_protocol(ProtocolVersion::RESP3)
             .set_skip_set_lib_name();
 
         Ok(Self {
-            address,
+            address_source,
+            tls,
             info,
+            sentinel_password,
             timeout,
             response_bytes_max,
         })
+    }
+
+    /// Returns the address to connect to. Fails if the Sentinels name no working primary.
+    pub async fn current_address(&self) -> Result<ConnectionAddr, String> {
+        let sentinels = match &self.address_source {
+            AddressSource::Url(address) => return Ok(address.clone()),
+            AddressSource::Sentinels(sentinels) => sentinels,
+        };
+
+        let problem = match tokio::time::timeout(CONNECT_TIMEOUT, sentinels.find_primary()).await {
+            Ok(Ok(address)) => return Ok(address),
+            Ok(Err(error)) => self.describe_error(&error),
+            Err(_) => "no answer came in time".to_owned(),
+        };
+        Err(format!(
+            "cannot find the Redis primary through Sentinel: {problem}"
+        ))
     }
 
     /// Opens a connection whose pub/sub messages go to `push_handler`. The caller must reset
@@ -119,18 +134,18 @@ impl RedisServer {
     /// password.
     pub async fn open(
         &self,
+        address: ConnectionAddr,
         push_handler: impl redis::aio::AsyncPushSender,
         unparsed_bytes: Arc<AtomicUsize>,
-    ) -> Result<OpenedRedisConnection, String> {
+    ) -> Result<RedisConnection, String> {
         let connecting = async {
             let io = self
-                .connect_stream()
+                .connect_stream(&address)
                 .await
                 .map_err(|error| error.to_string())?;
-            unparsed_bytes.store(0, Ordering::Relaxed);
             let io = SizeLimitedStream {
                 io,
-                unparsed_bytes,
+                unparsed_bytes: unparsed_bytes.clone(),
                 bytes_max: self.response_bytes_max,
             };
 
@@ -138,46 +153,61 @@ impl RedisServer {
                 .set_response_timeout(Some(self.timeout))
                 .set_push_sender(push_handler);
             let opened = MultiplexedConnection::new_with_config(&self.info, io, config).await;
-            let (connection, driver) = opened.map_err(|error| self.describe_error(&error))?;
-            let driver: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(driver);
-            Ok((connection, driver))
+            let (commands, driver) = opened.map_err(|error| self.describe_error(&error))?;
+            Ok::<_, String>((commands, AbortOnDropHandle::new(runtime::spawn(driver))))
         };
-        tokio::time::timeout(CONNECT_TIMEOUT, connecting)
+        let (mut commands, driver) = tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(connecting))
             .await
-            .map_err(|_| "Redis sent no answer in time".to_owned())?
+            .map_err(|_| "Redis sent no answer in time".to_owned())??;
+
+        let role = ask_role(&mut commands).await;
+        Ok(RedisConnection {
+            commands,
+            driver,
+            unparsed_bytes,
+            address,
+            role,
+        })
     }
 
-    /// Formats an error with the password redacted, because Redis may echo the command.
+    /// Formats an error with the passwords redacted, because Redis may echo the command.
     pub fn describe_error(&self, error: &redis::RedisError) -> String {
-        let text: String = error
+        let mut text: String = error
             .to_string()
             .chars()
             .filter(|char| !char.is_control())
             .take(300)
             .collect();
 
-        match self.info.password().filter(|password| !password.is_empty()) {
-            // The error must not reveal the password. A login error may quote only part of the
-            // password, and `replace` would miss that part. So use a fixed message for login
-            // errors.
-            Some(_) if text.contains("HELLO") || text.contains("AUTH") => {
-                "Redis rejected HELLO or AUTH. Use Redis 6 or newer, and check the user and password in the URL"
-                    .to_owned()
+        let passwords = [self.info.password(), self.sentinel_password.as_deref()];
+        for password in passwords.into_iter().flatten() {
+            if password.is_empty() {
+                continue;
             }
-            Some(password) => text.replace(password, "…"),
-            None => text,
+
+            // A login error may quote only part of the password, and `replace` would miss that
+            // part. So use a fixed message for login errors.
+            if text.contains("HELLO") || text.contains("AUTH") {
+                return "Redis rejected HELLO or AUTH. Use Redis 6 or newer, and check the user and password in the URL"
+                    .to_owned();
+            }
+            text = text.replace(password, "…");
         }
+        text
     }
 
-    async fn connect_stream(&self) -> io::Result<BoxedStream> {
-        Ok(match &self.address {
-            RedisAddress::Tcp(host, port) => Box::new(self.connect_tcp(host, *port).await?),
-            RedisAddress::Tls(host, port, connector) => {
+    async fn connect_stream(&self, address: &ConnectionAddr) -> io::Result<BoxedStream> {
+        Ok(match (address, &self.tls) {
+            (ConnectionAddr::Tcp(host, port), None) => {
+                Box::new(self.connect_tcp(host, *port).await?)
+            }
+            (ConnectionAddr::TcpTls { host, port, .. }, Some(connector)) => {
                 let stream = self.connect_tcp(host, *port).await?;
                 let name = ServerName::try_from(host.clone()).map_err(io::Error::other)?;
                 Box::new(connector.current().connect(name, stream).await?)
             }
-            RedisAddress::Unix(path) => Box::new(UnixStream::connect(path).await?),
+            (ConnectionAddr::Unix(path), None) => Box::new(UnixStream::connect(path).await?),
+            _ => return Err(io::Error::other("this type of address is not supported")),
         })
     }
 
@@ -192,6 +222,33 @@ impl RedisServer {
         socket.set_tcp_user_timeout(Some(self.timeout))?;
         Ok(stream)
     }
+}
+
+/// Parses the URL of a single server.
+fn parse_server_url(url: &str) -> Result<ConnectionInfo, ConfigError> {
+    let invalid = |problem: &str| ConfigError(format!("cluster.redis_url: {problem}"));
+    let info = url.into_connection_info().map_err(|_| {
+        invalid(
+            "must be redis://USER:PASSWORD@HOST:PORT, rediss://… for TLS, redis+unix:///PATH, or \
+             redis+sentinel://HOST:PORT,HOST:PORT/NAME",
+        )
+    })?;
+
+    if matches!(info.addr(), ConnectionAddr::TcpTls { insecure: true, .. }) {
+        return Err(invalid(
+            "certificate verification cannot be disabled; set `cluster.redis_ca` to trust your CA",
+        ));
+    }
+    Ok(info)
+}
+
+fn load_connector(config: &ClusterConfig) -> Result<Reloading<TlsConnector>, ConfigError> {
+    let ca = config.redis_ca.clone();
+    let connector = Reloading::new("cluster.redis_ca", Vec::from_iter(ca.clone()), move || {
+        let client = client_config(ca.as_deref()).map_err(|error| error.0)?;
+        Ok(TlsConnector::from(Arc::new(client)))
+    });
+    connector.map_err(ConfigError)
 }
 
 fn client_config(ca: Option<&Path>) -> Result<ClientConfig, ConfigError> {

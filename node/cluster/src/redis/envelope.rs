@@ -16,6 +16,9 @@
 //! sequence numbers only increase, so the recipient can detect and drop an envelope that is
 //! replayed or arrives out of order.
 //!
+//! An envelope does not say which secret was used. While the secret is being replaced, the recipient
+//! tries both secrets on a sender's first envelope, and remembers the key that worked.
+//!
 //! The frame itself names the node that sent it, and any process that knows the secret is trusted.
 //! Certificates, which tie a peer to a node name, apply only to direct connections.
 
@@ -43,7 +46,7 @@ const PURPOSE: &[u8] = b"muster cluster envelope 1";
 /// different processes.
 const SENDERS_MAX: usize = 4_096;
 
-type EnvelopeSenderId = [u8; SENDER_ID_BYTES];
+pub type EnvelopeSenderId = [u8; SENDER_ID_BYTES];
 
 /// Why an envelope is rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -161,6 +164,7 @@ struct VerifiedSender {
 /// Decrypts the frames that this process receives, and detects replays.
 pub struct EnvelopeOpener {
     secret: ClusterSecret,
+    secondary_secret: Option<ClusterSecret>,
     senders: Cache<EnvelopeSenderId, VerifiedSender>,
 }
 
@@ -176,7 +180,17 @@ impl EnvelopeOpener {
     pub fn new(secret: ClusterSecret) -> Self {
         Self {
             secret,
+            secondary_secret: None,
             senders: Cache::new(SENDERS_MAX),
+        }
+    }
+
+    /// Makes the opener accept envelopes that were encrypted with a second secret.
+    #[must_use]
+    pub fn also_accepting(self, secondary_secret: Option<ClusterSecret>) -> Self {
+        Self {
+            secondary_secret,
+            ..self
         }
     }
 
@@ -201,15 +215,29 @@ impl EnvelopeOpener {
                 .map_err(|_| EnvelopeError::Malformed)?,
         );
         let sender = self.senders.get(&sender_id);
-        let key = sender.as_ref().map(|sender| sender.key.clone());
-        let key = key
-            .or_else(|| self.secret.key(&sender_id).map(Arc::new))
-            .ok_or(EnvelopeError::Forged)?;
+        let decrypt = |key: &LessSafeKey, ciphertext: &mut [u8]| -> Option<usize> {
+            let associated = Aad::from(authenticated.as_slice());
+            let frame = key.open_in_place(nonce(sequence_number), associated, ciphertext);
+            frame.ok().map(|frame| frame.len())
+        };
+
         let ciphertext = &mut envelope[HEADER_BYTES..];
-        let length = key
-            .open_in_place(nonce(sequence_number), Aad::from(authenticated), ciphertext)
-            .map_err(|_| EnvelopeError::Forged)?
-            .len();
+        let key = match &sender {
+            Some(sender) => sender.key.clone(),
+            None => {
+                // The trial uses a copy, because a failed decryption overwrites its input.
+                let fits = |key: &LessSafeKey| decrypt(key, &mut ciphertext.to_vec()).is_some();
+                let secondary_key = self
+                    .secondary_secret
+                    .as_ref()
+                    .and_then(|secret| secret.key(&sender_id));
+                let key = secondary_key
+                    .filter(fits)
+                    .or_else(|| self.secret.key(&sender_id));
+                Arc::new(key.ok_or(EnvelopeError::Forged)?)
+            }
+        };
+        let length = decrypt(&key, ciphertext).ok_or(EnvelopeError::Forged)?;
 
         if sender.is_some_and(|sender| sequence_number <= sender.last_sequence_number) {
             return Err(EnvelopeError::Repeated);
@@ -316,6 +344,29 @@ mod tests {
                 Err(EnvelopeError::Forged)
             );
         }
+    }
+
+    #[test]
+    fn either_of_two_secrets_opens_once_and_a_third_never() {
+        let named = |name: &str| ClusterSecret::new(name, "fleet");
+        let mut opener = EnvelopeOpener::new(named("old")).also_accepting(Some(named("new")));
+        for (id, name) in [(1, "old"), (2, "new")] {
+            let mut sealer = EnvelopeSealer::new(&named(name), [id; SENDER_ID_BYTES]).unwrap();
+            for frame in [&b"first"[..], b"second"] {
+                let envelope = sealer.seal(CHANNEL, frame).unwrap();
+                assert_eq!(open(&mut opener, CHANNEL, &envelope).unwrap(), frame);
+                assert_eq!(
+                    open(&mut opener, CHANNEL, &envelope),
+                    Err(EnvelopeError::Repeated)
+                );
+            }
+        }
+
+        let envelope = sealer(3).seal(CHANNEL, b"frame").unwrap();
+        assert_eq!(
+            open(&mut opener, CHANNEL, &envelope),
+            Err(EnvelopeError::Forged)
+        );
     }
 
     #[test]

@@ -7,12 +7,20 @@
 //! never silent. If no messages arrive, or if Redis times out, the connection is reopened. The
 //! session with each node then resends the lost frames.
 //!
+//! A failover can leave a connection open to a server that is no longer the primary. So on every
+//! heartbeat, a node asks its server for its role, and asks the Sentinels, if there are any, for the
+//! primary. The node moves as soon as a new connection reaches the new primary. Until then, the
+//! node keeps using the old server, where it can still reach the other nodes that have not moved.
+//!
 //! The outgoing queue is bounded (`limits.cluster_redis_queue_bytes_max`), and its contents are
 //! dropped when Redis goes down. Incoming frames are passed on without buffering.
 
 mod connect;
 mod envelope;
 pub mod metric_definitions;
+mod role;
+mod secrets;
+mod sentinel;
 mod subscriber_tracker;
 
 use std::collections::VecDeque;
@@ -23,29 +31,28 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use muster_actors::ports::environment::Environment;
-use muster_actors::runtime;
-use muster_platform::error::{ConfigError, RunError};
+use muster_actors::runtime::failure_log::FailureLog;
+use muster_platform::error::RunError;
 use muster_protocol::base::backoff::Backoff;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::frame::{FRAME_OVERHEAD_BYTES_MAX, ITEM_OVERHEAD_BYTES};
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use redis::aio::{AsyncPushSender, MultiplexedConnection, SendError};
-use redis::{PushInfo, PushKind, Value};
+use redis::{ConnectionAddr, PushInfo, PushKind, Value};
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::{AbortOnDropHandle, TaskTracker};
+use tokio_util::task::TaskTracker;
 
-use self::connect::RedisServer;
-use self::envelope::{ClusterSecret, EnvelopeError, EnvelopeOpener, EnvelopeSealer};
+use self::connect::{RedisConnection, RedisServer};
+use self::envelope::{EnvelopeError, EnvelopeOpener, EnvelopeSealer};
 use self::metric_definitions::RedisMetrics;
+use self::role::{ServerRole, ask_role};
+pub use self::secrets::ClusterSecrets;
 use self::subscriber_tracker::SubscriberTracker;
 use super::transport::{FallbackTransport, FrameReceiver, TransportStatus};
 use crate::config::ClusterConfig;
 
-/// The minimum length of the secret. It must be long, because anyone who can read from Redis can
-/// try to guess it offline.
-const SECRET_BYTES_MIN: usize = 32;
 /// The target size of a batch of frames that are published together. A batch may exceed this size
 /// because of its last frame.
 const BATCH_BYTES: usize = 512 * 1_024;
@@ -70,6 +77,9 @@ const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 const CLOSE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Memory used by a queued frame in addition to its payload.
 const QUEUED_OVERHEAD_BYTES: usize = 96;
+/// What the log and the status say while the server is a replica.
+const REPLICA_PROBLEM: &str = "the Redis server is a replica, so only nodes on the same server hear this node. The node \
+    moves when `cluster.redis_url` leads to a primary";
 
 /// Returns the name of a process's channel, or of the broadcast channel if `key` is `None`. The
 /// result is unambiguous, because cluster and node names contain neither `:` nor `#`.
@@ -120,6 +130,9 @@ struct RedisTransportState {
     /// The number of connections so far, which identifies the current connection.
     connection_number: AtomicU64,
     is_up: AtomicBool,
+    /// Whether the server of the current connection last reported that it is a replica.
+    is_on_replica: AtomicBool,
+    primary_search_failures: FailureLog,
     /// When the transport last went up or down.
     since_ms: AtomicU64,
     last_received_ms: AtomicU64,
@@ -142,8 +155,7 @@ pub struct RedisTransportParts<'a> {
     /// The `[cluster]` section of the configuration.
     pub config: &'a ClusterConfig,
     pub url: &'a str,
-    /// The secret that the nodes share.
-    pub secret: Option<&'a str>,
+    pub secrets: &'a ClusterSecrets,
     pub limits: &'a Limits,
     pub me: &'a NodeKey,
     pub environment: &'a Environment,
@@ -157,21 +169,14 @@ impl RedisTransport {
         let RedisTransportParts {
             config,
             url,
-            secret,
+            secrets,
             limits,
             me: local_node,
             environment,
             metrics,
         } = parts;
-        let secret = secret.filter(|secret| secret.len() >= SECRET_BYTES_MIN).ok_or_else(|| {
-            ConfigError(format!(
-                "cluster.redis_url: needs `MUSTER_CLUSTER_SECRET` in the environment, to encrypt \
-                 messages sent through Redis. The secret must have at least {SECRET_BYTES_MIN} bytes \
-                 and be the same on every node. You can generate a secret with `openssl rand -hex 32`"
-            ))
-        })?;
+        let (sealer, opener) = secrets.prepare_encryption(&config.name, environment.random())?;
 
-        let secret = ClusterSecret::new(secret, &config.name);
         let response_bytes_max = limits.cluster_message_bytes_max
             + ITEM_OVERHEAD_BYTES
             + FRAME_OVERHEAD_BYTES_MAX
@@ -179,8 +184,6 @@ impl RedisTransport {
             + SLACK_BYTES;
 
         let timeout = Duration::from_millis(config.suspect_after_ms);
-        let sealer = EnvelopeSealer::new(&secret, environment.random())
-            .ok_or("cannot derive an encryption key from `MUSTER_CLUSTER_SECRET`")?;
         Ok(Self(Arc::new(RedisTransportState {
             server: RedisServer::new(config, url, timeout, response_bytes_max)?,
             environment: environment.clone(),
@@ -196,9 +199,11 @@ impl RedisTransport {
             is_publishing: AtomicBool::new(false),
             subscriber_tracker: Mutex::default(),
             sealer: Mutex::new(sealer),
-            opener: Mutex::new(EnvelopeOpener::new(secret)),
+            opener: Mutex::new(opener),
             connection_number: AtomicU64::new(0),
             is_up: AtomicBool::new(false),
+            is_on_replica: AtomicBool::new(false),
+            primary_search_failures: FailureLog::new("looking for the Redis primary"),
             since_ms: AtomicU64::new(environment.monotonic_ms()),
             last_received_ms: AtomicU64::new(0),
             last_error: Mutex::new("not connected yet".into()),
@@ -226,6 +231,10 @@ impl FallbackTransport for RedisTransport {
             .then(|| self.0.connection_number.load(Ordering::Acquire))
     }
 
+    fn may_be_one_way(&self) -> bool {
+        self.0.is_on_replica()
+    }
+
     fn send(&self, to: &NodeKey, frame: Bytes) -> bool {
         self.0.push(QueuedFrame {
             to: Some(to.clone()),
@@ -247,7 +256,7 @@ impl FallbackTransport for RedisTransport {
         let up = self.0.is_up.load(Ordering::Acquire);
         let since_ms = now_ms.saturating_sub(self.0.since_ms.load(Ordering::Relaxed));
         let problem = if up {
-            None
+            self.0.is_on_replica().then(|| REPLICA_PROBLEM.to_owned())
         } else {
             Some(self.0.last_error.lock().clone())
         };
@@ -305,7 +314,8 @@ impl RedisTransportState {
     async fn run(self: Arc<Self>, inbound: Arc<dyn FrameReceiver>) {
         let mut failures = 0_u32;
         loop {
-            let result = self.stop.run_until_cancelled(self.serve(&inbound)).await;
+            let serving = Box::pin(self.follow_primary(&inbound));
+            let result = self.stop.run_until_cancelled(serving).await;
             let uptime_ms = self.mark_down();
             let Some(Err(problem)) = result else { return };
             self.metrics.failed.inc();
@@ -331,21 +341,53 @@ impl RedisTransportState {
         }
     }
 
-    /// Serves one connection to Redis until the connection fails.
-    async fn serve(self: &Arc<Self>, inbound: &Arc<dyn FrameReceiver>) -> Result<(), String> {
+    /// Connects, and moves to each new primary, until a connection fails.
+    async fn follow_primary(
+        self: &Arc<Self>,
+        inbound: &Arc<dyn FrameReceiver>,
+    ) -> Result<(), String> {
+        let address = self.server.current_address().await?;
+        let mut connection = self.connect(address, inbound).await?;
+        loop {
+            connection = self.serve(connection, inbound).await?;
+            self.mark_down();
+            *self.last_error.lock() = "moving to the new Redis primary".into();
+            tracing::info!(address = %connection.address, "moving to the new Redis primary");
+        }
+    }
+
+    async fn connect(
+        self: &Arc<Self>,
+        address: ConnectionAddr,
+        inbound: &Arc<dyn FrameReceiver>,
+    ) -> Result<RedisConnection, String> {
         let unparsed_bytes = Arc::new(AtomicUsize::new(0));
         let push_handler = PushHandler {
             redis: self.clone(),
             inbound: inbound.clone(),
             unparsed_bytes: unparsed_bytes.clone(),
         };
-        let (mut connection, driver) = self
-            .server
-            .open(push_handler, unparsed_bytes.clone())
-            .await?;
-        let mut driver = AbortOnDropHandle::new(runtime::spawn(driver));
+        self.server
+            .open(address, push_handler, unparsed_bytes)
+            .await
+    }
+
+    /// Serves one connection until the connection fails or another server becomes the primary.
+    /// Returns a connection to that new primary.
+    async fn serve(
+        self: &Arc<Self>,
+        connection: RedisConnection,
+        inbound: &Arc<dyn FrameReceiver>,
+    ) -> Result<RedisConnection, String> {
+        let RedisConnection {
+            mut commands,
+            mut driver,
+            unparsed_bytes,
+            address,
+            role,
+        } = connection;
         let channels = [self.own_channel.as_str(), self.broadcast_channel.as_str()];
-        connection
+        commands
             .subscribe(&channels[..])
             .await
             .map_err(|error| self.server.describe_error(&error))?;
@@ -353,26 +395,94 @@ impl RedisTransportState {
         // A failure is ignored, because the Redis user may lack the permission for `INFO`.
         let info = redis::cmd("INFO")
             .arg("cluster")
-            .query_async::<String>(&mut connection)
+            .query_async::<String>(&mut commands)
             .await;
         *self.subscriber_tracker.lock() = SubscriberTracker::new(info.as_deref().ok());
+        self.record_role(role.unwrap_or(ServerRole::Primary));
         self.mark_up();
 
+        let new_primary = self.wait_for_new_primary(commands.clone(), &address, inbound);
+        let publishing = self.keep_publishing(&mut commands, &unparsed_bytes, inbound.as_ref());
+        tokio::select! {
+            _ended = &mut driver => Err("Redis has closed the connection".into()),
+            problem = publishing => Err(problem),
+            connection = new_primary => Ok(connection),
+        }
+    }
+
+    /// Publishes queued frames until the connection fails. Returns the reason for the failure.
+    async fn keep_publishing(
+        &self,
+        commands: &mut MultiplexedConnection,
+        unparsed_bytes: &AtomicUsize,
+        inbound: &dyn FrameReceiver,
+    ) -> String {
         let mut timer = tokio::time::interval(Duration::from_millis(self.heartbeat_ms));
         timer.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
-                _ended = &mut driver => return Err("Redis has closed the connection".into()),
                 () = self.wake.notified() => {}
                 _ = timer.tick() => {
                     let heard_at_ms = self.last_received_ms.load(Ordering::Relaxed);
                     if self.environment.monotonic_ms().saturating_sub(heard_at_ms) >= self.silent_after_ms {
-                        return Err("Redis is not delivering messages to this node, not even the node's own messages".into());
+                        return "Redis is not delivering messages to this node, not even the node's own messages".into();
                     }
                 }
             }
-            self.publish_all(&mut connection, &unparsed_bytes, inbound.as_ref())
-                .await?;
+            if let Err(problem) = self.publish_all(commands, unparsed_bytes, inbound).await {
+                return problem;
+            }
+        }
+    }
+
+    /// Waits until the server at `address`, to which `commands` leads, has been replaced. Returns a
+    /// connection to the new primary.
+    async fn wait_for_new_primary(
+        self: &Arc<Self>,
+        mut commands: MultiplexedConnection,
+        address: &ConnectionAddr,
+        inbound: &Arc<dyn FrameReceiver>,
+    ) -> RedisConnection {
+        loop {
+            tokio::time::sleep(Duration::from_millis(self.heartbeat_ms)).await;
+            if let Some(role) = ask_role(&mut commands).await {
+                self.record_role(role);
+            }
+
+            let search = self.connect_if_primary_moved(address, inbound).await;
+            if let Some(connection) = self.primary_search_failures.record(search).flatten() {
+                return connection;
+            }
+        }
+    }
+
+    async fn connect_if_primary_moved(
+        self: &Arc<Self>,
+        connected_address: &ConnectionAddr,
+        inbound: &Arc<dyn FrameReceiver>,
+    ) -> Result<Option<RedisConnection>, String> {
+        // The role alone is not enough, because a replaced primary calls itself a primary until
+        // the Sentinels have reconfigured it.
+        let address = self.server.current_address().await?;
+        if address == *connected_address && !self.is_on_replica() {
+            return Ok(None);
+        }
+
+        // An unchanged address, such as a DNS name, may lead a new connection to another server.
+        let connection = self.connect(address, inbound).await?;
+        let is_primary = connection.role == Some(ServerRole::Primary);
+        Ok(is_primary.then_some(connection))
+    }
+
+    fn is_on_replica(&self) -> bool {
+        self.is_on_replica.load(Ordering::Relaxed)
+    }
+
+    fn record_role(&self, role: ServerRole) {
+        let is_replica = role == ServerRole::Replica;
+        let was_replica = self.is_on_replica.swap(is_replica, Ordering::Relaxed);
+        if is_replica && !was_replica {
+            tracing::warn!("{REPLICA_PROBLEM}");
         }
     }
 
@@ -452,7 +562,8 @@ impl RedisTransportState {
     /// exited, or has lost its connection to Redis.
     ///
     /// Nothing is reported for a short time after this node has connected to Redis. Redis may have
-    /// just restarted, in which case healthy nodes may not have subscribed again yet.
+    /// just restarted, in which case healthy nodes may not have subscribed again yet. Nothing is
+    /// reported on a replica either, because healthy nodes may have moved to the primary.
     fn report_absent_nodes(
         &self,
         batch: &[QueuedFrame],
@@ -468,7 +579,7 @@ impl RedisTransportState {
                 .subscriber_tracker
                 .lock()
                 .record_count(node, *subscriber_count);
-            if is_gone && is_stable {
+            if is_gone && is_stable && !self.is_on_replica() {
                 inbound.on_node_absent(node);
             }
         }
@@ -553,7 +664,8 @@ impl RedisTransportState {
                 messages,
                 reason = error.reason(),
                 "rejected messages from Redis. They were tampered with, or the nodes have different \
-                 values of `MUSTER_CLUSTER_SECRET`"
+                 values of `MUSTER_CLUSTER_SECRET`. To replace the secret, first give the new secret to \
+                 every node as `MUSTER_CLUSTER_SECONDARY_SECRET`"
             );
         }
     }

@@ -16,7 +16,7 @@ use muster_actors::ports::cluster::{Cluster, ClusterEvent, ClusterEventReceiver}
 use muster_actors::ports::environment::{Clock, Environment};
 use muster_cluster::links::metric_definitions::ClusterMetrics;
 use muster_cluster::links::nodes::ClusterNodes;
-use muster_node::config::{ConfigSources, LogConfig, LogFormat, cluster_secret, load};
+use muster_node::config::{ConfigSources, LogConfig, LogFormat, cluster_secrets, load};
 use muster_node::{logging, metric_definitions};
 use muster_platform::system_clock;
 use muster_protocol::base::json::Json;
@@ -144,7 +144,7 @@ async fn main() {
     let environment = Environment::new(clock.clone(), system.entropy);
     let opened = muster_cluster::open(
         &config.cluster,
-        cluster_secret(),
+        cluster_secrets(),
         &config.limits,
         &environment,
         metrics,
