@@ -13,9 +13,10 @@ use crate::sql::{Sql, ready, transaction};
 /// The tables that exist in only one database, and are not copied. The journal tables are compacted
 /// before a copy, and cleared by an erasure. The other tables describe running nodes.
 const ONLY_SQLITE: [&str; 2] = ["chunk_journal", "loads"];
-const ONLY_POSTGRES: [&str; 6] = [
+const ONLY_POSTGRES: [&str; 7] = [
     "clocks",
     "loads",
+    "members",
     "muster_schema",
     "stream_journal_rows",
     "stream_journals",

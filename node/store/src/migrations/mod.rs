@@ -129,6 +129,7 @@ const STORE_MIGRATIONS: &[Migration] = &[
     step!("56_paid_work"),
     step!("57_handlers"),
     step!("58_cleanups"),
+    step!("59_members", postgres),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
@@ -653,6 +654,9 @@ pub(crate) mod tests {
         // These are the formats of the release 80a154e.
         released(Dialect::Sqlite, 55, "CREATE TABLE cleanups");
         released(Dialect::Postgres, 54, "CREATE TABLE cleanups");
+
+        // `postgres::members` names this one.
+        released(Dialect::Postgres, 55, "CREATE TABLE members");
     }
 
     #[test]
