@@ -7,6 +7,10 @@
     reason = "a test that cannot go on ends"
 )]
 
+mod redis_failover;
+mod secret_rotation;
+
+use std::path::Path;
 use std::time::Duration;
 
 use muster_tests::gate::{Gate, Way};
@@ -109,6 +113,16 @@ impl Numbers {
         );
         self.seen = self.sent;
     }
+}
+
+/// Messages pass between the nodes a and b in both directions, once and in order.
+fn check_both_ways(a: &mut LinkNode, b: &mut LinkNode) {
+    let mut forth = Numbers::default();
+    let mut back = Numbers::default();
+    forth.send(a, "b", 50);
+    back.send(b, "a", 50);
+    forth.check(b);
+    back.check(a);
 }
 
 /// Nobody was taken for gone, and nothing was dropped.
@@ -542,51 +556,34 @@ fn a_password_is_needed_used_and_never_shown() {
     }
 }
 
+/// Makes a certificate for loopback. Returns the paths of the certificate and of its key.
+fn self_signed_certificate(folder: &Path, name: &str) -> (String, String) {
+    let certificate = format!("{}/{name}.pem", folder.display());
+    let key = format!("{}/{name}.key", folder.display());
+    let made = std::process::Command::new("openssl")
+        .args(["req", "-x509", "-nodes", "-days", "2"])
+        .args(["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1"])
+        .args(["-subj", "/CN=localhost"])
+        .args(["-addext", "subjectAltName=DNS:localhost,IP:127.0.0.1"])
+        .args(["-addext", "basicConstraints=critical,CA:FALSE"])
+        .args(["-keyout", &key, "-out", &certificate])
+        .output()
+        .expect("this test needs openssl");
+
+    assert!(
+        made.status.success(),
+        "{}",
+        String::from_utf8_lossy(&made.stderr)
+    );
+    (certificate, key)
+}
+
 #[test]
 fn redis_is_reached_by_tls_only_with_a_trusted_certificate() {
     let folder = tempfile::tempdir().unwrap();
-    let file = |name: &str| folder.path().join(name).display().to_string();
-    let certificate = |name: &str| {
-        let made = std::process::Command::new("openssl")
-            .args([
-                "req",
-                "-x509",
-                "-newkey",
-                "ec",
-                "-pkeyopt",
-                "ec_paramgen_curve:prime256v1",
-                "-nodes",
-                "-days",
-                "2",
-            ])
-            .args([
-                "-subj",
-                "/CN=localhost",
-                "-addext",
-                "subjectAltName=DNS:localhost",
-            ])
-            .args(["-addext", "basicConstraints=critical,CA:FALSE"])
-            .args([
-                "-keyout",
-                &file(&format!("{name}.key")),
-                "-out",
-                &file(&format!("{name}.pem")),
-            ])
-            .output()
-            .expect("this test needs openssl");
-
-        assert!(
-            made.status.success(),
-            "{}",
-            String::from_utf8_lossy(&made.stderr)
-        );
-    };
-
-    certificate("redis");
-    certificate("other");
+    let (pem, key) = self_signed_certificate(folder.path(), "redis");
+    let (other_pem, _) = self_signed_certificate(folder.path(), "other");
     let port = muster_tests::free_port().to_string();
-    let pem = file("redis.pem");
-    let key = file("redis.key");
     let tls = [
         "--tls-port",
         &port,
@@ -604,14 +601,14 @@ fn redis_is_reached_by_tls_only_with_a_trusted_certificate() {
     let node = |name: &str, ca: &str| {
         let settings = [
             "cluster.transport=redis".to_owned(),
-            format!("cluster.redis_ca={}", file(ca)),
+            format!("cluster.redis_ca={ca}"),
         ];
         start(&links, name, &url, &settings)
     };
 
-    let mut a = node("a", "redis.pem");
-    let mut b = node("b", "redis.pem");
-    let mut c = node("c", "other.pem");
+    let mut a = node("a", &pem);
+    let mut b = node("b", &pem);
+    let mut c = node("c", &other_pem);
     both_up(&mut a, &mut b);
     let mut forth = Numbers::default();
     forth.send(&mut a, "b", 500);

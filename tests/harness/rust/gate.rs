@@ -3,7 +3,7 @@
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU16, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -29,6 +29,7 @@ pub enum Way {
 pub struct Gate {
     /// Where to dial, on 127.0.0.1.
     pub port: u16,
+    target: Arc<AtomicU16>,
     way: Arc<AtomicU8>,
     open: Arc<Mutex<Vec<TcpStream>>>,
 }
@@ -41,6 +42,8 @@ impl Gate {
         let port = listener.local_addr().unwrap().port();
         let way = Arc::new(AtomicU8::new(Way::Open as u8));
         let open: Arc<Mutex<Vec<TcpStream>>> = Arc::default();
+        let target = Arc::new(AtomicU16::new(target));
+        let its_target = target.clone();
         let its_way = way.clone();
         let its_open = open.clone();
 
@@ -50,6 +53,7 @@ impl Gate {
                 if its_way.load(Ordering::SeqCst) == Way::Closed as u8 {
                     continue;
                 }
+                let target = its_target.load(Ordering::SeqCst);
                 let Ok(reached) = TcpStream::connect(("127.0.0.1", target)) else {
                     continue;
                 };
@@ -69,7 +73,17 @@ impl Gate {
                 std::thread::spawn(move || pass(reached, dialled, &back_way, &[Way::Silent]));
             }
         });
-        Self { port, way, open }
+        Self {
+            port,
+            target,
+            way,
+            open,
+        }
+    }
+
+    /// Leads new connections to another port. Open connections stay where they are.
+    pub fn redirect(&self, target: u16) {
+        self.target.store(target, Ordering::SeqCst);
     }
 
     pub fn set(&self, way: Way) {

@@ -4,6 +4,7 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::TcpStream;
+use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
@@ -16,6 +17,8 @@ pub struct Server {
     /// Where it listens, on 127.0.0.1.
     pub port: u16,
     folder: tempfile::TempDir,
+    /// The configuration file, which must be the first argument.
+    config_file: Option<PathBuf>,
     arguments: Vec<String>,
     child: Option<Child>,
 }
@@ -49,14 +52,30 @@ impl Server {
     /// The same with further arguments, such as `--requirepass`.
     #[must_use]
     pub fn start_with(arguments: &[&str]) -> Self {
+        Self::start_configured(None, arguments)
+    }
+
+    /// Starts a Sentinel. `config` is the text of its configuration file.
+    #[must_use]
+    pub fn start_sentinel(config: &str, arguments: &[&str]) -> Self {
+        Self::start_configured(Some(config), &[arguments, &["--sentinel"]].concat())
+    }
+
+    fn start_configured(config: Option<&str>, arguments: &[&str]) -> Self {
         let arguments = arguments
             .iter()
             .map(|&argument| argument.to_owned())
             .collect();
         let folder = tempfile::tempdir().unwrap();
+        let config_file = config.map(|config| {
+            let file = folder.path().join("redis.conf");
+            std::fs::write(&file, config).unwrap();
+            file
+        });
         let mut server = Self {
             port: free_port(),
             folder,
+            config_file,
             arguments,
             child: None,
         };
@@ -70,16 +89,9 @@ impl Server {
         let mut command = Command::new("setpriv");
 
         // The kernel tells it when whoever started it has ended, however that was.
-        command.args([
-            "--pdeathsig",
-            "KILL",
-            "--",
-            &program(),
-            "--port",
-            &port,
-            "--bind",
-            "127.0.0.1",
-        ]);
+        command.args(["--pdeathsig", "KILL", "--", &program()]);
+        command.args(&self.config_file);
+        command.args(["--port", &port, "--bind", "127.0.0.1"]);
 
         command
             .args([
@@ -134,9 +146,37 @@ impl Server {
 
     /// Gives it one command; the first line it answers.
     pub fn command(&self, words: &[&[u8]]) -> String {
-        let mut client = Client::new(self.port);
+        let mut client = self.client();
         client.say(words);
         client.line()
+    }
+
+    /// The answer to `INFO replication`.
+    #[must_use]
+    pub fn replication_info(&self) -> String {
+        let mut client = self.client();
+        client.say(&[b"INFO", b"replication"]);
+        String::from_utf8(client.value()).unwrap()
+    }
+
+    /// Counts the subscribers of a channel at this server.
+    #[must_use]
+    pub fn subscribers(&self, channel: &str) -> u64 {
+        let mut client = self.client();
+        client.say(&[b"PUBSUB", b"NUMSUB", channel.as_bytes()]);
+        let count = String::from_utf8(client.array().pop().unwrap()).unwrap();
+        count[1..].parse().unwrap()
+    }
+
+    /// Connects, and logs in if the server was started with `--requirepass`.
+    fn client(&self) -> Client {
+        let mut client = Client::new(self.port);
+        let mut pairs = self.arguments.windows(2);
+        if let Some(pair) = pairs.find(|pair| pair[0] == "--requirepass") {
+            client.say(&[b"AUTH", pair[1].as_bytes()]);
+            assert_eq!(client.line(), "+OK");
+        }
+        client
     }
 
     /// Publishes; gives how many heard it.
@@ -151,7 +191,7 @@ impl Server {
     /// Listens to all channels that begin like this.
     #[must_use]
     pub fn listen(&self, prefix: &str) -> Listener {
-        let mut client = Client::new(self.port);
+        let mut client = self.client();
         client.say(&[b"PSUBSCRIBE", format!("{prefix}*").as_bytes()]);
         client.array();
         Listener(client)
@@ -204,16 +244,18 @@ impl Client {
 
     fn array(&mut self) -> Vec<Vec<u8>> {
         let count: usize = self.line()[1..].parse().unwrap();
-        let part = |client: &mut Self| {
-            let head = client.line();
-            if head.starts_with(':') {
-                return head.into_bytes();
-            }
-            let mut part = vec![0; head[1..].parse::<usize>().unwrap() + 2];
-            client.0.read_exact(&mut part).unwrap();
-            part.truncate(part.len() - 2);
-            part
-        };
-        (0..count).map(|_| part(self)).collect()
+        (0..count).map(|_| self.value()).collect()
+    }
+
+    /// Reads a string, or an integer with its leading colon.
+    fn value(&mut self) -> Vec<u8> {
+        let head = self.line();
+        if head.starts_with(':') {
+            return head.into_bytes();
+        }
+        let mut value = vec![0; head[1..].parse::<usize>().unwrap() + 2];
+        self.0.read_exact(&mut value).unwrap();
+        value.truncate(value.len() - 2);
+        value
     }
 }
