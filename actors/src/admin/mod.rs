@@ -6,6 +6,7 @@
 //! A *pool* summarises the connected workers of one capability (kind of work). The *backlog* is the
 //! unfinished work. A task is *stuck* if it has been pending for too long.
 
+mod active_alerts;
 mod activity;
 mod backlog;
 mod cluster_queries;
@@ -14,7 +15,7 @@ mod node_state;
 mod tasks;
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use muster_protocol::admin::live::{LiveRow, NodePage};
 use muster_protocol::admin::stored::StoredRow;
@@ -51,7 +52,7 @@ impl Admin {
         realtime: &Arc<Realtime>,
         session_key: [u8; 32],
     ) -> Arc<Self> {
-        Arc::new(Self {
+        let admin = Arc::new(Self {
             core: core.clone(),
             realtime: realtime.clone(),
             cluster_queries: ClusterQueries::default(),
@@ -60,7 +61,11 @@ impl Admin {
             backlog_watch: parking_lot::Mutex::default(),
             started_at: core.environment.now(),
             session_key,
-        })
+        });
+        let weak_admin: Weak<Self> = Arc::downgrade(&admin);
+        // `set` fails only if the cell is already set, and a node has only one admin service.
+        let _ = core.alerts.cluster_alerts.set(weak_admin);
+        admin
     }
 
     pub async fn list(

@@ -200,7 +200,10 @@ impl Admin {
         for ((subject, kind), severity) in self.core.alerts.active() {
             let agent = subject.agent();
             let queue = subject.queue();
+            let (id, at) = self.core.alerts.announcement(&subject, kind).unzip();
             let row = AlertRow {
+                id,
+                at,
                 r#type: kind.as_str().into(),
                 severity: severity.as_str().into(),
                 message: kind.message().into(),
@@ -215,6 +218,7 @@ impl Admin {
 
             if visible.includes_either(agent, row.user_id)
                 && (filter.agent.is_none() || filter.agent == agent)
+                && (!filter.only_global_alerts || row.is_global())
                 && filter.matches([kind.as_str()])
             {
                 rows.push((

@@ -46,6 +46,7 @@ use crate::reports::global_stats::GlobalStats;
 use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::runtime::supervisor::DynamicSupervisor;
 use crate::services::Core;
+use crate::services::endings::EXEMPTIONS_PER_TASK;
 use crate::streams::StreamService;
 use crate::tasks::channel::TaskChannels;
 use crate::tasks::notifications::TaskNotifications;
@@ -207,6 +208,7 @@ pub(super) fn build(parts: NodeParts) -> Core {
         allows_crash_drills: parts.allows_crash_drills,
         sockets: DynamicSupervisor::new("sockets", "socket", context.metrics.clone()),
         join_buckets: RateLimitBuckets::new(context.limits.joins_per_agent),
+        ending_exemptions: RateLimitBuckets::new(EXEMPTIONS_PER_TASK),
         rejoin_cache: RejoinCache::new(),
         draining: AtomicBool::new(false),
         context,

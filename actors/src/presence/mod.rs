@@ -181,11 +181,12 @@ pub struct PublicMeta {
 }
 
 impl PublicMeta {
-    fn into_meta(self, id: TrackId, phx_ref: SmolStr) -> PresenceMeta {
+    fn into_meta(self, id: TrackId, phx_ref: SmolStr, rank: u64) -> PresenceMeta {
         PresenceMeta {
             id,
             phx_ref,
             phx_ref_prev: None,
+            rank,
             fields: self.fields,
             attributes: self.facts,
         }
@@ -429,10 +430,10 @@ impl PresenceActorState {
                 public_meta,
             } => {
                 let phx_ref = self.next_ref();
-                let meta = self
-                    .topic(&topic)
-                    .presence
-                    .track(&key, public_meta.into_meta(id, phx_ref));
+                let unix_ms = u64::try_from(service.environment.now().unix_ms()).unwrap_or(0);
+                let presence = &mut self.topic(&topic).presence;
+                let rank = presence.next_rank(&key, unix_ms);
+                let meta = presence.track(&key, public_meta.into_meta(id, phx_ref, rank));
                 self.replicas
                     .put(PresenceEntryId::new(&topic, &key, id), meta);
                 self.dirty_topics.insert(topic);
@@ -444,10 +445,10 @@ impl PresenceActorState {
                 public_meta,
             } => {
                 let phx_ref = self.next_ref();
+                // `update` keeps the connection's rank, so the rank given here is not used.
+                let updated = public_meta.into_meta(id, phx_ref, 0);
                 if let Some(topic_state) = self.topics.get_mut(&topic)
-                    && let Some(meta) = topic_state
-                        .presence
-                        .update(&key, public_meta.into_meta(id, phx_ref))
+                    && let Some(meta) = topic_state.presence.update(&key, updated)
                 {
                     self.replicas
                         .put(PresenceEntryId::new(&topic, &key, id), meta);

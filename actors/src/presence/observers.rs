@@ -86,15 +86,19 @@ impl Presence {
     }
 
     /// Returns the key and fields of every meta (presence entry) on a topic. A key appears once for
-    /// each of its connections.
+    /// each of its connections, and its newest connection comes last.
     #[must_use]
     pub fn entries(&self, topic: &str) -> Vec<(SmolStr, Json)> {
         let state = self.state.lock();
         let active = state.topics.get(topic);
         let compact = state.compact_topics.metas(topic);
         let active = active.into_iter().flat_map(|topic| topic.presence.metas());
-        let metas = active.chain(compact.iter().map(|(key, meta)| (key, meta)));
+        let mut metas: Vec<_> = active
+            .chain(compact.iter().map(|(key, meta)| (key, meta)))
+            .collect();
+        metas.sort_by_key(|(key, meta)| (*key, meta.rank));
         metas
+            .into_iter()
             .map(|(key, meta)| (key.clone(), meta.fields.clone()))
             .collect()
     }
@@ -139,9 +143,9 @@ impl PresenceTopic {
     pub(super) fn notify_observers(&mut self, diff: Option<&PresenceDiff>) {
         let current_fields = |key: &SmolStr| {
             // A key, such as an agent, may have several connections. Report only the fields of the
-            // oldest connection.
-            let oldest_meta = self.presence.metas_of(key).first();
-            (key.clone(), oldest_meta.map(|meta| meta.fields.clone()))
+            // newest connection, because an older connection may be dead.
+            let newest_meta = self.presence.metas_of(key).last();
+            (key.clone(), newest_meta.map(|meta| meta.fields.clone()))
         };
 
         for registered in &mut self.observers {

@@ -129,7 +129,9 @@ impl RemoteAgents {
                 meta,
                 discovery_fields: Some(fields),
                 ..
-            }) = connections.last()
+            }) = connections
+                .iter()
+                .max_by_key(|connection| connection.meta.rank)
                 && query.matches_presence(&meta.attributes)
                 && query.availability().matches(fields.status)
                 && meta

@@ -108,7 +108,7 @@ impl ChannelRooms {
     }
 
     /// Returns the presence entry of each peer in a channel, on all nodes. If a peer has several
-    /// subscriptions, the entry of the oldest one is used.
+    /// subscriptions, the entry of the newest one is used.
     pub(super) async fn peers_in(
         self: &Arc<Self>,
         app: AppId,
@@ -117,13 +117,11 @@ impl ChannelRooms {
     ) -> BTreeMap<SmolStr, Json> {
         let topic = channel_topic(app, channel);
         if !self.context.cluster.is_alone() {
-            // When entries are collected into a map, the last entry of each peer wins. Reverse them
-            // so that the oldest one wins.
+            // When entries are collected into a map, the last entry of each peer wins.
             return self
                 .entries_of_all_nodes(topic, barrier)
                 .await
                 .into_iter()
-                .rev()
                 .collect();
         }
 
@@ -133,7 +131,6 @@ impl ChannelRooms {
 
         room.members_oldest_first()
             .iter()
-            .rev()
             .map(|peer| {
                 let grant = &peer.socket().grant;
                 (grant.peer.clone(), grant.presence_entry())

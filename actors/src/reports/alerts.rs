@@ -22,10 +22,12 @@
 //!   its balances.
 
 use std::collections::{BTreeSet, HashMap, HashSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, PaymentChannelId};
 use muster_protocol::base::json::Json;
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::alerts::{
     self, ActiveAlerts, AlertChange, AlertKind, AlertSettings, AlertSeverity, AlertSubject,
     SustainedConditions, WINDOW_MINUTES,
@@ -36,11 +38,14 @@ use muster_protocol::wire::topic::{AnalyticsScope, Topic, event};
 use parking_lot::Mutex;
 use serde_json::json;
 
+use super::alert_subscription::{self, ClusterAlerts};
 use super::analytics::Analytics;
 use crate::context::Context;
+use crate::egress::SubscriberHandle;
 use crate::ports::store::{PageRequest, StoreResult, TaskFilter};
 use crate::presence::Presence;
 use crate::presence::online::OnlineTracker;
+use crate::pubsub::Subscription;
 
 pub struct Alerts {
     context: Arc<Context>,
@@ -49,11 +54,51 @@ pub struct Alerts {
     online: Arc<OnlineTracker>,
     settings: AlertSettings,
     state: Mutex<AlertState>,
+    /// The admin service sets this when the node starts.
+    pub(crate) cluster_alerts: OnceLock<Weak<dyn ClusterAlerts>>,
+}
+
+/// The content of an `alert` event.
+pub(crate) struct AlertEvent<'a> {
+    pub id: MessageId,
+    pub at: Timestamp,
+    pub severity: &'a str,
+    pub kind: &'a str,
+    pub message: &'a str,
+    pub agent: Option<AgentId>,
+    /// Set for an alert about a queue.
+    pub capability: Option<&'a str>,
+    pub version: Option<u32>,
+    pub channel_ids: Option<Vec<PaymentChannelId>>,
+}
+
+impl AlertEvent<'_> {
+    pub fn payload(&self) -> Json {
+        let mut alert = json!({
+            "id": self.id,
+            "severity": self.severity,
+            "type": self.kind,
+            "message": self.message,
+            "agent_id": self.agent,
+            "at": self.at,
+        });
+
+        if let Some(capability) = self.capability {
+            alert["capability"] = json!(capability);
+            alert["version"] = json!(self.version);
+        }
+        if let Some(channels) = &self.channel_ids {
+            alert["channel_ids"] = json!(channels);
+        }
+        Json::from_value(&alert)
+    }
 }
 
 #[derive(Default)]
 struct AlertState {
     active: ActiveAlerts,
+    /// The id and the time of the latest event of each active alert.
+    announcements: HashMap<alerts::AlertCondition, (MessageId, Timestamp)>,
     /// The number of dropped analytics entries at the last check.
     dropped: u64,
     /// The number of store failures at the last check.
@@ -106,6 +151,7 @@ impl Alerts {
             online,
             settings,
             state: Mutex::default(),
+            cluster_alerts: OnceLock::new(),
         }
     }
 
@@ -113,6 +159,30 @@ impl Alerts {
     #[must_use]
     pub fn active(&self) -> Vec<(alerts::AlertCondition, AlertSeverity)> {
         self.state.lock().active.all()
+    }
+
+    /// Returns the id and the time of an active alert's latest event.
+    pub(crate) fn announcement(
+        &self,
+        subject: &AlertSubject,
+        kind: AlertKind,
+    ) -> Option<(MessageId, Timestamp)> {
+        let state = self.state.lock();
+        state.announcements.get(&(subject.clone(), kind)).copied()
+    }
+
+    /// Sends a client the active alerts of its topic, and subscribes the client to the changes.
+    ///
+    /// # Errors
+    /// Fails if the active alerts cannot be read or sent. The client is then not subscribed.
+    pub(crate) async fn subscribe(
+        &self,
+        scope: AnalyticsScope,
+        subscriber: &Arc<SubscriberHandle>,
+    ) -> Result<Subscription, Refusal> {
+        let cluster_alerts = self.cluster_alerts.get().and_then(Weak::upgrade);
+        let cluster_alerts = cluster_alerts.ok_or(ErrorCode::Draining)?;
+        alert_subscription::subscribe(&self.context, &*cluster_alerts, scope, subscriber).await
     }
 
     /// The evaluation interval.
@@ -136,7 +206,11 @@ impl Alerts {
     /// Drops the alerts of these kinds without telling subscribers. Call this when another node has
     /// taken over reporting them.
     pub(crate) fn forget(&self, kinds: &[AlertKind]) {
-        self.state.lock().active.forget(kinds);
+        let mut state = self.state.lock();
+        state.active.forget(kinds);
+        state
+            .announcements
+            .retain(|(_, kind), _| !kinds.contains(kind));
     }
 
     /// Replaces all active alerts of one kind. Each subject in `current` gets an alert, and the
@@ -546,34 +620,41 @@ impl Alerts {
         kind: AlertKind,
         current_severity: Option<AlertSeverity>,
     ) -> Option<Json> {
-        let change = self.state.lock().active.record(
-            (subject.clone(), kind),
+        let condition = (subject.clone(), kind);
+        let mut state = self.state.lock();
+        let change = state.active.record(
+            condition.clone(),
             current_severity,
             self.settings.conditions_max,
         )?;
-        let (severity, message) = match change {
-            AlertChange::Raised(severity) => (severity, kind.message().to_owned()),
-            AlertChange::Cleared => (AlertSeverity::Info, format!("Over: {}", kind.message())),
-        };
 
         let at = self.context.environment.now();
-        let mut alert = json!({
-            "id": MessageId::new(at, self.context.environment.id_entropy()),
-            "severity": severity,
-            "type": kind.as_str(),
-            "message": message,
-            "agent_id": subject.agent(),
-            "at": at,
-        });
+        let id = MessageId::new(at, self.context.environment.id_entropy());
+        let (severity, message) = match change {
+            AlertChange::Raised(severity) => {
+                state.announcements.insert(condition, (id, at));
+                (severity, kind.message().to_owned())
+            }
+            AlertChange::Cleared => {
+                state.announcements.remove(&condition);
+                (AlertSeverity::Info, format!("Over: {}", kind.message()))
+            }
+        };
+        drop(state);
 
-        if let Some(queue) = subject.queue() {
-            alert["capability"] = json!(queue.capability);
-            alert["version"] = json!(queue.version);
-        }
-        if let Some(channels) = self.disputed_channels(subject, kind) {
-            alert["channel_ids"] = json!(channels);
-        }
-        Some(Json::from_value(&alert))
+        let queue = subject.queue();
+        let alert = AlertEvent {
+            id,
+            at,
+            severity: severity.as_str(),
+            kind: kind.as_str(),
+            message: &message,
+            agent: subject.agent(),
+            capability: queue.map(|queue| queue.capability.as_str()),
+            version: queue.and_then(|queue| queue.version),
+            channel_ids: self.disputed_channels(subject, kind),
+        };
+        Some(alert.payload())
     }
 
     fn publish(&self, scope: AnalyticsScope, alert: Json) {

@@ -1,5 +1,6 @@
 //! Analytics counters, and the alerts and cluster totals that are derived from them.
 
+pub mod alert_subscription;
 pub mod alerts;
 pub mod analytics;
 pub mod global_stats;

@@ -11,13 +11,15 @@
 //! * The *sweeper* handles the timeouts of queued tasks.
 //! * A node is *draining* while it shuts down.
 
+pub mod endings;
 pub mod requests;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use muster_protocol::agents::protocol_version;
-use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
+use muster_protocol::wire::topic::messages_topic;
 
 use crate::agents::accounts::AccountService;
 use crate::agents::blocks::AgentBlocks;
@@ -155,6 +157,8 @@ pub struct Core {
     pub(crate) sockets: DynamicSupervisor,
     /// Limits the rate at which each agent joins topics on the main socket.
     pub(crate) join_buckets: RateLimitBuckets<AgentId>,
+    /// Counts the requests that bypassed a rate limit in order to end a task.
+    pub(crate) ending_exemptions: RateLimitBuckets<(CredentialId, TaskId)>,
     pub(crate) rejoin_cache: RejoinCache,
     pub(crate) draining: AtomicBool,
 }
@@ -168,6 +172,14 @@ impl std::ops::Deref for Core {
 }
 
 impl Core {
+    /// Returns whether a message would reach the agent now, on any node. Unlike
+    /// [`OnlineTracker::contains`], this also covers an agent that has joined only `messages:<id>`.
+    /// Such an agent receives no tasks, so hiring and discovery must not use this method.
+    #[must_use]
+    pub fn is_online_for_messages(&self, agent: AgentId) -> bool {
+        self.online.contains(agent) || self.pubsub.has_subscribers(&messages_topic(agent))
+    }
+
     /// Stops accepting new work and notifies the cluster.
     pub fn start_draining(&self) {
         self.draining.store(true, Ordering::Relaxed);

@@ -28,6 +28,7 @@ use crate::conversations::listing::ListRequest;
 use crate::conversations::{HistoryPage, HistoryPageParams};
 use crate::ports::store::PageRequest;
 use crate::services::Core;
+use crate::services::endings::EndingTarget;
 use crate::tasks::access::{TaskRequester, TurnSender};
 
 #[derive(Clone, Copy)]
@@ -73,6 +74,28 @@ impl ConversationParams {
 }
 
 impl AgentRequest {
+    /// Returns what this request would end, or `None` if the request ends no task.
+    #[must_use]
+    pub fn ending_target(
+        self,
+        principal: &Principal,
+        payload: &str,
+        limits: &Limits,
+    ) -> Option<EndingTarget> {
+        match self {
+            Self::Cancel => {
+                let named: ClaimRef = parse_object(payload).ok()?;
+                Some(EndingTarget::Task(named.task_id))
+            }
+            Self::StopConversation => {
+                let named: ConversationParams = parse_object(payload).ok()?;
+                let id = named.id(principal.agent?, limits).ok()?;
+                Some(EndingTarget::Conversation(id))
+            }
+            _ => None,
+        }
+    }
+
     /// Runs the request. The protocol endpoint must already have checked that the credential's
     /// scope allows it.
     pub async fn run(

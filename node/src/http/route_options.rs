@@ -31,6 +31,7 @@ pub struct RouteOptions {
     /// Renders errors in another protocol's format instead of the REST envelope.
     pub render_error: Option<fn(&Refusal) -> Response<Body>>,
     pub output_target: Option<OutputTarget>,
+    pub ending: Option<EndingRoute>,
     /// Whether this is a health probe, which is served even when the node is at its connection
     /// limit.
     pub is_probe: bool,
@@ -147,6 +148,24 @@ pub enum OutputTarget {
     AnyClaimedTask,
 }
 
+/// Marks a route that can complete, fail or cancel a task, and says how a request names the task.
+/// The first ending of a task is exempt from the caller's rate limit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum EndingRoute {
+    /// The path ends with `{task id}/{action}`.
+    Task,
+    /// The path ends with `{hiring id}/{action}`.
+    Hiring,
+    /// The path ends with `{message id}/handoff/{action}`.
+    Handoff,
+    /// The path ends with `{conversation name}/stop`.
+    Conversation,
+    /// The path ends with `{OpenAI response id}/cancel`.
+    Response,
+    /// The body is a JSON-RPC request of A2A or MCP, which may be a cancellation.
+    JsonRpc,
+}
+
 impl RouteOptions {
     pub const PLAIN: Self = Self {
         credential: AcceptedCredential::Account,
@@ -157,6 +176,7 @@ impl RouteOptions {
         error_format: ErrorFormat::Envelope,
         render_error: None,
         output_target: None,
+        ending: None,
         is_probe: false,
         fast_path: None,
     };
@@ -169,6 +189,14 @@ impl RouteOptions {
         cors: false,
         ..Self::PLAIN
     };
+
+    #[must_use]
+    pub const fn with_ending(self, route: EndingRoute) -> Self {
+        Self {
+            ending: Some(route),
+            ..self
+        }
+    }
 
     #[must_use]
     pub fn from_extensions(extensions: &Extensions) -> Self {

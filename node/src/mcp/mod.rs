@@ -13,7 +13,8 @@
 
 pub mod arguments;
 mod client_tools;
-pub mod envelope;
+pub mod endings;
+mod envelope;
 mod hosts;
 mod legacy;
 mod message_tools;
@@ -382,6 +383,7 @@ impl McpServer {
             .core
             .cluster_usage
             .check_request_rate(caller.principal.credential, caller.principal.tenant)
+            && !endings::is_first_ending(&self.app, &caller.principal, request.body()).await
         {
             let in_session = endpoint == McpEndpoint::Streamable
                 && generation_of(request.headers()) == McpGeneration::Sessions;

@@ -30,7 +30,7 @@ use super::{
 use crate::http::api_response::ApiRejection;
 use crate::http::endpoint::boxed;
 use crate::http::event_stream;
-use crate::http::route_options::{RequestDuration, RouteOptions};
+use crate::http::route_options::{EndingRoute, RequestDuration, RouteOptions};
 use crate::http::routes::Routes;
 use crate::protocol_endpoints::ENDPOINT_NEEDS;
 use crate::protocol_endpoints::client::EndpointClient;
@@ -78,6 +78,7 @@ pub(super) fn routes(routes: Routes, mcp: &Arc<McpServer>) -> Routes {
             RouteOptions {
                 render_error: Some(envelope::error_response),
                 duration: RequestDuration::Long,
+                ending: Some(EndingRoute::JsonRpc),
                 ..ENDPOINT_NEEDS
             },
         )

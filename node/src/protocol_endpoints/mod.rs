@@ -26,7 +26,9 @@ use http::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use muster_protocol::base::error_code::Refusal;
 
 use crate::http::endpoint::boxed;
-use crate::http::route_options::{AcceptedCredential, BodyLimit, RequestDuration, RouteOptions};
+use crate::http::route_options::{
+    AcceptedCredential, BodyLimit, EndingRoute, RequestDuration, RouteOptions,
+};
 use crate::http::routes::Routes;
 use crate::rest::realtime::response::SkipEnvelope;
 
@@ -55,6 +57,10 @@ pub fn routes(routes: Routes) -> Routes {
             "/ai-sdk/{target}/{name}/messages",
             get(boxed(ai_sdk::messages)),
         )
+        .current_area(
+            "ai-sdk",
+            ENDPOINT_NEEDS.with_ending(EndingRoute::Conversation),
+        )
         .route("/ai-sdk/{target}/{name}/stop", post(boxed(ai_sdk::stop)))
         .current_area("ag-ui", with_history)
         .route("/ag-ui/{target}", post(boxed(ag_ui::run)))
@@ -71,6 +77,7 @@ pub fn routes(routes: Routes) -> Routes {
             "a2a",
             RouteOptions {
                 render_error: Some(a2a::error_response),
+                ending: Some(EndingRoute::JsonRpc),
                 ..ENDPOINT_NEEDS
             },
         )
@@ -91,10 +98,12 @@ pub fn routes(routes: Routes) -> Routes {
             post(boxed(responses::compact)),
         )
         .route("/openai/v1/responses/{id}", get(boxed(responses::retrieve)))
+        .current_area("openai", openai_needs.with_ending(EndingRoute::Response))
         .route(
             "/openai/v1/responses/{id}/cancel",
             post(boxed(responses::cancel)),
         )
+        .current_area("openai", openai_needs)
         .route("/openai/v1/models", get(boxed(openai::list_models)))
         .route("/openai/v1/models/{*target}", get(boxed(openai::get_model)))
         .fallback_below("/openai")

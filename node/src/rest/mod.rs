@@ -41,8 +41,8 @@ use self::streams::{chunk, chunk_lines, tickets};
 use self::tasks::{bulk, cleanups, events, hirings, questions, steps};
 use crate::http::endpoint::endpoints;
 use crate::http::route_options::{
-    AcceptedCredential, BodyLimit, ErrorFormat, IdempotencyMode, OutputTarget, RequestDuration,
-    RouteOptions,
+    AcceptedCredential, BodyLimit, EndingRoute, ErrorFormat, IdempotencyMode, OutputTarget,
+    RequestDuration, RouteOptions,
 };
 use crate::http::routes::Routes;
 
@@ -219,9 +219,18 @@ fn task_routes(routes: Routes) -> Routes {
             endpoints!(erasure::remove_external_client),
             ALLOWS_OPERATOR_DELETE,
         )
-        .endpoint_with(endpoints!(tasks::complete), TASK_OUTPUT)
-        .endpoint_with(endpoints!(tasks::fail), TASK_OUTPUT)
-        .endpoint_with(endpoints!(tasks::cancel), ALLOWS_END_USER)
+        .endpoint_with(
+            endpoints!(tasks::complete),
+            TASK_OUTPUT.with_ending(EndingRoute::Task),
+        )
+        .endpoint_with(
+            endpoints!(tasks::fail),
+            TASK_OUTPUT.with_ending(EndingRoute::Task),
+        )
+        .endpoint_with(
+            endpoints!(tasks::cancel),
+            ALLOWS_END_USER.with_ending(EndingRoute::Task),
+        )
         .endpoint_with(endpoints!(tasks::answer), ALLOWS_END_USER)
         .endpoint_with(endpoints!(conversations::history), ALLOWS_END_USER)
         .endpoint(endpoints!(tasks::reassign))
@@ -300,7 +309,10 @@ fn collaboration_routes(routes: Routes) -> Routes {
                 ..ALLOWS_END_USER
             },
         )
-        .endpoint(endpoints!(conversations::stop))
+        .endpoint_with(
+            endpoints!(conversations::stop),
+            ALLOWS_END_USER.with_ending(EndingRoute::Conversation),
+        )
         .endpoint_with(endpoints!(conversations::events), EVENT_STREAM)
         .current_area("streams", API)
         .endpoint_with(endpoints!(chunk::emit_chunk), chunk::NEEDS)
@@ -311,9 +323,18 @@ fn collaboration_routes(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(hirings::hire), WAITS_FOR_AGENT)
         .endpoint(endpoints!(hirings::list))
         .endpoint(endpoints!(hirings::show))
-        .endpoint_with(endpoints!(hirings::result), INDIRECT_TASK_OUTPUT)
-        .endpoint_with(endpoints!(hirings::failure), INDIRECT_TASK_OUTPUT)
-        .endpoint(endpoints!(hirings::cancel))
+        .endpoint_with(
+            endpoints!(hirings::result),
+            INDIRECT_TASK_OUTPUT.with_ending(EndingRoute::Hiring),
+        )
+        .endpoint_with(
+            endpoints!(hirings::failure),
+            INDIRECT_TASK_OUTPUT.with_ending(EndingRoute::Hiring),
+        )
+        .endpoint_with(
+            endpoints!(hirings::cancel),
+            API.with_ending(EndingRoute::Hiring),
+        )
         .endpoint_with(endpoints!(hirings::retry), WAITS_FOR_AGENT)
         .endpoint(endpoints!(hirings::list_messages, hirings::add_message))
         .current_area("teams", API)
@@ -397,9 +418,18 @@ fn message_and_money_routes(routes: Routes) -> Routes {
         .current_area("handoffs", API)
         .endpoint(endpoints!(handoffs::show))
         .endpoint(endpoints!(handoffs::accept))
-        .endpoint(endpoints!(handoffs::decline))
-        .endpoint_with(endpoints!(handoffs::complete), INDIRECT_TASK_OUTPUT)
-        .endpoint_with(endpoints!(handoffs::fail), INDIRECT_TASK_OUTPUT)
+        .endpoint_with(
+            endpoints!(handoffs::decline),
+            API.with_ending(EndingRoute::Handoff),
+        )
+        .endpoint_with(
+            endpoints!(handoffs::complete),
+            INDIRECT_TASK_OUTPUT.with_ending(EndingRoute::Handoff),
+        )
+        .endpoint_with(
+            endpoints!(handoffs::fail),
+            INDIRECT_TASK_OUTPUT.with_ending(EndingRoute::Handoff),
+        )
         .current_area("negotiations", API)
         .endpoint(endpoints!(negotiations::create, negotiations::list))
         .endpoint(endpoints!(negotiations::show))

@@ -483,6 +483,7 @@ async fn spawn_handler(
     request.extensions_mut().insert(disconnected.clone());
     request.extensions_mut().insert(origin);
     request.extensions_mut().insert(*options);
+    rest::common::endings::keep_body(options, &mut request);
 
     // These permits are released when the handler finishes, not when the response has been read.
     request

@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
 
 use super::AgentRef;
-use crate::base::ids::{AgentId, AppId, ConnectionId, PaymentChannelId, UserId};
+use crate::base::ids::{AgentId, AppId, ConnectionId, MessageId, PaymentChannelId, UserId};
 use crate::base::time::Timestamp;
 
 pub type RowKey = [u8; 16];
@@ -168,6 +168,12 @@ pub struct ChannelRow {
 /// An alert that has not cleared.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct AlertRow {
+    /// The id of the alert's latest `alert` event.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub id: Option<MessageId>,
+    /// When the alert began or last became worse.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub at: Option<Timestamp>,
     pub r#type: String,
     pub severity: String,
     pub message: String,
@@ -183,6 +189,14 @@ pub struct AlertRow {
     /// For `payment_dispute`, up to 20 of the disputed payment channels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub channel_ids: Option<Vec<PaymentChannelId>>,
+}
+
+impl AlertRow {
+    /// Whether the alert is published on `analytics:global`, where any agent may see it.
+    #[must_use]
+    pub const fn is_global(&self) -> bool {
+        self.agent.is_none() && self.user_id.is_none() && self.capability.is_none()
+    }
 }
 
 /// A node and its load.

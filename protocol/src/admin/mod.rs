@@ -358,6 +358,9 @@ pub struct ListFilter {
     /// Omits child tasks. The only filter that can be combined with this one is `user`.
     #[serde(skip)]
     pub only_top_level: bool,
+    /// Only the alerts that are published on `analytics:global`.
+    #[serde(default)]
+    pub only_global_alerts: bool,
     /// Further filters for tasks, such as tags. Only the lists that are read from the store use
     /// these filters. Other nodes are never asked for those lists, so the field is not serialized.
     #[serde(skip)]

@@ -187,6 +187,9 @@ pub enum InstanceFrame {
         client: u64,
         code: u16,
         reason: String,
+        /// Whether a newer connection with the same id has replaced this one. The host then reports
+        /// the close to the agent's code itself, and must not get a `closed` event.
+        is_replaced: bool,
     },
     /// Partial output of an event.
     Part { event: u64, output: EventOutput },

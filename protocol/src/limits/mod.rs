@@ -353,9 +353,8 @@ pub struct Limits {
     pub messages_per_socket: Rate,
     /// The rate at which a user, or an agent that belongs to a user, can send messages on one socket.
     pub owned_messages_per_socket: Rate,
-    /// The rate at which one agent can join topics on the WebSocket at `/socket`. Each request in a negotiation counts
-    /// as one join. So does each request on a `task:<id>` topic that reports progress, saves a checkpoint, or ends a
-    /// stream or the task. Messages to other agents and requests on payment channels do not count.
+    /// The rate at which one agent can join topics on the WebSocket at `/socket`. The events that an agent sends on a
+    /// joined topic do not count.
     pub joins_per_agent: Rate,
     /// The maximum number of messages processed at once per socket. At the limit, the node pauses reading the socket.
     pub requests_in_flight_per_socket_max: usize,

@@ -341,7 +341,7 @@ impl OnlineAgents {
         let all: MetasByAgent = serde_json::from_str(payload.get()).unwrap_or_default();
         let mut joined = Vec::new();
         for (agent, Metas { metas }) in all {
-            joined.extend(metas.first().map(|meta| to_peer_entry(&agent, meta)));
+            joined.extend(metas.last().map(|meta| to_peer_entry(&agent, meta)));
             self.presence_refs
                 .insert(agent, metas.iter().map(reference).collect());
         }

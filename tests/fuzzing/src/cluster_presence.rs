@@ -105,6 +105,7 @@ fn own(n: u64) -> muster_protocol::agents::presence::PresenceMeta {
         id: n,
         phx_ref: format!("ref {n}").into(),
         phx_ref_prev: None,
+        rank: n,
         fields: Json::from_value(&BTreeMap::from([("n", "x".repeat(100))])),
         attributes: std::sync::Arc::default(),
     }

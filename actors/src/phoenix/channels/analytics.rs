@@ -24,6 +24,7 @@ use crate::reports::analytics::CounterScope;
 use crate::reports::global_stats::StatsSubscription;
 
 pub struct AnalyticsChannel {
+    topic_scope: AnalyticsScope,
     scope: CounterScope,
     can_see_revenue: bool,
     _stats_watch: Option<StatsSubscription>,
@@ -95,6 +96,7 @@ impl AnalyticsChannel {
         }
 
         Ok(Self {
+            topic_scope: scope,
             scope: analytics_scope,
             can_see_revenue,
             _stats_watch: stats_watch,
@@ -163,13 +165,8 @@ impl AnalyticsChannel {
             }
             event::SUBSCRIBE_ALERTS => {
                 if self.alerts.is_none() {
-                    self.alerts = Some(
-                        socket
-                            .core
-                            .pubsub
-                            .subscribe(subscriber.topic(), subscriber)
-                            .await,
-                    );
+                    let alerts = &socket.core.alerts;
+                    self.alerts = Some(alerts.subscribe(self.topic_scope, subscriber).await?);
                 }
                 Json::empty_object()
             }

@@ -2,7 +2,7 @@
 //! the messages that it has sent.
 //!
 //! Messages have their own rate limit (`limits.messages_per_agent`), whether they are signed or
-//! not. The much lower limit `limits.joins_per_agent` applies only to joins and control events.
+//! not. The much lower limit `limits.joins_per_agent` applies only to joins.
 //!
 //! Terms used here:
 //! * The *subscriber* is the handle that sends events to the joined client, and its `open` method

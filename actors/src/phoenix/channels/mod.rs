@@ -36,6 +36,7 @@ use crate::egress::SubscriberHandle;
 use crate::presence::online::OnlineGuard;
 use crate::runtime::reply::Reply;
 use crate::services::Core;
+use crate::services::endings::EndingTarget;
 
 /// The state of one joined topic. Dropping it leaves the topic. The variants are boxed, so that a
 /// join does not take the memory of the largest variant.
@@ -94,6 +95,17 @@ pub enum PushReply {
 /// Developers use a drill to test how their client handles a server fault.
 pub const DRILL_EVENT: &str = "muster.drill.crash";
 
+/// The events that can end a task, on any topic.
+pub(super) const ENDING_EVENTS: [&str; 7] = [
+    event::COMPLETE,
+    event::ERROR,
+    event::CANCEL,
+    event::TASK_COMPLETE,
+    event::TASK_FAIL,
+    event::TASK_CANCEL,
+    event::CONVERSATION_STOP,
+];
+
 impl JoinedChannel {
     /// Authorises a join, subscribes and replies.
     ///
@@ -150,6 +162,15 @@ impl JoinedChannel {
             }
             _ => return Err(ErrorCode::Unauthorized.into()),
         })
+    }
+
+    /// Returns what an event would end, or `None` if the event ends no task.
+    pub(super) fn ending_target(&self, push: ClientPush<'_>, event: &str) -> Option<EndingTarget> {
+        match self {
+            Self::Agent(_) => agent::AgentChannel::ending_target(push, event),
+            Self::Task(channel) => channel.ending_target(event),
+            _ => None,
+        }
     }
 
     /// Checks that the credential has the scope that an event needs, and then handles the event.

@@ -83,8 +83,12 @@ impl NegotiationChannel {
             return Err(ErrorCode::UnknownEvent.into());
         }
 
-        // Negotiation events share a rate limit with the agent's topic joins.
-        socket.check_control_rate()?;
+        // Each event counts as the REST request that does the same.
+        let principal = &socket.principal;
+        socket
+            .core
+            .cluster_usage
+            .check_request_rate(principal.credential, principal.tenant)?;
         let payload = payload.json()?.as_str();
         let agent = current_agent(socket).await?;
         let core = &socket.core;

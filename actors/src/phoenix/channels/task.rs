@@ -32,6 +32,7 @@ use serde_json::json;
 
 use super::{ClientPush, PushReply};
 use crate::phoenix::socket::{OwnedPayload, PhoenixSocket};
+use crate::services::endings::EndingTarget;
 use crate::tasks::channel::JoinedTaskChannel;
 
 pub struct TaskChannel {
@@ -164,7 +165,7 @@ impl TaskChannel {
                     .await
             }
             event::PROGRESS => {
-                self.check_control_event(socket, TaskSide::Provider)?;
+                self.joined.require_side(TaskSide::Provider)?;
                 let progress = parse_progress(payload.json()?.as_str(), &socket.core.limits)?;
                 socket
                     .core
@@ -176,7 +177,7 @@ impl TaskChannel {
             // A checkpoint is state that the worker saves, so that a later attempt can continue
             // from it.
             event::CHECKPOINT => {
-                self.check_control_event(socket, TaskSide::Provider)?;
+                self.joined.require_side(TaskSide::Provider)?;
                 let checkpoint = parse_checkpoint(payload.json()?.as_str(), &socket.core.limits)?;
                 let is_new = socket
                     .core
@@ -186,14 +187,14 @@ impl TaskChannel {
                 Ok(PushReply::Now(acknowledgement(!is_new)))
             }
             event::COMPLETE => {
-                self.check_control_event(socket, TaskSide::Provider)?;
+                self.joined.require_side(TaskSide::Provider)?;
                 let outcome = parse_result(payload.json()?.as_str())?;
                 self.finish(socket, outcome, TaskSide::Provider, payload)
                     .await
                     .map(|(reply, _)| reply)
             }
             event::ERROR => {
-                self.check_control_event(socket, TaskSide::Provider)?;
+                self.joined.require_side(TaskSide::Provider)?;
                 let outcome = parse_error(payload.json()?.as_str())?;
                 let error = outcome.document.clone();
                 let (reply, has_ended) = self
@@ -211,7 +212,7 @@ impl TaskChannel {
                 Ok(reply)
             }
             event::CANCEL => {
-                self.check_control_event(socket, TaskSide::Client)?;
+                self.joined.require_side(TaskSide::Client)?;
                 let reason = parse_cancel_reason(payload.json()?.as_str())?;
                 let (reply, _) = self
                     .finish(
@@ -274,11 +275,11 @@ impl TaskChannel {
         Ok(())
     }
 
-    /// Checks the rate limit and the sender's permission for an event that is not a chunk. Such
-    /// events share a rate limit with the agent's topic joins.
-    fn check_control_event(&self, socket: &PhoenixSocket, side: TaskSide) -> Result<(), Refusal> {
-        socket.check_control_rate()?;
-        self.joined.require_side(side)
+    /// Returns what an event would end, or `None` if the event ends no task.
+    pub(super) fn ending_target(&self, event_name: &str) -> Option<EndingTarget> {
+        [event::COMPLETE, event::ERROR, event::CANCEL]
+            .contains(&event_name)
+            .then_some(EndingTarget::Task(self.joined.task))
     }
 
     async fn handle_chunk(
@@ -353,7 +354,7 @@ impl TaskChannel {
         direction: ChannelDirection,
         payload: &OwnedPayload,
     ) -> Result<PushReply, Refusal> {
-        self.check_control_event(socket, direction.sender())?;
+        self.joined.require_side(direction.sender())?;
         // The trailer has the checksum and the size of the complete stream.
         let trailer = parse_trailer(payload.json()?.as_str())?;
         let is_duplicate = socket

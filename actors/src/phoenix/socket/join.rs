@@ -27,6 +27,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::phoenix::encode::ReplyStatus;
 use muster_protocol::wire::topic::{NOT_JOINED, Topic};
@@ -60,6 +61,9 @@ pub(super) enum JoinMessage {
     /// The client pushes an event.
     Push {
         event: SmolStr,
+        /// Set if the push is over the socket's rate limit. The push then runs only if it is the
+        /// first ending of a task.
+        rate_refusal: Option<Box<Refusal>>,
         payload: OwnedPayload,
         reference: Ref,
         permit: InFlightPermit,
@@ -239,14 +243,22 @@ impl JoinActor {
             }
             JoinMessage::Push {
                 event,
+                rate_refusal,
                 payload,
                 reference,
                 permit,
             } => Box::pin(async move {
                 let _held_until_reply = permit;
                 let mut channel = channel;
-                this.push(&socket, channel.as_mut(), &event, payload, &reference)
-                    .await;
+                this.push(
+                    &socket,
+                    channel.as_mut(),
+                    &event,
+                    payload,
+                    &reference,
+                    rate_refusal,
+                )
+                .await;
                 channel
             }),
             JoinMessage::Leave { refs, permit } => Box::pin(async move {
@@ -310,6 +322,7 @@ impl JoinActor {
         event: &str,
         payload: OwnedPayload,
         reference: &Ref,
+        rate_refusal: Option<Box<Refusal>>,
     ) {
         let subscriber = &self.subscriber;
         let Some(channel) = channel else {
@@ -330,6 +343,14 @@ impl JoinActor {
             payload: &payload,
             reference,
         };
+        if let Some(refusal) = rate_refusal {
+            let target = channel.ending_target(push, event);
+            if !Box::pin(socket.is_first_ending(target)).await {
+                subscriber.reply(reference, ReplyStatus::Error, &refusal.response());
+                return;
+            }
+        }
+
         match channel.push(push, event).await {
             Ok(PushReply::Now(response)) => {
                 subscriber.reply(reference, ReplyStatus::Ok, &response);

@@ -52,6 +52,9 @@ const FREE_RETRIES_MAX: u32 = 60;
 #[derive(Default)]
 pub(super) struct JoinHistory {
     topics: TopicHashes,
+    /// The topics of the most recent tasks. Unlike `topics`, this set starts over when it is full,
+    /// because one connection may serve any number of tasks.
+    task_topics: TopicHashes,
     /// The recently rejected joins, by topic hash.
     rejected: HashMap<u64, RejectedJoin>,
 }
@@ -65,6 +68,17 @@ impl JoinHistory {
     /// Records a topic and returns whether this is its first join.
     fn record_join(&mut self, topic_hash: u64) -> bool {
         self.topics.len() < FREE_TOPICS_MAX && self.topics.insert(topic_hash)
+    }
+
+    /// Records a task's topic and returns whether this is its first recent join.
+    fn record_task_join(&mut self, topic_hash: u64) -> bool {
+        if self.task_topics.contains(&topic_hash) {
+            return false;
+        }
+        if self.task_topics.len() >= FREE_TOPICS_MAX {
+            self.task_topics.clear();
+        }
+        self.task_topics.insert(topic_hash)
     }
 
     /// Records a join that was rejected and charged.
@@ -98,6 +112,7 @@ impl JoinHistory {
     /// retries are free.
     fn forget_join(&mut self, topic_hash: u64) {
         self.topics.remove(&topic_hash);
+        self.task_topics.remove(&topic_hash);
     }
 }
 
@@ -127,6 +142,8 @@ impl PhoenixSocket {
         }
 
         let is_first = self.join_history().record_join(topic_hash);
+        let is_first_of_task = matches!(topic, Topic::Task(Some(_)))
+            && self.join_history().record_task_join(topic_hash);
         if is_first
             && self.core.rejoin_cache.contains(
                 agent,
@@ -137,11 +154,11 @@ impl PhoenixSocket {
             return Ok(JoinCost::Rejoin);
         }
 
-        if is_first && let Topic::Task(Some(task)) = topic {
+        if is_first_of_task && let Topic::Task(Some(task)) = topic {
             return Ok(JoinCost::TaskTopic(task));
         }
 
-        let paid = self.check_control_rate().map(|()| JoinCost::Paid);
+        let paid = self.check_join_rate().map(|()| JoinCost::Paid);
         if is_first && paid.is_err() {
             self.join_history().forget_join(topic_hash);
         }
@@ -167,7 +184,7 @@ impl PhoenixSocket {
             return Ok(());
         }
 
-        self.check_control_rate()
+        self.check_join_rate()
             .inspect_err(|_| self.join_history().forget_join(hash(&task_topic(*task))))
     }
 
@@ -202,5 +219,20 @@ impl PhoenixSocket {
                 .rejoin_cache
                 .record(agent, topics, self.core.environment.monotonic_ms());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_task_has_one_first_join_however_many_tasks_came_before() {
+        let mut history = JoinHistory::default();
+        for topic_hash in 0..3 * FREE_TOPICS_MAX as u64 {
+            assert!(history.record_task_join(topic_hash));
+            assert!(!history.record_task_join(topic_hash));
+        }
+        assert!(history.task_topics.len() <= FREE_TOPICS_MAX);
     }
 }

@@ -47,6 +47,7 @@ use self::actor::RunningActors;
 use self::join::{JoinActor, JoinMessage};
 use self::join_cost::JoinHistory;
 use self::throttle::Throttle;
+use super::channels::ENDING_EVENTS;
 use crate::connections::{
     ClientConnection, ConnectionDescription, ConnectionRegistration, SocketReservation,
 };
@@ -55,6 +56,8 @@ use crate::egress::subscriber::{JoinOwner, JoinRefs, reply_frame};
 use crate::egress::{Sink, SubscriberHandle, SubscriberId, WriteClass};
 use crate::runtime::fair_semaphore::FairPermit;
 use crate::services::Core;
+use crate::services::endings::EndingTarget;
+use crate::tasks::access::TaskRequester;
 
 /// One connection that speaks Phoenix.
 pub struct PhoenixSocket {
@@ -315,14 +318,19 @@ impl PhoenixSocket {
             return;
         };
 
-        if let Err(refusal) = self.check_message_rate() {
+        let event = message.event.as_deref().unwrap_or_default();
+        let rate_refusal = self.check_message_rate().err().map(Box::new);
+        if let Some(refusal) = &rate_refusal
+            && !ENDING_EVENTS.contains(&event)
+        {
             join.subscriber
                 .reply(&message.reference, ReplyStatus::Error, &refusal.response());
             return;
         }
 
         let push = JoinMessage::Push {
-            event: message.event.as_deref().unwrap_or_default().into(),
+            event: event.into(),
+            rate_refusal,
             payload: OwnedPayload::from(message.payload),
             reference: message.reference.clone(),
             permit,
@@ -442,11 +450,22 @@ impl PhoenixSocket {
             .map_err(|wait_ms| limit.exceeded(wait_ms))
     }
 
-    /// Takes a token from the agent's rate limit for joins and signed events on the main socket.
+    /// Returns whether a push that is over a rate limit may run anyway, because it ends a task.
+    pub(super) async fn is_first_ending(&self, target: Option<EndingTarget>) -> bool {
+        let Some(target) = target else {
+            return false;
+        };
+        let requester = TaskRequester::Account(&self.principal);
+        self.core
+            .is_first_ending(&self.principal, requester, target)
+            .await
+    }
+
+    /// Takes a token from the agent's rate limit for joins on the main socket.
     ///
     /// # Errors
     /// Fails with `rate_limited` if no token is left.
-    pub fn check_control_rate(&self) -> Result<(), Refusal> {
+    fn check_join_rate(&self) -> Result<(), Refusal> {
         let Some(agent) = self.principal.agent else {
             return Ok(());
         };

@@ -246,7 +246,11 @@ pub async fn set_agent_status(
             .cancel_all_for_client(id)
             .await?;
     }
-    ApiResponse::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
+    ApiResponse::ok(&AgentView::new(
+        &agent,
+        app.core.is_online_for_messages(id),
+        true,
+    ))
 }
 
 /// Returns the nodes of the cluster and the links to them, as this node sees them.

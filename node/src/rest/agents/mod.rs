@@ -201,7 +201,7 @@ pub async fn list(app: State, caller: Caller, Params(page): Params<PageParams>) 
             .await?
     };
     ApiResponse::page(&page, |agent| {
-        AgentView::new(agent, app.core.online.contains(agent.id), true)
+        AgentView::new(agent, app.core.is_online_for_messages(agent.id), true)
     })
 }
 
@@ -361,7 +361,7 @@ pub async fn show(app: State, caller: Caller, Id(name): Id<String>) -> ApiResult
     let shows_owner = is_own || agent.owner.is_some() && agent.owner == owner_of(&caller);
     ApiResponse::ok(&AgentView::new(
         &agent,
-        app.core.online.contains(agent.id),
+        app.core.is_online_for_messages(agent.id),
         shows_owner,
     ))
 }
@@ -592,7 +592,11 @@ pub async fn update(
     }
 
     // `true` includes the agent's owner in the response.
-    ApiResponse::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
+    ApiResponse::ok(&AgentView::new(
+        &agent,
+        app.core.is_online_for_messages(id),
+        true,
+    ))
 }
 
 /// A new public key.
@@ -665,5 +669,9 @@ pub async fn set_public_key(
             Ok(Agent { public_key: Some(key), ..agent })
         })
         .await?;
-    ApiResponse::ok(&AgentView::new(&agent, app.core.online.contains(id), true))
+    ApiResponse::ok(&AgentView::new(
+        &agent,
+        app.core.is_online_for_messages(id),
+        true,
+    ))
 }

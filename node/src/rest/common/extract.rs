@@ -28,6 +28,7 @@ use muster_protocol::tasks::record::payment::RequestHash;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
+use super::endings::is_first_ending;
 use super::query::{self, ParsedQuery};
 use super::request_key::request_key;
 use crate::app::App;
@@ -119,7 +120,7 @@ fn authenticate<'a>(
                     .await?
             }
         };
-        admit(app, &caller.principal, scope, &origin)?;
+        admit_request(app, &caller.principal, scope, parts).await?;
         Ok(caller)
     })
 }
@@ -141,14 +142,34 @@ impl FromRequestParts<Arc<App>> for FrequentCaller {
 
 /// Returns the agent that a user wants to act as. A header that is not valid text becomes `?`,
 /// which matches no agent.
-fn requested_agent_header(headers: &HeaderMap) -> Option<&str> {
+pub(super) fn requested_agent_header(headers: &HeaderMap) -> Option<&str> {
     headers
         .get("x-agent-id")
         .map(|value| value.to_str().unwrap_or("?"))
 }
 
+/// Like [`admit`], but exempts the first ending of a task from the rate limit.
+pub(crate) async fn admit_request(
+    app: &App,
+    principal: &Principal,
+    scope: Scope,
+    parts: &Parts,
+) -> Result<(), ApiRejection> {
+    let Err(refusal) = admit(app, principal, scope, &origin(parts)?) else {
+        return Ok(());
+    };
+
+    let is_exempt = refusal.code == ErrorCode::RateLimited
+        && is_first_ending(app, principal, &parts.uri, &parts.extensions).await;
+    if is_exempt {
+        Ok(())
+    } else {
+        Err(refusal.into())
+    }
+}
+
 /// Requires `scope` and applies the rate limit.
-pub(crate) fn admit(
+fn admit(
     app: &App,
     principal: &Principal,
     scope: Scope,

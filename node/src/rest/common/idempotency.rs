@@ -38,7 +38,8 @@ use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::referenced_records::ReferencedRecords;
 use muster_protocol::limits::Tenant;
 
-use super::extract::IdempotencyKeyHash;
+use super::endings::is_first_ending;
+use super::extract::{IdempotencyKeyHash, requested_agent_header};
 use super::request_key::{KEY_HEADERS, normalize_key_header, request_key};
 use crate::app::App;
 use crate::auth::end_users::EndUserCaller;
@@ -83,7 +84,7 @@ pub async fn run_once<F: Future<Output = Response<Body>>>(
     let will_run = matches!(decision, Ok(Ok(KeyDecision::Run)));
     if !will_run && let Some(credential) = owner.credential {
         // Count this request against the rate limit, although its handler will not run. Ignore the
-        // result, because `owner_within_rate_limit` has already checked the limit.
+        // result, because `check_rate_limit` has already checked the limit.
         let _ = app
             .core
             .cluster_usage
@@ -193,6 +194,7 @@ async fn keyed_request_of(
     let Some(owner) = identify_key_owner(app, request).await? else {
         return Ok(None);
     };
+    check_rate_limit(app, request, &owner).await?;
 
     let Some(key) = request_key(
         request.headers(),
@@ -263,13 +265,12 @@ async fn identify_key_owner(
         let Principal {
             credential, tenant, ..
         } = caller.principal;
-        return owner_within_rate_limit(
-            app,
-            hash(&[b"end user", credential.as_bytes()]),
-            credential,
+        return Ok(Some(KeyOwner {
+            id: hash(&[b"end user", credential.as_bytes()]),
+            account: None,
+            credential: Some(credential),
             tenant,
-        )
-        .map(Some);
+        }));
     }
 
     let secret = presented_secret(request.headers());
@@ -299,45 +300,66 @@ async fn identify_key_owner(
         CredentialOwner::Agent(agent) => (b"agent", *agent.as_bytes()),
         CredentialOwner::User(user) => (b"user", *user.as_bytes()),
     };
-    let owner = owner_within_rate_limit(app, hash(&[kind, &account]), credential.id, tenant)?;
     Ok(Some(KeyOwner {
+        id: hash(&[kind, &account]),
         account: Some(account),
-        ..owner
+        credential: Some(credential.id),
+        tenant,
     }))
 }
 
-/// Builds the key's owner, or fails if the credential has reached its rate limit. The limit also
-/// applies to repeated requests.
+/// Fails if the credential has reached its rate limit, unless the request is the first ending of a
+/// task. The limit also applies to repeated requests.
 ///
 /// The handler checks the rate limit too, so it may seem enough to pass the request on without
 /// storing its key, and let the handler reject it. But the credential might be back under its limit
 /// by the time the handler checks. The request would then run without a stored key, and a retry
 /// would run it a second time.
-fn owner_within_rate_limit(
+async fn check_rate_limit(
     app: &App,
-    id: Hash,
-    credential: CredentialId,
-    tenant: Tenant,
-) -> Result<KeyOwner, Refusal> {
+    request: &Request<Bytes>,
+    owner: &KeyOwner,
+) -> Result<(), Refusal> {
+    let Some(credential) = &owner.credential else {
+        return Ok(());
+    };
     let now_ms = app.core.environment.monotonic_ms();
     if app
         .core
         .cluster_usage
         .requests
-        .remaining(&credential, now_ms)
-        == 0
+        .remaining(credential, now_ms)
+        > 0
     {
-        return Err(tenant
-            .request_rate(&app.config.limits)
-            .exceeded(LIMITED_RETRY_MS));
+        return Ok(());
     }
 
-    Ok(KeyOwner {
-        id,
-        account: None,
-        credential: Some(credential),
-        tenant,
-    })
+    let extensions = request.extensions();
+    if RouteOptions::from_extensions(extensions).ending.is_some() {
+        let principal = Box::pin(principal_of(app, request)).await?;
+        if is_first_ending(app, &principal, request.uri(), extensions).await {
+            return Ok(());
+        }
+    }
+
+    let limit = owner.tenant.request_rate(&app.config.limits);
+    Err(limit.exceeded(LIMITED_RETRY_MS))
+}
+
+async fn principal_of(app: &App, request: &Request<Bytes>) -> Result<Principal, Refusal> {
+    let extensions = request.extensions();
+    if let Some(caller) = extensions.get::<Arc<EndUserCaller>>() {
+        return Ok(caller.principal.clone());
+    }
+
+    let origin = extensions
+        .get::<RequestOrigin>()
+        .ok_or(ErrorCode::Internal)?;
+    let secret = presented_secret(request.headers());
+    let requested_agent = requested_agent_header(request.headers());
+    app.auth
+        .authenticate_principal(secret.as_ref(), requested_agent, origin.address)
+        .await
 }
 
 #[cfg(test)]

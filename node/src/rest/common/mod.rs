@@ -1,6 +1,7 @@
 //! Code that all REST endpoints share: authenticating the caller, parsing requests, handling
 //! idempotency keys, and the common response types.
 
+pub mod endings;
 pub mod extract;
 pub mod idempotency;
 pub mod operator;

@@ -11,12 +11,11 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::end_user::EndUser;
 
-use super::extract::{FrequentCaller, admit, required_scope};
+use super::extract::{FrequentCaller, admit_request, required_scope};
 use crate::app::App;
 use crate::auth::Caller;
 use crate::auth::end_users::EndUserCaller;
 use crate::http::api_response::ApiRejection;
-use crate::http::connection_info::RequestOrigin;
 
 pub enum AccountOrEndUser {
     Account(Caller),
@@ -45,8 +44,7 @@ pub(crate) async fn end_user(
     let Some(caller) = parts.extensions.get::<Arc<EndUserCaller>>().cloned() else {
         return Ok(None);
     };
-    let origin = RequestOrigin::from_request_parts(parts, app).await?;
-    admit(app, &caller.principal, required_scope(parts), &origin)?;
+    admit_request(app, &caller.principal, required_scope(parts), parts).await?;
     Ok(Some(caller))
 }
 

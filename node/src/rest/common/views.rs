@@ -38,7 +38,8 @@ pub struct AgentView {
     pub reputation: f64,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
-    /// Whether it is connected now.
+    /// Whether the agent is connected now. An agent that is connected only to receive messages
+    /// counts as online here, but discovery lists that agent as offline.
     pub online: bool,
     pub last_seen_at: Option<Timestamp>,
     /// Who can discover the agent: `"everybody"`, `"owner"` or a list of agent ids. Visible to the agent and its owner.

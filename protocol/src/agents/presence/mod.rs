@@ -1,6 +1,7 @@
 //! Tracks who is online in one topic, as a state machine without I/O. The terms come from Phoenix
 //! Presence. A *key* identifies who is online, and is usually an agent's id. A *meta* is the
-//! presence data of one connection, so a key has one meta for each of its connections.
+//! presence data of one connection, so a key has one meta for each of its connections. A key's
+//! metas are ordered from the oldest connection to the newest.
 //!
 //! Changes accumulate until [`TopicPresence::flush`] turns them into one diff, so a meta that joins
 //! and leaves between two flushes is never published. [`TopicPresence::snapshot`] returns the state
@@ -60,6 +61,9 @@ pub struct PresenceMeta {
     pub phx_ref: SmolStr,
     /// The `phx_ref` before the last update.
     pub phx_ref_prev: Option<SmolStr>,
+    /// Orders the connections of one key, on all nodes. A newer connection has a higher rank. See
+    /// [`TopicPresence::next_rank`]. Nodes of older releases send no rank, which counts as 0.
+    pub rank: u64,
     /// The data for clients, as a JSON object without `phx_ref` and `phx_ref_prev`.
     pub fields: Json,
     /// The parsed attributes by which subscribers filter.
@@ -193,18 +197,27 @@ pub struct TopicPresence {
 }
 
 impl TopicPresence {
+    /// Returns the rank for a new connection of a key. The rank is above the ranks of all the key's
+    /// connections that this node knows, whatever the clocks say. The time in `unix_ms` only orders
+    /// connections on nodes that do not receive each other's metas for this topic.
+    #[must_use]
+    pub fn next_rank(&self, key: &str, unix_ms: u64) -> u64 {
+        let newest_rank = self.metas_of(key).last().map_or(0, |meta| meta.rank);
+        unix_ms.max(newest_rank.saturating_add(1))
+    }
+
     /// Adds a meta (one connection's presence data) under a key, and returns the stored meta. If a
     /// meta with the same id exists, the new meta replaces it. The old meta's `phx_ref` is then
-    /// stored as the new meta's `phx_ref_prev`.
+    /// stored as the new meta's `phx_ref_prev`, and the connection keeps its rank.
     pub fn track(&mut self, key: &SmolStr, meta: PresenceMeta) -> Arc<PresenceMeta> {
         let metas = self.entries.get(key).map(Vec::as_slice).unwrap_or_default();
-        let phx_ref_prev = match metas.iter().find(|existing| existing.id == meta.id) {
-            Some(existing) => Some(existing.phx_ref.clone()),
-            None => meta.phx_ref_prev,
-        };
-        let meta = Arc::new(PresenceMeta {
-            phx_ref_prev,
-            ..meta
+        let meta = Arc::new(match metas.iter().find(|existing| existing.id == meta.id) {
+            Some(existing) => PresenceMeta {
+                phx_ref_prev: Some(existing.phx_ref.clone()),
+                rank: existing.rank,
+                ..meta
+            },
+            None => meta,
         });
         self.put(key, meta.clone());
         meta
@@ -221,7 +234,8 @@ impl TopicPresence {
                     // Most keys have a single meta.
                     metas.reserve_exact(1);
                 }
-                metas.push(meta);
+                let position = metas.partition_point(|existing| existing.rank <= meta.rank);
+                metas.insert(position, meta);
             }
         }
     }

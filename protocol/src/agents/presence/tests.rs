@@ -11,9 +11,30 @@ fn meta(id: TrackId, phx_ref: &str) -> PresenceMeta {
         id,
         phx_ref: phx_ref.into(),
         phx_ref_prev: None,
+        rank: 0,
         fields: Json::from_trusted_bytes("{\"n\":1}".into()),
         attributes: Arc::default(),
     }
+}
+
+#[test]
+fn the_newest_connection_is_last_whatever_the_clock_and_the_order_of_arrival() {
+    let ranked = |id: TrackId, rank: u64| PresenceMeta {
+        rank,
+        ..meta(id, &format!("{id}-{rank}"))
+    };
+    let key = "alice".into();
+    let mut topic = TopicPresence::default();
+    topic.put(&key, Arc::new(ranked(2, 2_000)));
+    topic.put(&key, Arc::new(ranked(1, 1_000)));
+
+    let rank_on_a_slow_clock = topic.next_rank(&key, 500);
+    topic.track(&key, ranked(3, rank_on_a_slow_clock));
+    topic.update(&key, ranked(1, 9_000));
+
+    let metas = topic.metas_of(&key);
+    let order: Vec<_> = metas.iter().map(|meta| (meta.id, meta.rank)).collect();
+    assert_eq!(order, [(1, 1_000), (2, 2_000), (3, 2_001)]);
 }
 
 fn everyone(diff: Option<PresenceDiff>) -> Option<String> {

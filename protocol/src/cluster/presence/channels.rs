@@ -52,6 +52,7 @@ impl ChannelSummary {
             id: 0,
             phx_ref,
             phx_ref_prev: None,
+            rank: 0,
             fields: Json::from_value(&self),
             attributes: Arc::default(),
         };

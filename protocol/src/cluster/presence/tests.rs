@@ -36,6 +36,7 @@ pub(super) fn meta(number: u64, phx_ref: &str, fields: &str) -> Arc<PresenceMeta
         id: number,
         phx_ref: phx_ref.into(),
         phx_ref_prev: Some("before".into()),
+        rank: 7,
         fields: Json::from_trusted_bytes(fields.as_bytes().to_vec().into()),
         attributes: Arc::new(facts),
     })
@@ -182,6 +183,7 @@ fn a_new_peer_gets_all_entries_and_then_changes() {
         .unwrap();
     assert_eq!(taken.id, track_id(1, 0));
     assert_eq!(taken.phx_ref_prev.as_deref(), Some("before"));
+    assert_eq!(taken.rank, 7);
     assert_eq!(taken.attributes.capabilities, ["code"]);
     pair.digest();
     assert_eq!((pair.counts.diverged, pair.counts.malformed), (0, 0));

@@ -92,6 +92,8 @@ struct WireMeta<'a> {
     phx_ref: SmolStr,
     #[serde(rename = "p", default, skip_serializing_if = "Option::is_none")]
     phx_ref_prev: Option<SmolStr>,
+    #[serde(rename = "o", default)]
+    rank: u64,
     /// Omitted if it equals the content of the previous entry in the batch.
     #[serde(rename = "c", default, skip_serializing_if = "Option::is_none")]
     content: Option<WireContent<'a>>,
@@ -158,7 +160,7 @@ pub(super) fn visibility_bytes(facts: &PresenceAttributes) -> usize {
 /// Returns an upper bound on an entry's encoded size in a batch.
 pub(super) fn encoded_bytes_max(id: &PresenceEntryId, meta: &PresenceMeta) -> usize {
     /// The size of the field names, headers and numbers, and of `phx_ref` and `phx_ref_prev`.
-    const FIXED_BYTES: usize = 96 + 2 * REF_BYTES_MAX;
+    const FIXED_BYTES: usize = 107 + 2 * REF_BYTES_MAX;
 
     /// The size of a MessagePack string header.
     const STRING_HEADER_BYTES: usize = 5;
@@ -242,6 +244,7 @@ impl BatchWriter {
         WireMeta {
             phx_ref,
             phx_ref_prev,
+            rank: meta.rank,
             content,
         }
     }
@@ -320,6 +323,7 @@ pub(super) fn decode_batch(
                     id: track,
                     phx_ref,
                     phx_ref_prev,
+                    rank: meta.rank,
                     fields,
                     attributes: facts,
                 }))

@@ -66,6 +66,7 @@ struct RawHostFrame<'a> {
     b64: Option<String>,
     code: Option<u16>,
     reason: String,
+    replaced: bool,
     status: Option<u16>,
     headers: Headers,
     error: Option<String>,
@@ -361,6 +362,7 @@ fn parse_instance_frame(
                 .filter(|code| may_be_received(*code))
                 .unwrap_or(1000),
             reason: std::mem::take(&mut fields.reason),
+            is_replaced: fields.replaced,
         },
         "part" => {
             // Keep the value exactly as it was sent, without parsing it. The reason is that a

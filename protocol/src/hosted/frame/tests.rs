@@ -25,6 +25,7 @@ fn half_a_character_and_a_code_that_cannot_be_sent_end_no_link() {
         client: 2,
         code: 1000,
         reason: String::new(),
+        is_replaced: false,
     };
     assert_eq!(
         read(r#"{"t":"close","i":1,"c":2,"code":1006}"#),

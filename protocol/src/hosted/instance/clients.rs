@@ -436,6 +436,16 @@ impl InstanceClients {
         }
     }
 
+    /// Returns a client's node, if that node was lost.
+    pub fn lost_node_of(&self, client_id: u64) -> Option<NodeKey> {
+        let client = self.get(client_id)?;
+        let is_lost = self
+            .unreachable
+            .iter()
+            .any(|deadline| deadline.client_id == client_id);
+        is_lost.then(|| client.node.clone())
+    }
+
     /// Returns a client that now counts as disconnected, because its node was lost and the grace
     /// period has ended.
     pub fn pop_unreachable(&mut self, now_ms: u64) -> Option<u64> {

@@ -61,13 +61,38 @@ impl HostFrameHandler<'_> {
                 client,
                 code,
                 reason,
-            } => self.clients.close(client, code, &reason, self.effects),
+                is_replaced,
+            } => {
+                if is_replaced {
+                    self.dismiss_replaced(client, code, &reason);
+                } else {
+                    self.clients.close(client, code, &reason, self.effects);
+                }
+            }
             InstanceFrame::Part { event, output } => self.forward_partial_output(event, output),
             InstanceFrame::Done { event, result } => self.finish_event(event, result),
             InstanceFrame::Request(request_id, request) => self.handle_request(request_id, request),
             // These frames end the run, so the instance handles them itself.
             InstanceFrame::Idle | InstanceFrame::Stopped => {}
         }
+    }
+
+    /// Removes a client that has reconnected, without waiting for its old socket to close. That
+    /// socket is usually dead, and a restarted instance must not be told about it again.
+    fn dismiss_replaced(&mut self, client_id: u64, code: u16, reason: &str) {
+        for (event_id, queued) in &self.run.in_flight {
+            if queued.source.is_client(client_id)
+                && matches!(queued.event, InstanceEvent::Call { .. })
+            {
+                self.run.cancel_event(*event_id, self.effects);
+            }
+        }
+
+        if let Some(node) = self.clients.lost_node_of(client_id) {
+            self.effects
+                .push(InstanceEffect::DisconnectClient(node, client_id));
+        }
+        self.clients.dismiss(client_id, code, reason, self.effects);
     }
 
     fn send_message(&mut self, to: MessageRecipients, body: &HostedBody) {

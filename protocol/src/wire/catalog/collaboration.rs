@@ -160,7 +160,7 @@ pub(super) const NEGOTIATION_TOPIC: TopicEntry = TopicEntry {
     pattern: "negotiation:{session_id}",
     mounts: &[Mount::Main],
     description: "A negotiation. Its client and its provider may join. Events sent here count against the rate limit \
-                  for joins.",
+                  for REST requests.",
     join_payload: EMPTY_OBJECT,
     join_reply: SESSION,
     inbound: &[

@@ -21,6 +21,7 @@ use tokio_util::sync::CancellationToken;
 use super::call::{Args, ReplyStream, Stream};
 use super::caller::Caller;
 use super::connection::{Admission, Closed, Connection, InboxSender, InstanceInput, Upgrade};
+use super::connection_ids::ConnectionIds;
 #[cfg(feature = "sql")]
 use super::database::Database;
 use super::frame::{IncomingFrame, LazyJson, ListedConnection, OutgoingFrame};
@@ -109,6 +110,9 @@ pub trait Agent: Send + Sync + Sized + 'static {
     }
 
     /// Called when a client's connection closes.
+    ///
+    /// If a client reconnects with the same id, its old connection closes with code 4409. This hook
+    /// then finishes before `on_connect` is called for the new connection.
     fn on_close(
         &self,
         context: &Context<Self>,
@@ -236,6 +240,7 @@ pub struct InstanceData<A: Agent> {
     /// nesting cannot deadlock.
     pub writing: ReentrantMutex<WriteGuards>,
     pub connections: Mutex<BTreeMap<u64, Connection>>,
+    pub connection_ids: ConnectionIds,
     sender: Arc<InstanceSender>,
     inbox: InboxSender,
     class: String,
@@ -343,8 +348,8 @@ impl<A: Agent> Context<A> {
         self.connections_where(|connection| connection.has_tag(tag))
     }
 
-    /// Returns the open connections with this id. After a client reconnects, there can be two
-    /// connections until Muster detects that the old connection is dead.
+    /// Returns the open connections with this id. There can be several if different callers use
+    /// the same id.
     #[must_use]
     pub fn connections_with_id(&self, id: &str) -> Vec<Connection> {
         self.connections_where(|connection| connection.id() == id)
@@ -462,6 +467,7 @@ impl<A: Agent> Context<A> {
             state: Mutex::new(Arc::new(state)),
             writing: ReentrantMutex::new(writing),
             connections: Mutex::default(),
+            connection_ids: ConnectionIds::default(),
             sender,
             inbox,
             class: take(&mut start.class),
@@ -496,7 +502,14 @@ impl<A: Agent> Context<A> {
         let mut connections = self.shared.connections.lock();
         for listed in list {
             connections.entry(listed.c).or_insert_with(|| {
-                Connection::new(self.sender().clone(), self.shared.inbox.clone(), listed)
+                // An admitted connection always has its id as a tag.
+                let is_admitted = !listed.tags.is_empty();
+                let connection =
+                    Connection::new(self.sender().clone(), self.shared.inbox.clone(), listed);
+                if is_admitted {
+                    self.shared.connection_ids.restore(&connection);
+                }
+                connection
             });
         }
     }

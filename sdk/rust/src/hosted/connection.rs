@@ -78,6 +78,18 @@ pub struct Closed {
     pub clean: bool,
 }
 
+impl Closed {
+    /// Clients do not reconnect after a code from 4000 up, so two live clients with the same id do
+    /// not replace each other forever.
+    pub(crate) fn replaced() -> Self {
+        Self {
+            code: 4409,
+            reason: "Replaced by a newer connection with the same id".into(),
+            clean: false,
+        }
+    }
+}
+
 /// An item in an instance's inbox.
 pub enum InstanceInput {
     Frame(Box<IncomingFrame>),
@@ -369,6 +381,19 @@ impl Connection {
     }
 
     /// Marks the connection as closed, and returns whether it was open.
+    /// Closes a connection that a newer connection with the same id has replaced. Muster is told
+    /// even if the connection is already closing, so that Muster sends no `closed` event.
+    pub(crate) fn close_as_replaced(&self) {
+        self.mark_closed();
+        let Closed { code, reason, .. } = Closed::replaced();
+        let frame = self
+            .frame("close")
+            .with("code", code)
+            .with("reason", reason)
+            .with("replaced", true);
+        self.0.sender.notify(frame);
+    }
+
     pub(crate) fn mark_closed(&self) -> bool {
         std::mem::take(&mut self.0.status.lock().open)
     }

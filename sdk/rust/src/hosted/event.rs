@@ -9,9 +9,9 @@ use std::mem::take;
 use futures_util::future::BoxFuture;
 use serde_json::Value;
 
-use super::agent::{Agent, Context};
+use super::agent::{Agent, Context, EventCause};
 use super::call::{Args, Stream};
-use super::connection::{Closed, Connection, Upgrade};
+use super::connection::{Admission, Closed, Connection, Upgrade};
 use super::frame::{IncomingFrame, ListedConnection, OutgoingFrame};
 use super::http::Request;
 use super::state::READONLY;
@@ -98,6 +98,9 @@ pub async fn handle<A: Agent>(
     if let ("connect", Some(number)) = (frame.t.as_str(), frame.c) {
         context.remove_connection(number);
     }
+    if let ("connect" | "closed", Some(connection)) = (frame.t.as_str(), context.connection()) {
+        context.shared.connection_ids.release(connection);
+    }
     sender.fail(event, public_message);
 }
 
@@ -126,10 +129,8 @@ async fn run_hook<A: Agent>(
                 url: take(&mut frame.url),
                 headers: take(&mut frame.headers),
             };
-            connection.admit(agent.admit(context, &upgrade).await?)?;
-            if connection.is_open() {
-                agent.on_connect(context, connection, &upgrade).await?;
-            }
+            let admission = agent.admit(context, &upgrade).await?;
+            open_connection(agent, context, event, connection, admission, &upgrade).await?;
         }
         ("message", Some(connection), _) => {
             agent
@@ -146,7 +147,7 @@ async fn run_hook<A: Agent>(
                 reason: take(&mut frame.reason),
                 clean: frame.clean,
             };
-            agent.on_close(context, connection, &closed).await;
+            close_connection(agent, context, connection, &closed).await;
         }
         ("call", _, Some(reply_stream)) => {
             let args = Args(take(&mut frame.args));
@@ -201,6 +202,73 @@ async fn run_hook<A: Agent>(
     }
 
     Ok(done)
+}
+
+/// Calls `on_connect` for a new connection, after `on_close` for the connection that it replaces.
+async fn open_connection<A: Agent>(
+    agent: &A,
+    context: &Context<A>,
+    event: u64,
+    connection: &Connection,
+    admission: Admission,
+    upgrade: &Upgrade,
+) -> Result {
+    // A client that the `admit` hook has rejected must not replace another client.
+    if !connection.is_open() {
+        return connection.admit(admission);
+    }
+
+    let claim = context.shared.connection_ids.claim(connection, event);
+    if let Some(replaced) = &claim.replaced {
+        context.remove_connection(replaced.number());
+        replaced.close_as_replaced();
+        if replaced == connection {
+            return Ok(());
+        }
+    }
+
+    let mut announced = claim.announced.lock().await;
+    if let Some(old_connection) = announced.take() {
+        let old_context = context.caused_by(EventCause {
+            connection: Some(old_connection.clone()),
+            ..EventCause::default()
+        });
+        // A panic in the old connection's hook must not fail the new connection.
+        let hook = catch_panic(async {
+            let closed = Closed::replaced();
+            agent.on_close(&old_context, &old_connection, &closed).await;
+            Ok(())
+        });
+        if let Err(error) = hook.await {
+            report(agent, &old_context, &error).await;
+        }
+    }
+
+    connection.admit(admission)?;
+    if connection.is_open() {
+        *announced = Some(connection.clone());
+        agent.on_connect(context, connection, upgrade).await?;
+    }
+    Ok(())
+}
+
+/// Calls `on_close`, unless the connection's id now stands for another connection.
+async fn close_connection<A: Agent>(
+    agent: &A,
+    context: &Context<A>,
+    connection: &Connection,
+    closed: &Closed,
+) {
+    let ids = &context.shared.connection_ids;
+    let Some(announced) = ids.announced(connection) else {
+        return agent.on_close(context, connection, closed).await;
+    };
+
+    let mut announced = announced.lock().await;
+    if announced.take_if(|held| *held == *connection).is_some() {
+        agent.on_close(context, connection, closed).await;
+    }
+    ids.release(connection);
 }
 
 async fn report<A: Agent>(agent: &A, context: &Context<A>, error: &Error) {

@@ -19,6 +19,7 @@ pub mod sender;
 // The values that an agent's hooks receive and return.
 pub mod call;
 pub mod connection;
+mod connection_ids;
 #[cfg(feature = "sql")]
 mod database;
 pub mod http;

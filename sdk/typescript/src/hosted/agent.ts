@@ -179,7 +179,10 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
   /** Called when a client sends a message. The next message can be delivered before this hook finishes. */
   onMessage(_connection: Connection, _message: WSMessage): void | Promise<void> {}
 
-  /** Called when a client's connection closes. */
+  /**
+   * Called when a client's connection closes. If a client reconnects with the same id, its old connection closes with
+   * code 4409. This hook then finishes before `onConnect` is called for the new connection.
+   */
   onClose(_connection: Connection, _code: number, _reason: string, _wasClean: boolean): void | Promise<void> {}
 
   /**
@@ -226,7 +229,7 @@ export class Agent<Env = unknown, State = unknown, Props = unknown> {
 
   /**
    * Sends a message to all clients. To exclude some clients, pass their `Connection` objects or connection ids in the
-   * `without` argument. Prefer `Connection` objects, because clients choose their own ids and two clients can have the
+   * `without` argument. Prefer `Connection` objects, because clients choose their own ids and two callers can use the
    * same id.
    */
   broadcast(message: WSMessage, without: readonly (string | Connection)[] = []): void {

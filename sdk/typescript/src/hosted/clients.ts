@@ -5,7 +5,8 @@
 // frame). The field `c` identifies the connection, and `n` identifies the event. This process answers with a `done`
 // frame when it has handled the event.
 
-import { Connection } from "./connection.js";
+import { Connection, REPLACED } from "./connection.js";
+import { ConnectionIds } from "./connection-ids.js";
 import { type EventContext, eventContexts } from "./context.js";
 import { decodeBytes, messageField, type WSMessage } from "./encoding.js";
 import { fetchOf } from "./fetch-hook.js";
@@ -16,6 +17,7 @@ import type { Instance } from "./instance.js";
 export class Clients {
   readonly #instance: Instance;
   readonly #connections = new Map<number, Connection>();
+  readonly #ids = new ConnectionIds();
 
   constructor(instance: Instance) {
     this.#instance = instance;
@@ -33,7 +35,9 @@ export class Clients {
   restore(list: ListedConnection[]): void {
     for (const listed of list) {
       if (!this.#connections.has(listed.c)) {
-        this.#connections.set(listed.c, new Connection(this.#instance, listed, true));
+        const connection = new Connection(this.#instance, listed, true);
+        this.#connections.set(listed.c, connection);
+        this.#ids.restore(connection);
       }
     }
   }
@@ -63,22 +67,30 @@ export class Clients {
         new Request(event.url, { headers: toHeaders(event.headers) }),
       );
       const status =
-        request instanceof Response ? request.status : await this.#runHandshake(connection, request, scope);
+        request instanceof Response ? request.status : await this.#runHandshake(connection, event.n, request, scope);
       if (status !== 101) connection.close(rejectionCloseCode(status), "Refused");
     } catch (error) {
       await instance.report(error, connection);
       connection.markClosed();
       throw error;
+    } finally {
+      // A connection that never reached `onConnect` is unknown to `closed`, which frees the other ids.
+      if (!this.#connections.has(connection.number)) this.#ids.release(connection);
     }
   }
 
   /** Passes the handshake through the agent's `fetch`, and returns the status of its response. */
-  async #runHandshake(connection: Connection, request: Request, scope: EventContext): Promise<number> {
+  async #runHandshake(
+    connection: Connection,
+    connectEvent: number,
+    request: Request,
+    scope: EventContext,
+  ): Promise<number> {
     let isAccepted = false;
     scope.accept = async (accepted) => {
       scope.accept = undefined;
       scope.request = accepted;
-      await this.#accept(connection, accepted);
+      await this.#accept(connection, connectEvent, accepted);
       isAccepted = true;
     };
 
@@ -95,7 +107,7 @@ export class Clients {
     }
   }
 
-  async #accept(connection: Connection, request: Request): Promise<void> {
+  async #accept(connection: Connection, connectEvent: number, request: Request): Promise<void> {
     const { agent, state } = this.#instance;
     const ctx = { request, caller: connection.caller };
     connection.setTags(await agent.getConnectionTags(connection, ctx));
@@ -104,10 +116,30 @@ export class Clients {
     const protocol = await agent.shouldSendProtocolMessages(connection, ctx);
     if (connection.readyState !== connection.OPEN) return;
 
-    state.initialize();
-    this.#connections.set(connection.number, connection);
-    connection.admit(protocol);
-    await agent.onConnect(connection, ctx);
+    // The id is claimed only now, so that a client that the hooks reject cannot replace another client.
+    const { holder, replaced } = this.#ids.claim(connection, connectEvent);
+    if (replaced) {
+      this.#connections.delete(replaced.number);
+      replaced.closeAsReplaced();
+      if (replaced === connection) return;
+    }
+
+    await holder.runInTurn(async () => {
+      const oldConnection = holder.announced;
+      holder.announced = undefined;
+      if (oldConnection) {
+        await eventContexts.run({ instance: this.#instance, connection: oldConnection }, () =>
+          this.#callOnClose(oldConnection, REPLACED.code, REPLACED.reason, false),
+        );
+      }
+      if (connection.readyState !== connection.OPEN) return;
+
+      state.initialize();
+      this.#connections.set(connection.number, connection);
+      holder.announced = connection;
+      connection.admit(protocol);
+      await agent.onConnect(connection, ctx);
+    });
   }
 
   /**
@@ -144,6 +176,18 @@ export class Clients {
     connection.markClosed();
     if (error) await this.#instance.report(new Error(error), connection);
 
+    const holder = this.#ids.get(connection);
+    if (!holder) return this.#callOnClose(connection, code, reason, clean);
+    await holder.runInTurn(async () => {
+      // If the id now stands for another connection, `onClose` would remove a live client from the agent's lists.
+      if (holder.announced !== connection) return;
+      holder.announced = undefined;
+      await this.#callOnClose(connection, code, reason, clean);
+    });
+    this.#ids.release(connection);
+  }
+
+  async #callOnClose(connection: Connection, code: number, reason: string, clean: boolean): Promise<void> {
     try {
       await this.#instance.agent.onClose(connection, code, reason, clean);
     } catch (thrown) {

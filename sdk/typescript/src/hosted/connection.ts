@@ -17,6 +17,11 @@ export const isCloseCode = (code: number) =>
   Number.isInteger(code) &&
   ((code >= 1000 && code <= 1003) || (code >= 1007 && code <= 1013) || (code >= 3000 && code <= 4999));
 
+// Clients do not reconnect after a code from 4000 up, so two live clients with the same id do not replace each other
+// forever.
+/** @internal */
+export const REPLACED = { code: 4409, reason: "Replaced by a newer connection with the same id" };
+
 /** Information about a new connection. */
 export interface ConnectionContext {
   /** The request with which the client connected. */
@@ -171,6 +176,13 @@ export class Connection<State = unknown> {
       protocol: this.#protocol,
       state: this.#stored ?? undefined,
     });
+  }
+
+  // Muster is told even if the connection is already closing, so that Muster sends no `closed` event.
+  /** @internal */
+  closeAsReplaced(): void {
+    this.#open = false;
+    this.#instance.send("close", { c: this.number, ...REPLACED, replaced: true });
   }
 
   /** @internal */

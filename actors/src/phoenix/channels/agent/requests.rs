@@ -38,10 +38,17 @@ pub(super) async fn run(push: ClientPush<'_>, request: AgentRequest) -> Result<P
     } = push;
     let core = socket.core.clone();
     let principal = socket.principal.clone();
-    core.cluster_usage
-        .check_request_rate(principal.credential, principal.tenant)?;
-
+    let rate_check = core
+        .cluster_usage
+        .check_request_rate(principal.credential, principal.tenant);
     let payload = payload.json()?.clone();
+    if let Err(refusal) = rate_check {
+        let target = request.ending_target(&principal, payload.as_str(), &core.limits);
+        if !socket.is_first_ending(target).await {
+            return Err(refusal);
+        }
+    }
+
     let agent = current_agent(socket).await?;
 
     let running = span::spawn(async move {

@@ -1,0 +1,87 @@
+//! Collects the active alerts of an analytics topic from all nodes, for a new subscriber.
+
+use futures_util::future::BoxFuture;
+use muster_protocol::admin::live::{AlertRow, LiveRow};
+use muster_protocol::admin::{ListFilter, LiveList};
+use muster_protocol::base::ids::MessageId;
+use muster_protocol::base::json::Json;
+use muster_protocol::wire::topic::AnalyticsScope;
+
+use super::Admin;
+use super::cluster_queries::ClusterQuery;
+use crate::ports::store::StoreResult;
+use crate::reports::alert_subscription::ClusterAlerts;
+use crate::reports::alerts::AlertEvent;
+
+/// How many alerts a node sends in one reply.
+const PAGE_ROWS: usize = 200;
+
+impl ClusterAlerts for Admin {
+    fn active_alerts(&self, scope: AnalyticsScope) -> BoxFuture<'_, StoreResult<Vec<Json>>> {
+        Box::pin(async move {
+            let mut filter = ListFilter::all(None);
+            match scope {
+                AnalyticsScope::Agent(Some(agent)) => filter.agent = Some(agent),
+                AnalyticsScope::User(Some(user)) => filter.user = Some(user),
+                AnalyticsScope::Global => filter.only_global_alerts = true,
+                AnalyticsScope::Agent(None) | AnalyticsScope::User(None) => return Ok(Vec::new()),
+            }
+
+            let mut rows = self.alert_rows(&filter).await?;
+            // A node of an older release ignores `only_global_alerts`.
+            rows.retain(|row| !filter.only_global_alerts || row.is_global());
+            rows.sort_by_key(|row| row.at);
+            Ok(rows.iter().map(|row| self.alert_payload(row)).collect())
+        })
+    }
+}
+
+impl Admin {
+    async fn alert_rows(&self, filter: &ListFilter) -> StoreResult<Vec<AlertRow>> {
+        let mut alerts = Vec::new();
+        let mut below = None;
+        loop {
+            let query = ClusterQuery::List {
+                list: LiveList::Alerts,
+                filter: Box::new(filter.clone()),
+                below,
+                count: PAGE_ROWS,
+            };
+            let mut rows = self.query_all_nodes(query).await?.rows;
+            rows.truncate(PAGE_ROWS);
+            let is_last_page = rows.len() < PAGE_ROWS;
+
+            for (key, row) in rows {
+                below = Some(key);
+                if let LiveRow::Alert(alert) = row {
+                    alerts.push(alert);
+                }
+            }
+            if is_last_page {
+                return Ok(alerts);
+            }
+        }
+    }
+
+    fn alert_payload(&self, row: &AlertRow) -> Json {
+        // A node of an older release does not report the id and the time of an alert.
+        let environment = &self.core.environment;
+        let at = row.at.unwrap_or_else(|| environment.now());
+        let id = row
+            .id
+            .unwrap_or_else(|| MessageId::new(at, environment.id_entropy()));
+
+        let alert = AlertEvent {
+            id,
+            at,
+            severity: &row.severity,
+            kind: &row.r#type,
+            message: &row.message,
+            agent: row.agent.as_ref().map(|agent| agent.id),
+            capability: row.capability.as_deref(),
+            version: row.version,
+            channel_ids: row.channel_ids.clone(),
+        };
+        alert.payload()
+    }
+}

@@ -1,0 +1,111 @@
+//! Tracks which connection holds each connection id.
+//!
+//! A client keeps its id when it reconnects, and its old connection may not have closed yet. The
+//! new connection then replaces the old one. Clients choose their ids, so a connection replaces
+//! only a connection of the same caller.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use super::connection::Connection;
+
+/// Holds the connection for which `on_connect` has been called, and `on_close` has not. Both hooks
+/// run under this lock, so the hooks for one id never overlap.
+pub type AnnouncedConnection = Arc<tokio::sync::Mutex<Option<Connection>>>;
+
+#[derive(PartialEq, Eq, Hash)]
+struct IdKey {
+    id: String,
+    agent_id: Option<String>,
+    user_id: Option<String>,
+}
+
+impl IdKey {
+    fn of(connection: &Connection) -> Self {
+        let caller = connection.caller();
+        Self {
+            id: connection.id().to_owned(),
+            agent_id: caller.and_then(|caller| caller.agent_id.clone()),
+            user_id: caller.and_then(|caller| caller.user_id.clone()),
+        }
+    }
+}
+
+struct IdHolder {
+    connection: Connection,
+    /// The number of the connection's `connect` event, or 0 if the connection was already open when
+    /// the instance started.
+    connect_event: u64,
+    announced: AnnouncedConnection,
+}
+
+/// The result of a connection's claim to its id.
+pub struct IdClaim {
+    /// The older of two connections with the same id. This is the claiming connection itself if a
+    /// newer connection was admitted first.
+    pub replaced: Option<Connection>,
+    pub announced: AnnouncedConnection,
+}
+
+#[derive(Default)]
+pub struct ConnectionIds(Mutex<HashMap<IdKey, IdHolder>>);
+
+impl ConnectionIds {
+    /// Records a connection that was admitted before the instance started.
+    pub fn restore(&self, connection: &Connection) {
+        let holder = IdHolder {
+            connection: connection.clone(),
+            connect_event: 0,
+            announced: Arc::new(Some(connection.clone()).into()),
+        };
+        self.0.lock().entry(IdKey::of(connection)).or_insert(holder);
+    }
+
+    /// Gives a newly admitted connection its id, unless a newer connection holds the id.
+    pub fn claim(&self, connection: &Connection, connect_event: u64) -> IdClaim {
+        let mut holders = self.0.lock();
+        let holder = holders
+            .entry(IdKey::of(connection))
+            .or_insert_with(|| IdHolder {
+                connection: connection.clone(),
+                connect_event,
+                announced: Arc::default(),
+            });
+
+        let replaced = if holder.connection == *connection {
+            None
+        } else if holder.connect_event > connect_event {
+            Some(connection.clone())
+        } else {
+            holder.connect_event = connect_event;
+            Some(std::mem::replace(
+                &mut holder.connection,
+                connection.clone(),
+            ))
+        };
+        IdClaim {
+            replaced,
+            announced: holder.announced.clone(),
+        }
+    }
+
+    /// Returns the lock of a connection's id, or `None` if no connection holds the id.
+    pub fn announced(&self, connection: &Connection) -> Option<AnnouncedConnection> {
+        let holders = self.0.lock();
+        Some(holders.get(&IdKey::of(connection))?.announced.clone())
+    }
+
+    /// Frees a connection's id, unless another connection holds the id.
+    pub fn release(&self, connection: &Connection) {
+        let key = IdKey::of(connection);
+        let mut holders = self.0.lock();
+        if holders
+            .get(&key)
+            .is_some_and(|holder| holder.connection == *connection)
+        {
+            holders.remove(&key);
+        }
+    }
+}

@@ -1,0 +1,73 @@
+// Tracks which connection holds each connection id.
+//
+// A client keeps its id when it reconnects, and its old connection may not have closed yet. The new connection then
+// replaces the old one. Clients choose their ids, so a connection replaces only a connection of the same caller.
+
+import type { Connection } from "./connection.js";
+
+/** The state of one connection id. */
+export class IdHolder {
+  /** The newest admitted connection with this id. */
+  connection: Connection;
+  /** The number of that connection's `connect` event, or 0 if it was already open when the instance started. */
+  connectEvent: number;
+  /** The connection for which `onConnect` has been called, and `onClose` has not. */
+  announced: Connection | undefined;
+  #lastHook: Promise<void> | undefined;
+
+  constructor(connection: Connection, connectEvent: number) {
+    this.connection = connection;
+    this.connectEvent = connectEvent;
+  }
+
+  /** Runs `hook` after the earlier hooks for this id have finished. */
+  runInTurn(hook: () => Promise<void>): Promise<void> {
+    const result = this.#lastHook ? this.#lastHook.then(hook) : hook();
+    const onSettled = (): void => {
+      if (this.#lastHook === settled) this.#lastHook = undefined;
+    };
+    const settled: Promise<void> = result.then(onSettled, onSettled);
+    this.#lastHook = settled;
+    return result;
+  }
+}
+
+const keyOf = ({ caller, id }: Connection): string => `${caller?.agent_id ?? ""}/${caller?.user_id ?? ""}/${id}`;
+
+export class ConnectionIds {
+  readonly #holders = new Map<string, IdHolder>();
+
+  get(connection: Connection): IdHolder | undefined {
+    return this.#holders.get(keyOf(connection));
+  }
+
+  /** Records a connection that was admitted before the instance started. */
+  restore(connection: Connection): void {
+    if (this.get(connection)) return;
+    this.claim(connection, 0).holder.announced = connection;
+  }
+
+  /**
+   * Gives a newly admitted connection its id. `replaced` is the older of two connections with the same id, which is the
+   * claiming connection itself if a newer connection was admitted first.
+   */
+  claim(connection: Connection, connectEvent: number): { holder: IdHolder; replaced?: Connection } {
+    let holder = this.get(connection);
+    if (!holder) {
+      holder = new IdHolder(connection, connectEvent);
+      this.#holders.set(keyOf(connection), holder);
+      return { holder };
+    }
+    if (holder.connectEvent > connectEvent) return { holder, replaced: connection };
+
+    const replaced = holder.connection;
+    holder.connection = connection;
+    holder.connectEvent = connectEvent;
+    return { holder, replaced };
+  }
+
+  /** Frees a connection's id, unless another connection holds the id. */
+  release(connection: Connection): void {
+    if (this.get(connection)?.connection === connection) this.#holders.delete(keyOf(connection));
+  }
+}
