@@ -71,7 +71,9 @@ use muster_protocol::tasks::selection::CommonTaskFilters;
 
 pub use self::admin::{AdminQuery, AdminStore};
 pub use self::analytics::AnalyticsStore;
-pub use self::app_history::{AppHistoryStore, ChannelSpan, SavedPosition, SubscriptionKey};
+pub use self::app_history::{
+    AppHistoryStore, ChannelSpan, PositionKeys, SavedPosition, SubscriptionKey, TakenPosition,
+};
 pub use self::apps::{AppStore, AppUsage};
 pub use self::conversations::{
     ConversationStore, ErasedTasks, HistoryRequest, StoredTurn, TurnRemoval, TurnStateKey,
