@@ -33,6 +33,7 @@ pub mod jobs;
 pub mod logging;
 pub mod longpoll;
 pub mod mcp;
+pub mod membership;
 pub mod metric_definitions;
 pub mod outbound;
 pub mod panic_guard;

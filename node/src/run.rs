@@ -39,6 +39,7 @@ use crate::auth::OperatorToken;
 use crate::config::{Config, cluster_secrets};
 use crate::console::session::ConsoleSession;
 use crate::event_loops::EventLoops;
+use crate::membership::Renewals;
 use crate::metric_definitions::{HttpMetrics, registry};
 use crate::outbound::bucket::S3Bucket;
 use crate::outbound::webhook::WebhookClient;
@@ -59,6 +60,7 @@ pub struct Node {
     stop: CancellationToken,
     connections: TaskTracker,
     traces: Option<Arc<OtlpExporter>>,
+    renewals: Option<Renewals>,
 }
 
 const TRACE_FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -124,6 +126,11 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
     }
 
     let (cluster, nodes) = join_cluster(&config, &environment, &mut registry).await?;
+    let renewals = match &nodes {
+        Some(nodes) => Some(Renewals::start(nodes.clone(), store.clone()).await?),
+        None => None,
+    };
+
     let bucket = S3Bucket::new(&config.files, muster_platform::tls::system_roots)?;
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let parts = NodeParts {
@@ -179,10 +186,11 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
 
     if app.nodes.is_some() {
         longpoll::forwarding::listen(&app.longpolls);
+        runtime::spawn(send_clients_away_while_broken(app.clone()));
     }
 
     jobs::start(&app, &stop);
-    // Do this last. From here on, the health probes report the node as started and ready.
+    // Do this last. From here on, the health probes report the node as started.
     let socket = startup_listener.finish(http_router.clone()).await?;
     runtime::spawn(listener::serve(
         http_router,
@@ -202,6 +210,7 @@ pub async fn start(config: Config, operator_token: Option<String>) -> Result<Nod
         stop,
         connections,
         traces,
+        renewals,
     })
 }
 
@@ -427,6 +436,7 @@ impl Node {
             stop,
             connections,
             traces,
+            renewals,
             ..
         } = self;
         let drain = app.config.drain.clone();
@@ -502,12 +512,34 @@ impl Node {
             traces.close().await;
         }
 
+        if let Some(renewals) = renewals {
+            renewals.leave().await;
+        }
+
         app.core.analytics.store().close_analytics().await;
         app.core.maintenance.close_store().await;
         if let Some(nodes) = &app.nodes {
             nodes.close().await;
         }
         tracing::info!("drained");
+    }
+}
+
+/// Closes the connections of a node that has been unable to work for some time. A load balancer
+/// sends no new clients to such a node, but leaves the existing connections open. Workers and
+/// readers would otherwise stay on a node that cannot serve them.
+async fn send_clients_away_while_broken(app: Arc<App>) {
+    let me = app.core.cluster.me();
+    let mut members = app.core.cluster.members();
+    while members.wait_for(|list| !list.can_work(me)).await.is_ok() {
+        let recovery = async { members.wait_for(|list| list.can_work(me)).await.is_ok() };
+        let has_recovered = tokio::time::timeout(BROKEN_GRACE, recovery).await.is_ok();
+        if !has_recovered && !app.core.connections.is_empty() {
+            tracing::warn!(
+                "closing this node's connections, so that their clients move to a working node"
+            );
+            close_sockets(&app, Duration::from_millis(app.config.drain.timeout_ms / 2)).await;
+        }
     }
 }
 
@@ -542,6 +574,9 @@ async fn close_sockets(app: &App, duration: Duration) {
 /// The time limit for moving streams to other nodes. It starts when all clients have left this
 /// node, or when the wait for them has timed out.
 const STREAM_HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a node that cannot work keeps its connections. Load balancers need some seconds to
+/// notice that the node is not ready, and the fault may be brief.
+const BROKEN_GRACE: Duration = Duration::from_secs(15);
 /// Pause between two batches of closes, on average.
 const DRAIN_BATCH_PAUSE: Duration = Duration::from_millis(20);
 /// The minimum number of sockets in one batch.

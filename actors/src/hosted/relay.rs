@@ -45,6 +45,8 @@ impl HostedRelay {
         (u64::from_be_bytes(self.context.environment.random()) >> (u64::BITS - ID_BITS)).max(1)
     }
 
+    /// Returns the node to which an instance's traffic goes. If no node can work, that is this
+    /// node, which does not own the instance and therefore turns the traffic away.
     pub fn owner(&self, key: &InstanceKey) -> NodeKey {
         let members = self.context.cluster.members();
         let members = members.borrow();
@@ -54,7 +56,9 @@ impl HostedRelay {
     }
 
     pub fn owns(&self, key: &InstanceKey) -> bool {
-        self.owner(key) == *self.context.cluster.me()
+        let members = self.context.cluster.members();
+        let members = members.borrow();
+        owner_of_agent(key, &members.nodes) == Some(self.context.cluster.me())
     }
 
     /// Sends to a node, which may be this one. Returns `false` if the message cannot be sent.

@@ -98,8 +98,8 @@ impl HostedTimers {
         self.wake.notified().await;
     }
 
-    /// Renews the leases of running timers, and starts due ones unless the node is draining.
-    pub async fn poll(self: &Arc<Self>, is_draining: bool) -> StoreResult<()> {
+    /// Renews the leases of running timers, and starts due ones unless the node takes no new work.
+    pub async fn poll(self: &Arc<Self>, takes_no_work: bool) -> StoreResult<()> {
         let now = self.context.environment.now();
         let lease_end = now.plus_ms(LEASE_MS);
         let now_ms = self.context.environment.monotonic_ms();
@@ -115,7 +115,7 @@ impl HostedTimers {
         }
 
         let classes = self.runnable_classes().await?;
-        if classes.is_empty() || is_draining {
+        if classes.is_empty() || takes_no_work {
             return Ok(());
         }
 

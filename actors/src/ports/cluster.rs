@@ -52,6 +52,12 @@ pub trait Cluster: Send + Sync + 'static {
     /// [`ClusterEvent::Up`] is delivered, and stays in the list until its [`ClusterEvent::Down`].
     fn members(&self) -> watch::Receiver<Arc<ClusterMembers>>;
 
+    /// Returns whether this node may own streams, hosted agents and periodic jobs.
+    fn can_work(&self) -> bool {
+        let members = self.members();
+        members.borrow().can_work(self.me())
+    }
+
     /// Queues a message for a node. Returns `false` if the node is down, or if its backlog is full.
     /// A full backlog also causes a [`ClusterEvent::Reset`].
     fn send(&self, to: &NodeKey, message: NodeMessage) -> bool;
@@ -102,6 +108,7 @@ impl SingleNode {
             draining: false,
             suspect: false,
             is_reached_by_all: true,
+            can_work: true,
         }];
 
         Self {

@@ -57,9 +57,11 @@ use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, ConversationId, CredentialId, HiringId, TaskId, UserId};
+use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::ClockOffsets;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::cluster::registry::{Registration, RegistryRow};
 use muster_protocol::limits::Limit;
 use muster_protocol::signing::PublicKey;
 use muster_protocol::tasks::bulk::BulkOperation;
@@ -598,6 +600,11 @@ pub trait Store:
     ) -> StoreResult<ClockOffsets> {
         Ok(ClockOffsets::default())
     }
+    /// Writes a node's row in the cluster's registry, and returns the other nodes' recent rows. A
+    /// single-node store has no registry.
+    async fn renew_registration(&self, own: &Registration) -> StoreResult<Vec<RegistryRow>>;
+    /// Deletes a process's row from the cluster's registry.
+    async fn end_registration(&self, key: &NodeKey) -> StoreResult<()>;
     /// Flushes the queued writes and closes the store. Nothing is written afterwards.
     async fn close(&self);
 }

@@ -73,20 +73,20 @@ impl Presence {
     /// Returns whether this node runs the periodic jobs that only one node in the cluster needs to
     /// run. The healthy node with the lowest key runs them. Nodes that are shutting down are
     /// skipped, unless all healthy nodes are shutting down. The nodes may temporarily disagree
-    /// about who is in the cluster. During that time, the jobs may run on two nodes, or on none.
+    /// about who is in the cluster. During that time, the jobs may run on two nodes, or on none. A
+    /// node that cannot work never runs them.
     pub fn runs_singleton_jobs(&self) -> bool {
         let members = self.cluster.members();
         let members = members.borrow();
         let lowest_key = |draining: bool| {
-            let candidates = members
-                .nodes
-                .iter()
-                .filter(move |member| !member.suspect && member.draining == draining);
+            let candidates = members.nodes.iter().filter(move |member| {
+                member.can_work && !member.suspect && member.draining == draining
+            });
             candidates.map(|member| &member.key).min()
         };
         lowest_key(false)
             .or_else(|| lowest_key(true))
-            .is_none_or(|first| first == self.cluster.me())
+            .map_or(members.nodes.is_empty(), |first| first == self.cluster.me())
     }
 
     fn enqueue_cluster_event(&self, event: ReplicationEvent) {

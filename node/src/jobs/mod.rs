@@ -3,7 +3,8 @@
 //! Some jobs work on the database that all nodes share, so one node can do them for the whole
 //! cluster. The first node in the cluster's member list (the "first node") runs those jobs in every
 //! period. The other nodes skip most periods. The function passed to `.skipping(...)` decides how
-//! many periods this node skips between two runs of the job.
+//! many periods this node skips between two runs of the job. A node that cannot work in its cluster
+//! is never the first node, and leaves those jobs to the others.
 //!
 //! Each job's name appears in the log.
 
@@ -162,7 +163,7 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
             .during_drain(has_connections),
         // Fires the timers that hosted agents have set, once those timers are due.
         job!("agent timers", EveryMsOrOn(250, |app| Box::pin(app.hosted.timers.wait())),
-            |app| app.hosted.timers.poll(app.core.is_draining()).await?)
+            |app| app.hosted.timers.poll(app.core.is_draining() || !app.core.cluster.can_work()).await?)
             .during_drain(|app| app.hosted.is_handing_over()),
     ];
 
@@ -198,6 +199,15 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
 /// job only once in N periods. The whole cluster therefore runs the job about twice per period,
 /// however large the cluster is.
 fn skips_to_share_load(app: &App) -> usize {
+    if app.core.cluster.can_work() {
+        other_nodes_unless_first(app)
+    } else {
+        usize::MAX
+    }
+}
+
+/// Returns 0 on the first node, and the number of other nodes on every other node.
+fn other_nodes_unless_first(app: &App) -> usize {
     if app.core.presence.runs_singleton_jobs() {
         0
     } else {
@@ -215,13 +225,13 @@ fn skips_to_share_load(app: &App) -> usize {
 /// With fewer than five nodes, the result is 0. In a larger cluster, the result grows with the
 /// number of nodes, up to 9. The first node in the cluster's member list never skips a period.
 fn skips_in_large_cluster(app: &App) -> usize {
-    (skips_to_share_load(app) / 2).saturating_sub(1).min(9)
+    (other_nodes_unless_first(app) / 2).saturating_sub(1).min(9)
 }
 
 /// Returns how many periods to skip for a job that the first node does for the whole cluster. The
 /// other nodes still run it occasionally, in case the first node cannot reach the store.
 fn skips_unless_first_node(app: &App) -> usize {
-    10 * skips_to_share_load(app)
+    skips_to_share_load(app).saturating_mul(10)
 }
 
 /// Works like [`skips_unless_first_node`], but returns 0 if this node's last run found a backlog of

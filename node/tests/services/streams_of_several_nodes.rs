@@ -120,6 +120,7 @@ impl Bus {
                 draining: draining.contains(key.name.as_str()),
                 suspect: false,
                 is_reached_by_all: nodes.keys().all(|other| self.sees(other, key)),
+                can_work: true,
             };
             let up: Vec<ClusterMember> = nodes
                 .keys()

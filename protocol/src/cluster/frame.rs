@@ -62,9 +62,17 @@ pub struct NodeFrameHeader {
     /// The number of the last frame that the sender has received in order.
     #[serde(default)]
     pub ack: u64,
-    /// Whether the sender is shutting down.
+    /// Whether the sender is shutting down. Also set together with `cannot_work`, because older
+    /// releases avoid an owner only for this reason.
     #[serde(default)]
     pub draining: bool,
+    /// Whether the sender must not own anything (see [`super::standing`]).
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub cannot_work: bool,
+    /// The number of the sender's last renewal (see [`super::registry`]). Only heartbeats include
+    /// this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub renewal: Option<u64>,
     /// Whether this is the sender's last frame.
     #[serde(default)]
     pub goodbye: bool,
@@ -262,6 +270,8 @@ mod tests {
             number: 3,
             ack: 4,
             draining: true,
+            cannot_work: true,
+            renewal: Some(9),
             goodbye: false,
             sent_us: 5,
             echo_us: 6,

@@ -8,12 +8,18 @@
 //!
 //! A *peer* is another node of the cluster. A node is *reached by all* if every live node reports
 //! that it receives that node's frames.
+//!
+//! Silence does not show whether a peer is dead or only cut off. From the first call of
+//! [`ClusterMembership::begin_renewal`], the [registry](super::registry) in the database therefore
+//! decides which processes are admitted, which are expected, and whether this node can work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use smol_str::SmolStr;
 
 use super::reachability::{LastContact, Reachability, Sighting, fit_in_header};
+use super::registry::{Enrolment, NodeRegistry, PeerContacts, Registration, RegistryRow};
+use super::standing::Standing;
 use super::{ClusterMember, ClusterMembers};
 use crate::base::node_key::NodeKey;
 
@@ -24,6 +30,8 @@ use crate::base::node_key::NodeKey;
 /// set back before a restart. So the rejected process is admitted once the other one is down and
 /// has been silent for this long.
 const OLDER_INCARNATION_REJECTED_MS: u64 = 60_000;
+/// How long operators can still see a node that is down and no longer registered.
+const FORGET_AFTER_MS: u64 = 30_000;
 
 /// Failure detection timeouts, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +52,10 @@ pub struct LivenessReport {
     pub draining: bool,
     /// Whether this is the sender's last frame.
     pub goodbye: bool,
+    /// Whether the sender's [`Standing`] keeps it from owning anything.
+    pub cannot_work: bool,
+    /// The number of the sender's last renewal in the registry. Only heartbeats include this.
+    pub renewal: Option<u64>,
     /// When the sender last received a frame from each of its peers. Not every frame includes this.
     pub sightings: Option<Vec<Sighting>>,
 }
@@ -78,6 +90,18 @@ pub enum AdmissionError {
         "the cluster already has the maximum of {most} other nodes (`limits.cluster_peers_max`)"
     )]
     Full { most: usize },
+    /// The registry has not yet shown whether the process uses this node's database.
+    #[error(
+        "could not yet confirm that both nodes use the same database. If this persists, check that both \
+         nodes can reach the database"
+    )]
+    RegistrationUnknown,
+    /// The process does not write to this node's database.
+    #[error(
+        "the node {key} is not registered in the other node's database. Check that both nodes can reach \
+         the database, and that `store.url` names the same database and not a copy"
+    )]
+    Unregistered { key: NodeKey },
 }
 
 /// A node's liveness status.
@@ -99,6 +123,8 @@ pub struct PeerRecord {
     pub liveness: Liveness,
     /// Whether the peer is shutting down.
     pub draining: bool,
+    /// Whether the peer may own streams, hosted agents and periodic jobs.
+    pub can_work: bool,
     /// When the last frame arrived from the peer, in milliseconds on the monotonic clock.
     pub last_seen_ms: u64,
     /// Whether a connection to the peer was refused since the peer's last frame. A refusal means
@@ -142,6 +168,7 @@ pub struct ClusterMembership {
     reachability: Reachability,
     /// Names of the nodes that every node reaches.
     reached_by_all: BTreeSet<SmolStr>,
+    registry: Option<NodeRegistry>,
     /// Whether [`Self::members`] may have changed.
     has_changed: bool,
 }
@@ -159,6 +186,7 @@ impl ClusterMembership {
             peers: BTreeMap::new(),
             reachability: Reachability::new(timing.heartbeat_ms),
             reached_by_all,
+            registry: None,
             has_changed: true,
         }
     }
@@ -174,6 +202,8 @@ impl ClusterMembership {
                 name: key.name.clone(),
             });
         }
+
+        self.check_registration(key)?;
 
         let Some(peer) = self.peers.get(&key.name) else {
             let is_full =
@@ -202,6 +232,20 @@ impl ClusterMembership {
         Ok(())
     }
 
+    fn check_registration(&self, key: &NodeKey) -> Result<(), AdmissionError> {
+        let Some(registry) = &self.registry else {
+            return Ok(());
+        };
+
+        let peer = self.peers.get(&key.name);
+        let is_up = peer.is_some_and(|peer| peer.key == *key && peer.is_up());
+        match registry.enrolment(key, is_up) {
+            Enrolment::Registered => Ok(()),
+            Enrolment::Undecided => Err(AdmissionError::RegistrationUnknown),
+            Enrolment::Unregistered => Err(AdmissionError::Unregistered { key: key.clone() }),
+        }
+    }
+
     /// Records a received frame. Returns the membership changes, in order.
     ///
     /// # Errors
@@ -215,9 +259,14 @@ impl ClusterMembership {
             key,
             draining,
             goodbye,
+            cannot_work,
+            renewal,
             sightings,
         } = report;
         self.check_admission(key, now_ms)?;
+        if let (Some(registry), Some(renewal)) = (&mut self.registry, renewal) {
+            registry.record_announced_renewal(key, *renewal, now_ms);
+        }
 
         let mut changes = Vec::new();
         let liveness = if *goodbye {
@@ -230,6 +279,7 @@ impl ClusterMembership {
             key: key.clone(),
             liveness,
             draining: *draining,
+            can_work: !cannot_work,
             last_seen_ms: now_ms,
             refuses_connections: false,
             unreachable_since_ms: None,
@@ -256,7 +306,7 @@ impl ClusterMembership {
             }
         }
 
-        let status = |peer: &PeerRecord| (peer.liveness, peer.draining);
+        let status = |peer: &PeerRecord| (peer.liveness, peer.draining, peer.can_work);
         let before = self.peers.get(&key.name);
         self.has_changed |=
             before.is_none_or(|before| before.key != *key || status(before) != status(&record));
@@ -395,14 +445,100 @@ impl ClusterMembership {
         self.unresponsive_addresses = addresses;
     }
 
+    /// Returns the row that this node must write to the registry. After a successful write, pass
+    /// the registry's rows to [`Self::finish_renewal`].
+    pub fn begin_renewal(&mut self, now_ms: u64) -> Registration {
+        let contacts = self.contacts();
+        self.has_changed |= self.registry.is_none();
+        let registry = self.registry.get_or_insert_with(|| {
+            let heartbeat_ms = self.timing.heartbeat_ms;
+            NodeRegistry::new(self.me.clone(), heartbeat_ms, self.peers_max, now_ms)
+        });
+        registry.begin_renewal(&contacts)
+    }
+
+    /// Records the rows that a successful renewal has read, and forgets the nodes that are gone.
+    pub fn finish_renewal(&mut self, rows: Vec<RegistryRow>, now_ms: u64) {
+        let contacts = self.contacts();
+        let Some(registry) = &mut self.registry else {
+            return;
+        };
+
+        registry.finish_renewal(rows, &contacts, now_ms);
+        self.peers.retain(|_, peer| {
+            let is_recent = now_ms < peer.last_seen_ms + FORGET_AFTER_MS;
+            peer.is_up() || is_recent || registry.is_registered(&peer.key)
+        });
+        self.has_changed = true;
+    }
+
+    /// Returns how long to wait before the next renewal.
+    #[must_use]
+    pub fn renewal_pause_ms(&self, now_ms: u64) -> u64 {
+        let registry = self.registry.as_ref();
+        registry.map_or(0, |registry| registry.renewal_pause_ms(now_ms))
+    }
+
+    /// Returns the number of this node's last successful renewal, which heartbeats carry.
+    #[must_use]
+    pub fn stored_renewal(&self) -> Option<u64> {
+        self.registry.as_ref().map(NodeRegistry::stored_renewal)
+    }
+
+    /// Call this after [`AdmissionError::RegistrationUnknown`]. Returns whether this node should
+    /// renew early, in order to read the process's row.
+    pub fn begin_lookup(&mut self, key: &NodeKey, now_ms: u64) -> bool {
+        let registry = self.registry.as_mut();
+        registry.is_some_and(|registry| registry.begin_lookup(key, now_ms))
+    }
+
+    #[must_use]
+    pub fn standing(&self) -> Standing {
+        let registry = self.registry.as_ref();
+        registry.map_or(Standing::Working, NodeRegistry::standing)
+    }
+
+    /// Recomputes this node's standing, and returns the standing if it has changed. Call this
+    /// periodically, because the result depends on elapsed time.
+    pub fn update_standing(&mut self, now_ms: u64) -> Option<Standing> {
+        let contacts = self.contacts();
+        let registry = self.registry.as_mut()?;
+        let before = registry.standing();
+        registry.update_standing(&contacts, now_ms);
+
+        let after = registry.standing();
+        self.has_changed |= after != before;
+        (after != before).then_some(after)
+    }
+
+    fn contacts(&self) -> PeerContacts {
+        let mut contacts = PeerContacts::default();
+        let mut vanished_count = 0;
+        for peer in self.peers.values() {
+            let NodeKey { name, incarnation } = peer.key.clone();
+            if peer.is_up() {
+                contacts.up.insert(name, incarnation);
+            } else if peer.liveness == Liveness::Left {
+                contacts.left.insert(name, incarnation);
+            } else if !peer.refuses_connections {
+                vanished_count += 1;
+            }
+        }
+
+        // An outage of Redis counts as an unresponsive address. That outage silences the peers of
+        // every node, so it says nothing about this node's network.
+        contacts.have_all_vanished =
+            contacts.up.is_empty() && vanished_count >= 2 && self.unresponsive_addresses == 0;
+        contacts
+    }
+
     /// Returns whether [`Self::members`] may have changed since the last call. Few frames change
     /// the members, so callers can usually skip rebuilding the list.
     pub fn take_changed(&mut self) -> bool {
         std::mem::take(&mut self.has_changed)
     }
 
-    /// Returns the live nodes, and whether this node is isolated. A node is isolated if it expects
-    /// peers but receives frames from none. Peers that left with a goodbye frame are not expected.
+    /// Returns the live nodes, and whether this node is isolated.
     #[must_use]
     pub fn members(&self) -> ClusterMembers {
         let me = ClusterMember {
@@ -410,6 +546,7 @@ impl ClusterMembership {
             draining: self.draining,
             suspect: false,
             is_reached_by_all: self.reached_by_all.contains(&self.me.name),
+            can_work: self.standing() == Standing::Working,
         };
 
         let live_peers =
@@ -421,26 +558,49 @@ impl ClusterMembership {
                     draining: peer.draining,
                     suspect: peer.liveness == Liveness::Suspect,
                     is_reached_by_all: self.reached_by_all.contains(&peer.key.name),
+                    can_work: peer.can_work,
                 });
 
         let mut nodes: Vec<ClusterMember> = live_peers.chain([me]).collect();
         nodes.sort_by(|a, b| a.key.name.cmp(&b.key.name));
 
-        let has_responsive_peer = self
-            .peers
-            .values()
-            .any(|peer| peer.liveness == Liveness::Up);
-
-        let expects_peers = self.unresponsive_addresses > 0
-            || self
-                .peers
-                .values()
-                .any(|peer| peer.liveness != Liveness::Left);
-
         ClusterMembers {
-            isolated: expects_peers && !has_responsive_peer,
+            isolated: self.is_isolated(),
             nodes,
         }
+    }
+
+    /// A node is isolated if it expects working peers but receives frames from no peer. Peers that
+    /// left with a goodbye frame are not expected.
+    fn is_isolated(&self) -> bool {
+        if self.has_responsive_peer() {
+            return false;
+        }
+
+        match &self.registry {
+            Some(registry) => registry.has_working_peer(&self.contacts()),
+            None => {
+                let is_expected = |peer: &PeerRecord| peer.liveness != Liveness::Left;
+                self.unresponsive_addresses > 0 || self.peers.values().any(is_expected)
+            }
+        }
+    }
+
+    /// Returns whether operators should be told that this node is cut off. Besides an isolated
+    /// node, this applies to the side of a split that has stopped, and to a node that works alone
+    /// because the other nodes cannot link to it.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        let has_broken_link = |registry: &NodeRegistry| registry.has_broken_link(&self.contacts());
+        self.is_isolated()
+            || self.standing() == Standing::Unlinked
+            || (!self.has_responsive_peer() && self.registry.as_ref().is_some_and(has_broken_link))
+    }
+
+    fn has_responsive_peer(&self) -> bool {
+        self.peers
+            .values()
+            .any(|peer| peer.liveness == Liveness::Up)
     }
 
     /// Iterates over all known peers, in the order of their names.
@@ -467,329 +627,6 @@ impl ClusterMembership {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const TIMING: LivenessTimeouts = LivenessTimeouts {
-        heartbeat_ms: 1_000,
-        suspect_after_ms: 3_000,
-        down_after_ms: 5_000,
-    };
-
-    fn key(name: &str, incarnation: u64) -> NodeKey {
-        NodeKey {
-            name: name.into(),
-            incarnation,
-        }
-    }
-
-    fn membership() -> ClusterMembership {
-        ClusterMembership::new(key("a", 10), TIMING, 3)
-    }
-
-    fn from(name: &str, incarnation: u64) -> LivenessReport {
-        LivenessReport {
-            key: key(name, incarnation),
-            draining: false,
-            goodbye: false,
-            sightings: None,
-        }
-    }
-
-    fn up(name: &str, incarnation: u64) -> MembershipChange {
-        MembershipChange::Up(key(name, incarnation))
-    }
-
-    fn down(name: &str, incarnation: u64) -> MembershipChange {
-        MembershipChange::Down(key(name, incarnation))
-    }
-
-    #[test]
-    fn silence_makes_a_node_suspect_then_gone_and_a_word_brings_it_back() {
-        let mut members = membership();
-        assert_eq!(members.record_frame(&from("b", 1), 0), Ok(vec![up("b", 1)]));
-        assert_eq!(members.record_frame(&from("b", 1), 1_000), Ok(vec![]));
-        assert_eq!(members.tick("b", 3_999), None);
-        assert!(!members.members().nodes[1].suspect);
-        assert_eq!(members.tick("b", 4_000), None);
-        assert!(members.members().nodes[1].suspect && members.members().isolated);
-        assert_eq!(members.tick("b", 6_000), Some(down("b", 1)));
-        assert_eq!(members.tick("b", 7_000), None);
-
-        let view = members.members();
-        assert_eq!((view.nodes.len(), view.isolated), (1, true));
-        assert_eq!(
-            members.record_frame(&from("b", 1), 8_000),
-            Ok(vec![up("b", 1)])
-        );
-        assert!(!members.members().isolated);
-    }
-
-    #[test]
-    fn what_members_gives_does_not_change_unnoticed_and_most_of_what_is_heard_changes_nothing() {
-        let mut members = membership();
-        assert!(members.take_changed());
-        let mut known = members.members();
-        let mut noticed = 0;
-        let mut look = |members: &mut ClusterMembership, what: &str| {
-            let now = members.members();
-            let changed = members.take_changed();
-            assert!(
-                changed || now == known,
-                "{what} changed something unnoticed"
-            );
-            noticed += u32::from(changed);
-            known = now;
-        };
-
-        for at_ms in 0..100 {
-            members.record_frame(&from("b", 1), at_ms).unwrap();
-            look(&mut members, "a word");
-        }
-
-        members
-            .record_frame(
-                &LivenessReport {
-                    draining: true,
-                    ..from("b", 1)
-                },
-                100,
-            )
-            .unwrap();
-
-        look(&mut members, "draining");
-        for (at_ms, what) in [
-            (200, "a moment"),
-            (3_200, "silence"),
-            (6_200, "long silence"),
-        ] {
-            members.tick("b", at_ms);
-            look(&mut members, what);
-        }
-
-        members.record_frame(&from("b", 2), 7_000).unwrap();
-        look(&mut members, "another process");
-        members
-            .record_frame(
-                &LivenessReport {
-                    goodbye: true,
-                    ..from("b", 2)
-                },
-                7_001,
-            )
-            .unwrap();
-
-        look(&mut members, "a goodbye");
-        members.set_unresponsive_addresses(1);
-        look(&mut members, "an address where nobody answers");
-        members.drain();
-        look(&mut members, "draining oneself");
-        assert_eq!(noticed, 8);
-    }
-
-    #[test]
-    fn a_later_process_replaces_at_once_and_an_older_one_is_refused() {
-        let mut members = membership();
-        members.record_frame(&from("b", 5), 0).unwrap();
-        assert_eq!(
-            members.record_frame(&from("b", 6), 1),
-            Ok(vec![down("b", 5), up("b", 6)])
-        );
-
-        let refused = members.record_frame(&from("b", 5), 2);
-        assert_eq!(
-            refused,
-            Err(AdmissionError::OlderIncarnation {
-                key: key("b", 5),
-                known: 6
-            })
-        );
-
-        members.tick("b", 5_001);
-        assert!(members.record_frame(&from("b", 5), 5_002).is_err());
-        assert_eq!(
-            members.record_frame(&from("b", 5), 1 + OLDER_INCARNATION_REJECTED_MS),
-            Ok(vec![up("b", 5)])
-        );
-    }
-
-    #[test]
-    fn a_goodbye_is_the_last_word_and_leaves_nobody_cut_off() {
-        let mut members = membership();
-        members.record_frame(&from("b", 1), 0).unwrap();
-        let draining = LivenessReport {
-            draining: true,
-            ..from("b", 1)
-        };
-        assert_eq!(members.record_frame(&draining, 1), Ok(vec![]));
-        assert!(members.members().nodes[1].draining);
-
-        let goodbye = LivenessReport {
-            goodbye: true,
-            ..from("b", 1)
-        };
-        assert_eq!(members.record_frame(&goodbye, 2), Ok(vec![down("b", 1)]));
-        assert_eq!(
-            members.record_frame(&from("b", 1), 3),
-            Ok(vec![]),
-            "late words do not bring it back"
-        );
-
-        assert_eq!(members.members().nodes.len(), 1);
-        assert!(!members.members().isolated);
-        assert_eq!(members.record_frame(&from("b", 2), 4), Ok(vec![up("b", 2)]));
-    }
-
-    #[test]
-    fn who_is_alone_by_configuration_is_not_cut_off_and_who_waits_for_others_is() {
-        let mut members = membership();
-        assert!(!members.members().isolated);
-        members.set_unresponsive_addresses(2);
-        assert!(members.members().isolated);
-        members.record_frame(&from("c", 1), 0).unwrap();
-        assert!(!members.members().isolated);
-    }
-
-    #[test]
-    fn names_are_ones_own_and_room_is_bounded() {
-        let mut members = membership();
-        assert_eq!(
-            members.check_admission(&key("a", 10), 0),
-            Err(AdmissionError::Loopback)
-        );
-        assert!(matches!(
-            members.record_frame(&from("a", 11), 0),
-            Err(AdmissionError::DuplicateName { .. })
-        ));
-
-        for name in ["b", "c", "d"] {
-            members.record_frame(&from(name, 1), 0).unwrap();
-        }
-
-        assert_eq!(
-            members.record_frame(&from("e", 1), 1),
-            Err(AdmissionError::Full { most: 3 })
-        );
-        members.tick("c", 5_000);
-        assert_eq!(
-            members.record_frame(&from("e", 1), 5_001),
-            Ok(vec![up("e", 1)])
-        );
-        assert_eq!(members.peers().count(), 3);
-    }
-
-    #[test]
-    fn where_a_link_is_cut_between_two_the_one_that_hears_both_is_central_and_they_know_it() {
-        let mut members = membership();
-        let says = |name: &str, heard: &[(&str, u64, u64)]| LivenessReport {
-            sightings: Some(
-                heard
-                    .iter()
-                    .map(|(name, life, ms)| Sighting((*name).into(), *life, *ms))
-                    .collect(),
-            ),
-            ..from(name, 1)
-        };
-
-        let central = |members: &ClusterMembership| -> Vec<SmolStr> {
-            members
-                .members()
-                .nodes
-                .into_iter()
-                .filter(|node| node.is_reached_by_all)
-                .map(|node| node.key.name)
-                .collect()
-        };
-
-        members.record_frame(&from("b", 1), 0).unwrap();
-        members.record_frame(&from("c", 1), 0).unwrap();
-        assert_eq!(central(&members), ["a", "b", "c"]);
-
-        // From now on c is not heard here, but by b.
-        for at_ms in (1_000..=6_000).step_by(1_000) {
-            members
-                .record_frame(&says("b", &[("a", 10, 0), ("c", 1, 200)]), at_ms)
-                .unwrap();
-            members.tick("c", at_ms);
-        }
-
-        assert_eq!(members.members().nodes.len(), 2);
-        assert_eq!(central(&members), ["b"]);
-        members.record_frame(&from("c", 1), 7_000).unwrap();
-        assert_eq!(central(&members), ["a", "b", "c"]);
-        assert_eq!(
-            members.sightings(7_500).unwrap(),
-            [Sighting("b".into(), 1, 1_500), Sighting("c".into(), 1, 500)]
-        );
-    }
-
-    #[test]
-    fn a_node_where_nobody_listens_any_more_is_gone_soon_unless_it_is_heard() {
-        let mut members = ClusterMembership::new(
-            NodeKey {
-                name: "a".into(),
-                incarnation: 1,
-            },
-            TIMING,
-            8,
-        );
-
-        let key = NodeKey {
-            name: "b".into(),
-            incarnation: 1,
-        };
-        let heard = LivenessReport {
-            key: key.clone(),
-            draining: false,
-            goodbye: false,
-            sightings: None,
-        };
-
-        members.record_frame(&heard, 0).unwrap();
-        members.record_refused_connection("b");
-        assert_eq!(members.tick("b", 1_499), None);
-
-        // By another way.
-        members.record_frame(&heard, 1_499).unwrap();
-        assert_eq!(members.tick("b", 4_000), None);
-
-        // The absence of another process of the same name says nothing about this process.
-        let other = NodeKey {
-            incarnation: 2,
-            ..key.clone()
-        };
-        members.record_unreachable(&other, 3_000);
-        members.record_unreachable(&other, 4_000);
-        assert_eq!(members.tick("b", 4_000), None);
-
-        // The node may be about to connect again.
-        members.record_unreachable(&key, 3_800);
-        assert_eq!(members.tick("b", 4_000), None);
-        members.record_unreachable(&key, 4_300);
-        assert_eq!(members.tick("b", 4_300), Some(MembershipChange::Down(key)));
-    }
-
-    #[test]
-    fn between_rare_heartbeats_a_node_is_not_gone_because_nobody_listens() {
-        let timing = LivenessTimeouts {
-            heartbeat_ms: 5_000,
-            suspect_after_ms: 12_000,
-            down_after_ms: 20_000,
-        };
-        let mut members = ClusterMembership::new(key("a", 1), timing, 8);
-        for beat in 0..3 {
-            assert_eq!(
-                members
-                    .record_frame(&from("b", 1), beat * 5_000)
-                    .unwrap()
-                    .len(),
-                usize::from(beat == 0)
-            );
-            // The node is heard over another transport than the one that is refused.
-            members.record_refused_connection("b");
-            assert_eq!(members.tick("b", beat * 5_000 + 4_999), None);
-        }
-
-        assert_eq!(members.tick("b", 15_500), Some(down("b", 1)));
-    }
-}
+mod registry_tests;
+#[cfg(test)]
+mod tests;

@@ -10,6 +10,7 @@
 //! # Layout
 //! * [`frame`] and [`session`] define the frame format and reliable delivery.
 //! * [`membership`] and [`reachability`] track which nodes are up and which can reach each other.
+//! * [`registry`] and [`standing`] use the database to settle who is a member and who can work.
 //! * [`clocks`] gives all nodes a common time.
 //! * [`feature`] lists the features that stay disabled until every node is upgraded.
 //! * [`interest`] tracks which nodes subscribe to which topics.
@@ -29,7 +30,9 @@ pub mod owner;
 pub mod polls;
 pub mod presence;
 pub mod reachability;
+pub mod registry;
 pub mod session;
+pub mod standing;
 pub mod stream;
 pub mod usage;
 
@@ -52,6 +55,8 @@ pub struct ClusterMember {
     pub suspect: bool,
     /// Whether all live nodes report that they receive this node's frames.
     pub is_reached_by_all: bool,
+    /// Whether the node may own streams, hosted agents and periodic jobs (see [`standing`]).
+    pub can_work: bool,
 }
 
 /// The nodes that are up.
@@ -64,6 +69,16 @@ pub struct ClusterMembers {
     /// its work. An isolated node therefore does not become the owner of any more streams or hosted
     /// agents.
     pub isolated: bool,
+}
+
+impl ClusterMembers {
+    /// Returns whether a node is up and may own streams, hosted agents and periodic jobs.
+    #[must_use]
+    pub fn can_work(&self, node: &NodeKey) -> bool {
+        self.nodes
+            .iter()
+            .any(|member| member.key == *node && member.can_work)
+    }
 }
 
 /// A message between nodes, encoded as MessagePack with field names. Messages are length-prefixed,

@@ -19,6 +19,7 @@ use crate::hosted::names::InstanceKey;
 
 /// Returns the node that owns a task's stream. Nodes that are shutting down are chosen only as a
 /// last resort. A node that every other node can reach is preferred over one that some cannot.
+/// Returns `None` if no node can work.
 #[must_use]
 pub fn owner_of(task_id: TaskId, nodes: &[ClusterMember]) -> Option<&NodeKey> {
     highest_scoring_node(task_id.as_bytes(), nodes)
@@ -53,12 +54,12 @@ fn highest_scoring_node<'a>(item_key: &[u8], nodes: &'a [ClusterMember]) -> Opti
 /// Returns the nodes that are best suited to own streams and hosted agents. The nodes are ranked by
 /// two criteria. First, a node that keeps running is better than a node that is shutting down.
 /// Second, a node that all other nodes can reach is better than a node that some cannot reach. Only
-/// the nodes with the best rank are returned.
+/// the nodes with the best rank are returned. A node that cannot work is never returned.
 fn candidates(nodes: &[ClusterMember]) -> impl Iterator<Item = &NodeKey> {
     let rank = |member: &ClusterMember| (!member.draining, member.is_reached_by_all);
-    let best_rank = nodes.iter().map(rank).max();
-    nodes
-        .iter()
+    let working_nodes = || nodes.iter().filter(|member| member.can_work);
+    let best_rank = working_nodes().map(rank).max();
+    working_nodes()
         .filter(move |member| Some(rank(member)) == best_rank)
         .map(|member| &member.key)
 }
@@ -84,6 +85,7 @@ mod tests {
             draining,
             suspect: false,
             is_reached_by_all: true,
+            can_work: true,
         }
     }
 
@@ -123,6 +125,18 @@ mod tests {
         assert!((0..100).all(|n| owner_of(task(n), &nodes).unwrap().name == "b"));
         assert_eq!(owner_of(task(1), &nodes[..1]).unwrap().name, "a");
         assert_eq!(owner_of(task(1), &[]), None);
+    }
+
+    #[test]
+    fn a_node_that_cannot_work_owns_nothing_even_as_a_last_resort() {
+        let broken = ClusterMember {
+            can_work: false,
+            ..member("a", false)
+        };
+        let nodes = [broken, member("b", true)];
+        let owner = owner_with_producer(task(1), Some("a#1"), &nodes);
+        assert_eq!(owner.unwrap().name, "b");
+        assert_eq!(owner_of(task(1), &nodes[..1]), None);
     }
 
     #[test]

@@ -127,6 +127,7 @@ impl Nodes {
                 draining: false,
                 suspect: false,
                 is_reached_by_all: true,
+                can_work: true,
             })
             .collect();
 

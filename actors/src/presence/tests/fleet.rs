@@ -189,6 +189,7 @@ impl Fleet {
                 draining: false,
                 suspect: false,
                 is_reached_by_all: true,
+                can_work: true,
             };
             let ups = wires
                 .up

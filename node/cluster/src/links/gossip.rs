@@ -62,6 +62,8 @@ pub struct Gossip {
     pub peer_addresses: Vec<SmolStr>,
     /// Which other nodes this node can reach.
     pub sightings: Option<Vec<Sighting>>,
+    /// The number of the node's last renewal in the registry.
+    pub renewal: Option<u64>,
 }
 
 impl ClusterNodes {
@@ -84,6 +86,7 @@ impl ClusterNodes {
             own_address: self.address.clone(),
             peer_addresses: others,
             sightings: self.sightings(),
+            renewal: self.stored_renewal(),
         }
     }
 

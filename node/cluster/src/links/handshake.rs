@@ -1,5 +1,6 @@
 //! The handshake on a new connection. The two nodes identify themselves, check that they are
-//! compatible, and decide whether this connection becomes the active connection between them.
+//! compatible and use the same database, and decide whether this connection becomes the active
+//! connection between them.
 //!
 //! ```text
 //! initiator                 acceptor
@@ -129,7 +130,7 @@ async fn exchange_hellos_as_initiator(
     write_message(io, &hello(nodes, id)).await?;
     read_magic(io).await?;
     let peer_hello = read_message(io).await?;
-    match validate_hello(nodes, &peer_hello, certificate) {
+    match validate_hello(nodes, &peer_hello, certificate).await {
         Ok((key, connection)) if connection == id => {
             write_message(io, &HandshakeMessage::Agreed).await?;
             Ok((key, id))
@@ -147,7 +148,7 @@ async fn exchange_hellos_as_acceptor(
     read_magic(io).await?;
     let peer_hello = read_message(io).await?;
     io.write_all(&MAGIC).await?;
-    let (key, id) = match validate_hello(nodes, &peer_hello, certificate) {
+    let (key, id) = match validate_hello(nodes, &peer_hello, certificate).await {
         // Even ids are reserved for the fallback transport.
         Ok((_, id)) if id.is_multiple_of(2) => return Err(HandshakeError::Malformed),
         Ok(identity) => identity,
@@ -235,7 +236,7 @@ fn hello(nodes: &ClusterNodes, connection: u64) -> HandshakeMessage {
 }
 
 /// Validates the peer's `Hello`, and returns the peer's identity and the connection id.
-fn validate_hello(
+async fn validate_hello(
     nodes: &ClusterNodes,
     message: &HandshakeMessage,
     certificate: Option<&CertificateDer<'_>>,
@@ -287,7 +288,7 @@ fn validate_hello(
         )));
     }
 
-    match nodes.admits(&key) {
+    match nodes.wait_for_admission(&key).await {
         Ok(()) => Ok((key, connection)),
         Err(AdmissionError::Loopback) => Err(HandshakeError::OwnAddress),
         Err(refusal) => Err(HandshakeError::Refused(refusal.to_string())),

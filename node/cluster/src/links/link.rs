@@ -187,8 +187,11 @@ impl LinkActor {
 
         let report = LivenessReport {
             key: key.clone(),
-            draining: header.draining,
+            // A node that cannot work sets `draining` only for the sake of older releases.
+            draining: header.draining && !header.cannot_work,
             goodbye: header.goodbye,
+            cannot_work: header.cannot_work,
+            renewal: header.renewal,
             sightings: header.sightings.clone(),
         };
         match self.nodes.record_liveness(&report, now_ms) {
@@ -583,11 +586,13 @@ impl LinkActor {
             own_address,
             peer_addresses,
             sightings,
+            renewal,
         }) = gossip
         {
             header.address.clone_from(own_address);
             header.peer_addresses.clone_from(peer_addresses);
             header.sightings.clone_from(sightings);
+            header.renewal = *renewal;
         }
 
         let frame = match NodeFrame::encode(&header, &outgoing.items) {

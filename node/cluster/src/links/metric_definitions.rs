@@ -14,7 +14,10 @@ metrics! {
     #[derive(Clone)]
     pub struct ClusterMetrics {
         nodes: Gauge = "cluster_nodes", "Live nodes, including this one";
-        isolated: Gauge = "cluster_isolated", "1 while this node reaches none of its expected peers";
+        isolated: Gauge = "cluster_isolated",
+            "1 while this node reaches none of its expected peers, or is on the side of a split that has stopped";
+        cannot_work: Gauge = "cluster_cannot_work",
+            "1 while this node is not ready because it lacks its links or its own connection to the database";
         links: Family<Label, Gauge> = "cluster_links", "Links to live nodes, by the transport in use";
         outbox_bytes: Gauge = "cluster_outbox" in Bytes, "Messages queued or in flight to other nodes";
         // The buckets range from 50 microseconds, which is typical on one machine, to 3 seconds.
@@ -67,6 +70,8 @@ impl ClusterMetrics {
         let up = || status.nodes.iter().filter(|node| node.state.is_up());
         self.nodes.set(gauge(up().count()));
         self.isolated.set(i64::from(status.isolated));
+        let cannot_work = up().any(|node| node.is_self && !node.can_work);
+        self.cannot_work.set(i64::from(cannot_work));
 
         for transport in ["direct", "redis", "none"] {
             let links =

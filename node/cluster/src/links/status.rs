@@ -7,6 +7,7 @@
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::ClusterMembers;
 use muster_protocol::cluster::membership::{Liveness, PeerRecord};
+use muster_protocol::cluster::standing::Standing;
 use serde::Serialize;
 use smol_str::SmolStr;
 use utoipa::ToSchema;
@@ -23,7 +24,8 @@ pub struct ClusterStatus {
     pub cluster: String,
     /// Name of this node.
     pub node: String,
-    /// Whether this node reaches none of its expected peers.
+    /// Whether this node reaches none of its expected peers, or is on the side of a split that has
+    /// stopped working.
     pub isolated: bool,
     /// The fallback transport, if one is configured.
     pub fallback: Option<TransportStatus>,
@@ -44,6 +46,9 @@ pub struct NodeStatus {
     pub state: NodeState,
     /// Whether the node is draining before shutdown.
     pub draining: bool,
+    /// Whether the node may own streams and hosted agents. It is false while the node is joining,
+    /// is cut off from the cluster, or has lost its own connection to the database.
+    pub can_work: bool,
     /// The address that the node advertises.
     pub address: Option<String>,
     /// Milliseconds since the last frame from the node.
@@ -121,6 +126,7 @@ impl NodeStatus {
             is_self: true,
             state: NodeState::Up,
             draining,
+            can_work: true,
             address: None,
             heard_ms_ago: 0,
             transport: None,
@@ -147,6 +153,7 @@ impl ClusterNodes {
             .collect();
         nodes.push(NodeStatus {
             address: self.address.as_ref().map(ToString::to_string),
+            can_work: self.standing() == Standing::Working,
             ..NodeStatus::local(&self.me, self.is_draining())
         });
 
@@ -154,7 +161,7 @@ impl ClusterNodes {
         ClusterStatus {
             cluster: self.cluster.to_string(),
             node: self.me.name.to_string(),
-            isolated: self.is_isolated(),
+            isolated: self.is_cut_off(),
             fallback: self.fallback.as_ref().map(|fallback| fallback.status()),
             nodes,
         }
@@ -169,6 +176,7 @@ impl ClusterNodes {
         let mut status = NodeStatus {
             is_self: false,
             state: record.liveness.into(),
+            can_work: record.is_up() && record.can_work,
             heard_ms_ago: now_ms.saturating_sub(record.last_seen_ms),
             ..NodeStatus::local(&record.key, record.draining)
         };

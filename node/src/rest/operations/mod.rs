@@ -10,8 +10,9 @@ use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
-use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
+use muster_protocol::cluster::standing::Standing;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -64,21 +65,46 @@ pub async fn healthz() -> ApiResult {
 #[into_params(parameter_in = Query)]
 pub struct ReadyParams {
     /// Set to `404` for load balancers. The probe then returns 404 while the node is shutting down
-    /// (draining). If HAProxy has the option `disable-on-404`, it then stops sending new traffic to
-    /// the node, but keeps the existing connections open. A brief store outage does not cause a
-    /// 404, because the outage affects all nodes equally.
+    /// (draining), cannot link to its cluster, or is alone in having lost the store. If HAProxy has
+    /// the option `disable-on-404`, it then stops sending new traffic to the node, but keeps the
+    /// existing connections open. A store outage that affects all nodes does not cause a 404.
     unready: Option<u16>,
 }
 
-/// Readiness probe: the node is listening, its store is writable, and it is not draining.
+/// Readiness probe: the node is listening, its store is writable, it is linked to its cluster, and
+/// it is not draining.
 #[utoipa::path(get, path = "/ready", security(()), params(ReadyParams),
     responses((status = 200, description = "The check succeeded.", body = Envelope<Health>), (status = 503, description = "The node is not ready.", body = Envelope<Json>),
-        (status = 404, description = "The node is draining, and `unready=404` was given.", body = Envelope<Json>)))]
+        (status = 404, description = "The node is draining or cannot work in its cluster, and `unready=404` was given.", body = Envelope<Json>)))]
 pub async fn ready(app: State, Params(params): Params<ReadyParams>) -> ApiResult {
     match params.unready {
         Some(404) if app.core.is_draining() => Err(ErrorCode::NotFound.into()),
-        Some(404) => ApiResponse::ok(&Health { status: "ready" }),
+        Some(404) => match cluster_problem(&app) {
+            Some((_, message)) => Err(Refusal::with_message(ErrorCode::NotFound, message).into()),
+            None => ApiResponse::ok(&Health { status: "ready" }),
+        },
         _ => readiness_response(&app).await,
+    }
+}
+
+/// Returns the error code and the message that say why this node cannot work in its cluster.
+fn cluster_problem(app: &App) -> Option<(ErrorCode, &'static str)> {
+    match app.nodes.as_ref()?.standing() {
+        Standing::Working => None,
+        Standing::Joining => Some((
+            ErrorCode::Starting,
+            "The node is still linking to the other nodes of its cluster. Retry shortly.",
+        )),
+        Standing::Unlinked => Some((
+            ErrorCode::OwnerUnreachable,
+            "The node cannot link to the other nodes of its cluster. Use another node, and check this \
+             node's log.",
+        )),
+        Standing::WithoutStore => Some((
+            ErrorCode::StoreUnavailable,
+            "The node has lost its own connection to the store. Use another node, and check this \
+             node's log.",
+        )),
     }
 }
 
@@ -88,6 +114,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(1);
 async fn readiness_response(app: &State) -> ApiResult {
     if app.core.is_draining() {
         return Err(ErrorCode::Draining.into());
+    }
+    if let Some((code, message)) = cluster_problem(app) {
+        return Err(Refusal::with_message(code, message).into());
     }
 
     let checked = app.core.maintenance.check_store();

@@ -15,7 +15,7 @@ use crate::sql::pages::saturating_i64;
 use crate::sql::postgres::pool::{PooledConnection, SqlFailure};
 use crate::sql::postgres::tickets::first_writer_id_of_format;
 
-const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
+pub(super) const IS_ACTIVE: &str = "at > clock_timestamp() - interval '1 minute'";
 
 /// Returns an SQL condition that is true if an active node does not support this format. It is also
 /// true while the cluster can still be rolled back to a release without the format.
@@ -110,15 +110,15 @@ pub async fn exchange_offsets(
     ahead_ms: i64,
     uncertain_ms: i64,
 ) -> Result<ClockOffsets, SqlFailure> {
-    connection.execute(
-        "INSERT INTO clocks (node, ahead_ms, at, format) VALUES ($1, $2, clock_timestamp(), $3)
-         ON CONFLICT (node) DO UPDATE SET ahead_ms = excluded.ahead_ms, at = excluded.at, format = excluded.format",
-        &[&node, &ahead_ms, &saturating_i64(migrations::newest_version(Dialect::Postgres))],
-    )
-    .await?;
-
-    let sql = format!("SELECT ahead_ms FROM clocks WHERE {IS_ACTIVE}");
-    let rows = connection.query(&sql, &[]).await?;
+    let sql = format!(
+        "WITH recorded AS (
+            INSERT INTO clocks (node, ahead_ms, at, format) VALUES ($1, $2, clock_timestamp(), $3)
+            ON CONFLICT (node) DO UPDATE SET ahead_ms = excluded.ahead_ms, at = excluded.at, format = excluded.format
+            RETURNING ahead_ms)
+        SELECT ahead_ms FROM recorded UNION ALL SELECT ahead_ms FROM clocks WHERE node <> $1 AND {IS_ACTIVE}"
+    );
+    let format = saturating_i64(migrations::newest_version(Dialect::Postgres));
+    let rows = connection.query(&sql, &[&node, &ahead_ms, &format]).await?;
     let all_ahead_ms = rows
         .iter()
         .map(|row| row.try_get(0))

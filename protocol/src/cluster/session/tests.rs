@@ -34,6 +34,8 @@ fn wire(out: &OutgoingFrame) -> NodeFrame {
         number: 0,
         ack: 0,
         draining: false,
+        cannot_work: false,
+        renewal: None,
         goodbye: false,
         sent_us: 0,
         echo_us: 0,

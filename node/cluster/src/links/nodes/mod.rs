@@ -6,6 +6,7 @@
 //! reset. The fallback transport (Redis) carries frames when there is no direct connection.
 
 mod port;
+mod registration;
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -16,6 +17,7 @@ use bytes::Bytes;
 use muster_actors::ports::cluster::{ClusterEvent, ClusterEventReceiver};
 use muster_actors::ports::environment::Environment;
 use muster_actors::runtime;
+use muster_actors::runtime::failure_log::FailureLog;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::ClusterMembers;
 use muster_protocol::cluster::frame::{
@@ -27,11 +29,12 @@ use muster_protocol::cluster::membership::{
 };
 use muster_protocol::cluster::reachability::Sighting;
 use muster_protocol::cluster::session::SessionLimits;
+use muster_protocol::cluster::standing::Standing;
 use muster_protocol::limits::Limits;
 use parking_lot::Mutex;
 use ractor::{Actor, ActorRef, ActorRuntime};
 use smol_str::SmolStr;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -77,6 +80,8 @@ pub struct ClusterNodes {
     membership: Mutex<ClusterMembership>,
     members: watch::Sender<Arc<ClusterMembers>>,
     peers: Mutex<BTreeMap<SmolStr, Arc<RemoteNode>>>,
+    /// Asks for an early renewal of this node's row in the registry.
+    renewal_wanted: Notify,
     next_epoch: AtomicU64,
     has_left: AtomicBool,
     on_start: Mutex<Option<StartCallback>>,
@@ -139,6 +144,7 @@ impl ClusterNodes {
             receiver: OnceLock::new(),
             membership: Mutex::new(membership),
             peers: Mutex::default(),
+            renewal_wanted: Notify::new(),
             next_epoch: AtomicU64::new(1),
             has_left: AtomicBool::new(false),
             on_start: Mutex::new(Some(on_start)),
@@ -187,8 +193,8 @@ impl ClusterNodes {
         self.membership.lock().is_draining()
     }
 
-    pub(crate) fn is_isolated(&self) -> bool {
-        self.members.borrow().isolated
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.membership.lock().is_cut_off()
     }
 
     pub(crate) fn has_left(&self) -> bool {
@@ -199,11 +205,6 @@ impl ClusterNodes {
         if let Some(receiver) = self.receiver.get() {
             receiver.receive(event);
         }
-    }
-
-    /// Checks whether frames from the process `key` may be accepted.
-    pub(crate) fn admits(&self, key: &NodeKey) -> Result<(), AdmissionError> {
-        self.membership.lock().check_admission(key, self.now_ms())
     }
 
     pub(crate) fn record_liveness(
@@ -229,8 +230,13 @@ impl ClusterNodes {
         self.membership.lock().sightings(self.now_ms())
     }
 
-    /// Records how many configured addresses have never responded. The membership uses the count to
-    /// decide whether this node is isolated (cut off from the rest of the cluster).
+    /// Returns the number of this node's last renewal in the registry. Heartbeats carry the number.
+    pub(crate) fn stored_renewal(&self) -> Option<u64> {
+        self.membership.lock().stored_renewal()
+    }
+
+    /// Records how many configured addresses have never responded. Without a registry, the count
+    /// decides whether this node is isolated (cut off from the rest of the cluster).
     pub(crate) fn set_unanswered(&self, addresses: usize) {
         self.update_membership(|membership| membership.set_unresponsive_addresses(addresses));
     }
@@ -258,7 +264,16 @@ impl ClusterNodes {
 
     /// Counts and logs a frame that the membership rejected.
     pub(crate) fn record_rejected_frame(&self, key: &NodeKey, refusal: &AdmissionError) {
-        self.metrics.refused("membership");
+        static UNREGISTERED: FailureLog = FailureLog::new("admitting other nodes");
+        match refusal {
+            // The first frames of every new node arrive before its row has been read.
+            AdmissionError::RegistrationUnknown => {}
+            AdmissionError::Unregistered { .. } => {
+                self.metrics.refused("database");
+                UNREGISTERED.record_failure(refusal);
+            }
+            _ => self.metrics.refused("membership"),
+        }
         tracing::debug!(peer = %key, %refusal, "ignored a frame");
     }
 
@@ -386,6 +401,7 @@ impl ClusterNodes {
         while self.stop.run_until_cancelled(timer.tick()).await.is_some() {
             let now_ms = self.now_ms();
             self.update_membership(|membership| membership.update_reachability(now_ms));
+            self.update_standing();
             let recent_ms = now_ms.saturating_sub(self.config.heartbeat_ms);
             for peer in &self.all_peers() {
                 if !peer.can_skip_tick(now_ms, recent_ms) {
@@ -417,6 +433,11 @@ impl ClusterNodes {
     }
 
     pub(crate) fn header(&self, to: Option<NodeKey>) -> NodeFrameHeader {
+        let membership = self.membership.lock();
+        let cannot_work = membership.standing() != Standing::Working;
+        let draining = membership.is_draining() || cannot_work;
+        drop(membership);
+
         NodeFrameHeader {
             version: PROTOCOL_VERSION,
             cluster: self.cluster.clone(),
@@ -426,7 +447,9 @@ impl ClusterNodes {
             peer_epoch: 0,
             number: 0,
             ack: 0,
-            draining: self.is_draining(),
+            draining,
+            cannot_work,
+            renewal: None,
             goodbye: self.has_left(),
             sent_us: 0,
             echo_us: 0,
@@ -436,6 +459,15 @@ impl ClusterNodes {
             sightings: None,
             receiving_connection: 0,
         }
+    }
+
+    /// Tells the other nodes of a change in this node's state at once: with a heartbeat to each
+    /// peer, and with a broadcast over Redis.
+    fn send_heartbeats(&self) {
+        for peer in self.all_peers() {
+            peer.notify_link(LinkMessage::SendHeartbeat);
+        }
+        self.announce();
     }
 
     /// Removes a peer if its node is no longer known and nothing is pending. The peer's link actor
@@ -490,11 +522,8 @@ impl ClusterNodes {
 
         self.has_left.store(true, Ordering::Relaxed);
         self.stop.cancel();
-        for peer in self.all_peers() {
-            peer.notify_link(LinkMessage::SendHeartbeat);
-        }
+        self.send_heartbeats();
 
-        self.announce();
         // Peers disconnect when they receive the goodbye.
         let all_disconnected = async {
             while !self.connections.is_empty() {

@@ -13,7 +13,6 @@ use muster_protocol::cluster::{ClusterMembers, NodeMessage};
 use tokio::sync::watch;
 
 use super::ClusterNodes;
-use crate::links::peer::LinkMessage;
 
 impl Cluster for ClusterNodes {
     fn me(&self) -> &NodeKey {
@@ -58,13 +57,9 @@ impl Cluster for ClusterNodes {
         }
     }
 
-    /// Marks this node as shutting down, and tells the other nodes at once: with a heartbeat to
-    /// each peer, and with a broadcast over Redis.
+    /// Marks this node as shutting down, and tells the other nodes at once.
     fn drain(&self) {
         self.update_membership(ClusterMembership::drain);
-        for peer in self.all_peers() {
-            peer.notify_link(LinkMessage::SendHeartbeat);
-        }
-        self.announce();
+        self.send_heartbeats();
     }
 }

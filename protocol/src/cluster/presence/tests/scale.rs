@@ -117,6 +117,8 @@ impl World {
                 key: node.key.clone(),
                 draining: false,
                 goodbye: false,
+                cannot_work: false,
+                renewal: None,
                 sightings: None,
             };
 
