@@ -269,14 +269,23 @@ groups:
           summary: "{{ $labels.instance }} sees {{ $value }} nodes and not all there are"
           description: "What happens at the others does not reach its clients. muster cluster status says who is missing, the node's log why: an address, the network between them, a certificate that has ended."
 
+      - alert: MusterNodeCannotWork
+        expr: muster_cluster_cannot_work == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }} has taken itself out of the cluster"
+          description: "The node cannot link to the other nodes, or has lost its own connection to the database. Its log and GET /ready say which. The node returns by itself when the cause is gone."
+
       - alert: MusterNodeIsolated
         expr: muster_cluster_isolated == 1
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} hears no other node"
-          description: "It opens no streams, and others take over those it has. If the network is at fault, mend that; if the others are gone for good, take them out of cluster.peers. Until then its clients are better off elsewhere."
+          summary: "{{ $labels.instance }} is cut off from other nodes"
+          description: "Other nodes are running on the same database, but this node cannot reach them. Check the network between the nodes, their certificates, Redis and the cluster secret."
 
       - alert: MusterOwnersUnreachable
         expr: sum by (instance) (rate(muster_chunks_refused_total{reason="owner_unreachable"}[5m])) > 0

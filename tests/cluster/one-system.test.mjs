@@ -563,7 +563,8 @@ describe("credentials on several nodes", () => {
     });
     node.launch();
     world.open.push(() => node.kill());
-    await node.ready();
+    // Such a node never becomes ready, but serves the clients that reach it.
+    await until("the node has started", () => node.view(), 60_000);
     assert.deepEqual(await node.membersUp(), ["apart"]);
     return node;
   }

@@ -47,6 +47,7 @@ tests:
       - {series: 'muster_cluster_nodes{job="muster", instance="a"}', values: "2x60"}
       - {series: 'muster_cluster_nodes{job="muster", instance="b"}', values: "2x60"}
       - {series: 'muster_cluster_isolated{job="muster", instance="a"}', values: "0x39 1x20"}
+      - {series: 'muster_cluster_cannot_work{job="muster", instance="a"}', values: "0x39 1x20"}
       - {series: 'muster_cluster_links{job="muster", instance="a", transport="direct"}', values: "1x60"}
       - {series: 'muster_cluster_links{job="muster", instance="a", transport="redis"}', values: "0x29 1x30"}
       - {series: 'muster_cluster_connections_total{job="muster", instance="a", outcome="linked"}', values: "0+1x60"}
@@ -99,6 +100,7 @@ tests:
       - {series: 'muster_cluster_nodes{job="muster", instance="a"}', values: "1x60"}
       - {series: 'muster_cluster_nodes{job="muster", instance="b"}', values: "2x60"}
       - {series: 'muster_cluster_isolated{job="muster", instance="a"}', values: "1x60"}
+      - {series: 'muster_cluster_cannot_work{job="muster", instance="a"}', values: "1x60"}
       - {series: 'muster_cluster_links{job="muster", instance="a", transport="redis"}', values: "1x60"}
       - {series: 'muster_cluster_connections_total{job="muster", instance="a", outcome="broken"}', values: "0+20x60"}
       - {series: 'muster_chunks_refused_total{job="muster", instance="a", reason="owner_unreachable"}', values: "0+1x60"}
@@ -154,6 +156,7 @@ tests:
           - {labels: '{alertname="MusterLinksOverRedis"}', value: 1}
           - {labels: '{alertname="MusterLinksRefused"}', value: 1}
           - {labels: '{alertname="MusterNobodyThere"}', value: 1}
+          - {labels: '{alertname="MusterNodeCannotWork"}', value: 1}
           - {labels: '{alertname="MusterNodeDown"}', value: 1}
           - {labels: '{alertname="MusterNodeFramesRefused"}', value: 1}
           - {labels: '{alertname="MusterNodeIsolated"}', value: 1}

@@ -78,8 +78,8 @@ spec:
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 3
-          # Asked so, a pod is unready when it goes away, and not while the store does: that would take all of them out at
-          # once, and requests wait for it.
+          # With this query, a pod is unready if it is stopping, cannot link to the other pods, or has lost the database
+          # while other pods have not. An outage of the database leaves all pods ready, and requests wait for it.
           readinessProbe:
             httpGet:
               path: /ready?unready=404
