@@ -1,6 +1,6 @@
 //! Message history of app channels.
 
-use muster_actors::ports::store::{ChannelSpan, Store};
+use muster_actors::ports::store::{ChannelSpan, PositionKeys, SavedPosition, Store};
 use muster_protocol::base::ids::{AppId, MessageId};
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::log::{MessageStamp, Publication, StoredPublication};
@@ -200,4 +200,42 @@ pub async fn an_app_keeps_so_many_channels_until_they_are_quiet(store: &dyn Stor
         Ok(ChannelSpan::default())
     );
     assert_eq!(stored(vec![publication(6, 3, None)]).await, [true]);
+}
+
+pub async fn the_first_message_since_a_time_is_found(store: &dyn Store) {
+    let publications = vec![publication(1, 1, None), publication(5, 1, None)];
+    store.publish(publications, 9).await.unwrap();
+
+    for (time, want) in [(1, Some(1)), (2, Some(2)), (6, None)] {
+        let found = store.first_channel_seq_since([1; 16], at(time)).await;
+        assert_eq!(found.unwrap(), want, "{time}");
+    }
+}
+
+pub async fn each_connection_resumes_once_from_the_lowest_position(store: &dyn Store) {
+    let keys = PositionKeys {
+        closed: [1; 16],
+        lost: [2; 16],
+    };
+    let position = |key, connection, seq| SavedPosition {
+        key,
+        connection,
+        seq,
+        expires_at: at(100),
+    };
+    let positions = vec![
+        position(keys.lost, 1, 3),
+        position(keys.closed, 2, 9),
+        position(keys.lost, 2, 9),
+    ];
+    store.save_positions(positions).await.unwrap();
+
+    let later_position = vec![position(keys.lost, 1, 5)];
+    store.save_positions(later_position).await.unwrap();
+
+    for want in [Some((5, true)), Some((5, false)), None] {
+        let taken = store.take_position(keys, at(1)).await.unwrap();
+        let taken = taken.map(|taken| (taken.seq, taken.follows_planned_close));
+        assert_eq!(taken, want);
+    }
 }

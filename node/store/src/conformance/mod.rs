@@ -307,7 +307,8 @@ macro_rules! conformance_of {
                 timers_run_in_their_order_one_at_a_time, timers_are_replaced_cancelled_and_forgotten;
             interventions: questions_are_asked_once_and_settled_once;
             app_history: messages_are_numbered_and_the_last_are_kept, a_key_publishes_once,
-                an_app_keeps_so_many_channels_until_they_are_quiet;
+                an_app_keeps_so_many_channels_until_they_are_quiet, the_first_message_since_a_time_is_found,
+                each_connection_resumes_once_from_the_lowest_position;
             audiences: agents_are_found_by_whom_they_are_for;
             makers: a_key_takes_along_what_it_has_issued, a_token_takes_keys_along_when_that_is_asked,
                 webhooks_end_with_what_they_were_made_with, an_agent_that_is_stopped_is_told_nothing_more;
