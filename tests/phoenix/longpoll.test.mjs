@@ -176,6 +176,32 @@ describe("long-polling by hand", () => {
     assert.deepEqual(refs(mine), ["secret"], "and nobody has taken anything");
   });
 
+  test("a poll that is repeated after a lost response confirms nothing, and the session then ends", async () => {
+    const provider = await server.agent({ owner: user });
+    const topic = `agent:${provider.id}`;
+    const connect = async () => {
+      const poller = await Poller.open(server, AGENT, { api_key: provider.key });
+      await poller.join(topic);
+      return poller;
+    };
+    const first = await connect();
+    const task = await server.task(agent, provider);
+    const isTold = (poller) => poller.events(topic, "task.created").some((event) => event.task.id === task.id);
+
+    // The client never sees the response with the notification, so it keeps the token from before.
+    let tokenBefore;
+    while (!isTold(first)) {
+      tokenBefore = first.token;
+      await first.get();
+    }
+    await first.post([heartbeat("1")]);
+    assert.equal((await first.get({ token: tokenBefore })).body.status, 200);
+    isNewSession(await first.get());
+
+    const second = await connect();
+    await second.until("the notification comes again", () => isTold(second));
+  });
+
   test("a parameter that is called token too does no harm", async () => {
     const poller = await Poller.open(server, "/user_socket/longpoll", { token: user.token, agent_id: agent.id });
     assert.ok(await alive(poller));

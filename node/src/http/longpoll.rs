@@ -177,7 +177,8 @@ fn parse_request<B>(request: &Request<B>, mount: Mount) -> Option<PollRequest> {
 /// Polls the client's session for messages. Opens a new session if no node has that session.
 async fn get(app: &Arc<App>, poll_request: &PollRequest, address: IpAddr) -> Response<Body> {
     if let Some(session) = poll_request.find_local_session(app)
-        && let Some(body) = session.poll().await
+        && let Some(token) = &poll_request.token
+        && let Some(body) = session.poll(token).await
     {
         return json_response(Body::from(body));
     }

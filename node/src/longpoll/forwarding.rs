@@ -255,16 +255,16 @@ async fn handle_forwarded(
     let credential_hash = forwarded_request
         .credential_hash
         .map(SecretHash::from_bytes);
-    let session = LongpollToken::parse(&forwarded_request.token)
-        .zip(mount)
-        .and_then(|(token, mount)| longpolls.find(&token, mount, credential_hash));
-    let Some(session) = session else {
+    let Some((token, mount)) = LongpollToken::parse(&forwarded_request.token).zip(mount) else {
+        return ForwardedResponse::Gone;
+    };
+    let Some(session) = longpolls.find(&token, mount, credential_hash) else {
         return ForwardedResponse::Gone;
     };
 
     match forwarded_request.request {
         LongpollRequest::Poll => session
-            .poll()
+            .poll(&token)
             .await
             .map_or(ForwardedResponse::Gone, ForwardedResponse::Body),
         LongpollRequest::Post { lines, body } => {

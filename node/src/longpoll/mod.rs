@@ -5,14 +5,14 @@
 //! Output waits as frames in the socket's sink (its bounded output queue) until a GET collects it.
 //! Fan-out, backpressure, slow readers and overload therefore work as for any other socket.
 //!
-//! Each message is delivered at most once, because clients do not acknowledge responses. In theory,
-//! the server could send a new session token with each response, and treat the use of that token as
-//! an acknowledgement. This is not done, because a client that kept using its first token would
-//! receive the same messages forever.
+//! A response is never resent, because a client that kept using its first token would receive the
+//! same messages forever. Instead, the token shows which responses the client has
+//! ([`muster_protocol::wire::phoenix::poll_receipts`]), and only those count as received. If the
+//! client has missed a response, the session ends.
 //!
-//! A lost response does little harm. After any failed GET, the JavaScript clients start a new
-//! session, and resume each stream from the last sequence number that they saw. If a client
-//! abandons a GET before the server has responded, the messages stay queued.
+//! After that, or after any failed GET, the JavaScript clients start a new session, and resume each
+//! stream from the last sequence number that they saw. If a client abandons a GET before the server
+//! has responded, the messages stay queued.
 //!
 //! A session ends after one and a half windows without a GET, or on anything that would close a
 //! WebSocket. A waiting GET then returns at once. The remaining output is kept for two seconds, so
@@ -32,6 +32,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 
+use muster_actors::connections::ClientConnection;
 use muster_actors::connections::handler::SocketHandler;
 use muster_actors::egress::sink::FlushOutcome;
 use muster_actors::egress::{Sink, SinkLimits, SinkTransport};
@@ -48,6 +49,7 @@ use muster_protocol::wire::phoenix::longpoll;
 use muster_protocol::wire::phoenix::longpoll::{
     LongpollStatus, LongpollToken, Outbox, PollResponse, SessionId, SessionLifetime,
 };
+use muster_protocol::wire::phoenix::poll_receipts::PollReceipts;
 use muster_protocol::wire::topic::Mount;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
@@ -162,7 +164,7 @@ impl LongPollSessions {
         credential_hash: Option<SecretHash>,
     ) -> Option<Arc<PollSession>> {
         let session = self.sessions.lock().get(&token.id()).cloned()?;
-        let is_match = session.token.matches(token)
+        let is_match = session.response_number(token).is_some()
             && session.socket.mount == mount
             && credential_hash
                 .is_none_or(|credential_hash| credential_hash == session.credential_hash);
@@ -198,7 +200,7 @@ impl LongPollSessions {
             window: Duration::from_millis(window_ms),
             socket,
             buffer,
-            unacknowledged_ping: Mutex::default(),
+            receipts: Mutex::default(),
             post_lock: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             is_finished: AtomicBool::new(false),
@@ -230,6 +232,7 @@ pub struct NewPollSession {
 
 /// The server side of one long-poll client.
 pub struct PollSession {
+    /// The session's first token, from which the later tokens are derived.
     token: LongpollToken,
     credential_hash: SecretHash,
     socket: Arc<PhoenixSocket>,
@@ -238,9 +241,7 @@ pub struct PollSession {
     /// collected, so that only the newest GET receives them.
     lifetime: Mutex<SessionLifetime>,
     window: Duration,
-    /// The payload of the last ping that was sent with a response. Long-poll clients do not answer
-    /// pings. Instead, the next GET shows that the response arrived, and counts as the pong.
-    unacknowledged_ping: Mutex<Option<Vec<u8>>>,
+    receipts: Mutex<PollReceipts>,
     /// Ensures that only one POST is handled at a time.
     post_lock: tokio::sync::Mutex<()>,
     /// Notified when output is queued or collected, or the session ends.
@@ -293,7 +294,8 @@ impl SinkTransport for PollTransport {
 
 /// The result of one attempt to collect messages for a GET.
 enum PollOutcome {
-    Messages(PollResponse),
+    /// The body of a response with messages.
+    Messages(Vec<u8>),
     NoMessagesYet,
     /// A newer GET has taken over, or the session has ended.
     Finished,
@@ -317,6 +319,11 @@ impl PollSession {
         self.socket.core.environment.monotonic_ms()
     }
 
+    fn response_number(&self, token: &LongpollToken) -> Option<u32> {
+        let last_sent = self.receipts.lock().last_sent();
+        self.token.response_number(token, last_sent)
+    }
+
     /// The body of the first response, which carries the session token.
     #[must_use]
     pub fn first_response(&self) -> Vec<u8> {
@@ -326,7 +333,14 @@ impl PollSession {
 
     /// Waits up to one window for messages. Returns the response body, or `None` if the session has
     /// ended.
-    pub async fn poll(&self) -> Option<Vec<u8>> {
+    pub async fn poll(&self, token: &LongpollToken) -> Option<Vec<u8>> {
+        let number = self.response_number(token)?;
+        let receipt = self.receipts.lock().record_poll(number);
+        if receipt.is_err() {
+            self.end(false);
+            return None;
+        }
+
         if self.socket.sink().is_closed() {
             self.end(true);
             if !self.buffer.0.lock().outbox.has_message() {
@@ -342,12 +356,7 @@ impl PollSession {
         // Wake any earlier GET, which is now superseded.
         self.changed.notify_waiters();
         self.socket.on_bytes_received();
-        let ping = self.unacknowledged_ping.lock().take();
-        if let Some(ping) = ping {
-            self.socket
-                .liveness()
-                .handle_pong(self.socket.sink(), &ping);
-        }
+        self.answer_ping();
 
         let window = tokio::time::sleep(self.window);
         tokio::pin!(window);
@@ -356,9 +365,7 @@ impl PollSession {
             tokio::pin!(changed);
             changed.as_mut().enable();
             match self.collect_messages(pending_poll.poll) {
-                PollOutcome::Messages(response) => {
-                    return Some(response.finish(LongpollStatus::Ok, &self.token));
-                }
+                PollOutcome::Messages(body) => return Some(body),
                 PollOutcome::Finished => break,
                 PollOutcome::NoMessagesYet => {}
             }
@@ -370,7 +377,35 @@ impl PollSession {
         }
 
         self.socket.on_bytes_received();
-        Some(PollResponse::new(0).finish(LongpollStatus::NoMessages, &self.token))
+        let token = self.token.for_response(number);
+        Some(PollResponse::new(0).finish(LongpollStatus::NoMessages, &token))
+    }
+
+    /// Answers the newest ping on the client's behalf, if the client has all output before it.
+    fn answer_ping(&self) {
+        let pong = self.receipts.lock().take_pong();
+        if let Some(pong) = pong {
+            self.socket
+                .liveness()
+                .handle_pong(self.socket.sink(), &pong);
+        }
+    }
+
+    /// Records a response and its pings, and returns the token to send with the response.
+    fn record_response(&self, response: &mut PollResponse) -> LongpollToken {
+        // Nothing needs a receipt before the client's first join, so the token stays the same.
+        let is_numbering = self.receipts.lock().last_sent() > 0;
+        let needs_receipt =
+            !response.is_empty() && (is_numbering || !self.socket.describe().topics.is_empty());
+
+        let mut receipts = self.receipts.lock();
+        if needs_receipt {
+            receipts.record_response();
+        }
+        if let Some(ping) = response.ping_within.take().or(response.ping_before.take()) {
+            receipts.record_ping(ping);
+        }
+        self.token.for_response(receipts.last_sent())
     }
 
     /// Collects as many queued messages as fit in one response.
@@ -402,25 +437,14 @@ impl PollSession {
             }
         }
 
+        let token = self.record_response(&mut response);
         drop(lifetime);
-        // The socket sends pings, and takes each pong as proof that the client has received all
-        // output before that ping. Long-poll clients send no pongs, so the server simulates them.
-        // If the ping comes before all messages of this response, the client already has the
-        // earlier output, so the pong is simulated now. Otherwise the pong is simulated when the
-        // next GET arrives.
-        if let Some(ping) = response.ping_before.take() {
-            self.socket
-                .liveness()
-                .handle_pong(self.socket.sink(), &ping);
-        }
-        if let Some(ping) = response.ping_within.take() {
-            *self.unacknowledged_ping.lock() = Some(ping);
-        }
+        self.answer_ping();
 
         if !response.is_empty() {
             // Wake any POST blocked by backpressure.
             self.changed.notify_waiters();
-            return PollOutcome::Messages(response);
+            return PollOutcome::Messages(response.finish(LongpollStatus::Ok, &token));
         }
 
         if self.socket.sink().is_closed() {

@@ -95,6 +95,26 @@ impl LongpollToken {
         (self.id.ct_eq(&presented.id) & self.secret.ct_eq(&presented.secret)).into()
     }
 
+    /// Returns the token to send with the response `number`. The number is mixed into the secret,
+    /// so that the token keeps the form that nodes of every release can parse and forward.
+    #[must_use]
+    pub fn for_response(&self, number: u32) -> Self {
+        let mut token = self.clone();
+        for (byte, mask) in token.secret.iter_mut().zip(number.to_be_bytes()) {
+            *byte ^= mask;
+        }
+        token
+    }
+
+    /// Returns the number of the response that `presented` was sent with. Returns `None` unless it
+    /// is this session's token for a response up to `last_sent`.
+    #[must_use]
+    pub fn response_number(&self, presented: &Self, last_sent: u32) -> Option<u32> {
+        let mask = std::array::from_fn(|index| self.secret[index] ^ presented.secret[index]);
+        let number = u32::from_be_bytes(mask);
+        (self.for_response(number).matches(presented) && number <= last_sent).then_some(number)
+    }
+
     /// Returns the text that is sent to the client, which includes the secret.
     #[must_use]
     pub fn reveal(&self) -> String {
@@ -290,12 +310,11 @@ pub struct PollResponse {
     /// The payload of the last ping that was queued before this response's first message.
     ///
     /// The server uses pings to learn which messages a client has received, but a long-polling
-    /// client sends no pongs. The current poll counts as the pong for this ping, because polling
-    /// again proves that the client has received all earlier messages.
+    /// client sends no pongs. The server answers this ping once the client has shown that it has
+    /// all earlier responses.
     pub ping_before: Option<Vec<u8>>,
     /// The payload of the last ping that was queued after one of this response's messages. The
-    /// client has not received this response yet, so the current poll cannot count as the pong for
-    /// this ping. The client's next poll does.
+    /// server answers this ping once the client has shown that it has this response too.
     pub ping_within: Option<Vec<u8>>,
 }
 
@@ -538,6 +557,19 @@ mod tests {
             .iter()
             .map(|text| text.as_str().expect("a string").to_owned())
             .collect()
+    }
+
+    #[test]
+    fn a_token_shows_which_response_it_came_with() {
+        let first = token();
+        let third = LongpollToken::parse(&first.for_response(3).reveal()).unwrap();
+        assert_eq!(first.response_number(&first, 3), Some(0));
+        assert_eq!(first.response_number(&third, 3), Some(3));
+        assert_eq!(first.response_number(&third, 2), None);
+
+        let mut wrong_secret = third;
+        wrong_secret.secret[15] ^= 1;
+        assert_eq!(first.response_number(&wrong_secret, 3), None);
     }
 
     #[test]

@@ -7,6 +7,7 @@
 //!   binary formats.
 //! * [`encode`] encodes server messages in the same formats.
 //! * [`longpoll`] carries the same messages over GET and POST.
+//! * [`poll_receipts`] tracks which responses a long-polling client has received.
 //! * [`session`] tracks the topics that a connection has joined, and routes messages to them.
 
 pub mod decode;
@@ -15,6 +16,7 @@ pub mod handshake;
 pub mod longpoll;
 pub mod message;
 pub mod params;
+pub mod poll_receipts;
 pub mod session;
 
 pub use message::{InboundMessage, InboundPayload, Ref};
