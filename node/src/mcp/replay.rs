@@ -32,6 +32,13 @@ struct EventBuffer {
     bytes: usize,
 }
 
+impl EventBuffer {
+    fn remove_stream(&mut self, stream_id: &str) {
+        self.events.retain(|event| &*event.stream != stream_id);
+        self.bytes = self.events.iter().map(|event| event.bytes).sum();
+    }
+}
+
 struct BufferedMcpEvent {
     id: EventId,
     stream: Arc<str>,
@@ -91,6 +98,8 @@ impl EventStore for McpEventStore {
             .unwrap_or_default();
         let bytes = text.len();
         if bytes > EVENT_BYTES_MAX {
+            // Resuming from an earlier event would silently skip this one, so it must fail.
+            self.buffer.lock().remove_stream(stream_id);
             return Ok(id);
         }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 use muster_protocol::base::ids::MessageId;
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::event::InstanceEvent;
+use muster_protocol::hosted::relay::InstanceFailure;
 use muster_protocol::realtime::bridge::{self, BridgedReply, ServerMessage};
 use muster_protocol::wire::phoenix::event as phoenix;
 use muster_protocol::wire::topic::{Mount, event, messages_topic};
@@ -112,18 +113,31 @@ impl NotificationForwarder {
 
     /// Sends one event to the code, with retries. Returns whether the code handled the event
     /// without throwing an exception.
+    ///
+    /// An event counts as received once this method returns. So an attempt that cannot have reached
+    /// the code does not count towards `ATTEMPTS_MAX`.
     async fn forward(&self, event: SmolStr, payload: Json) -> bool {
         let StandIn { services, key, .. } = &*self.stand_in;
-        for _ in 0..ATTEMPTS_MAX {
+        let mut interruptions = 0;
+        loop {
             let notification = InstanceEvent::Notification(event.clone(), payload.clone());
             let response = services.requests.send(key, notification.into()).await;
             match response.wait_for_end().await {
-                Err(failure) if failure.is_retryable() => tokio::time::sleep(RETRY_DELAY).await,
-                result => return result.is_ok(),
+                Ok(_) => return true,
+                Err(InstanceFailure::Threw | InstanceFailure::TooLarge) => return false,
+                Err(InstanceFailure::Interrupted) => interruptions += 1,
+                Err(
+                    InstanceFailure::Moved | InstanceFailure::NotRun | InstanceFailure::StartFailed,
+                ) => {}
             }
-        }
 
-        false
+            if interruptions == ATTEMPTS_MAX {
+                tracing::warn!(agent = %self.stand_in.agent, %event, "gave up on an event for a \
+                    hosted agent, because the host was lost each time that it handled the event");
+                return false;
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
     }
 
     fn enqueue(&self, notification: QueuedAgentNotification) {
