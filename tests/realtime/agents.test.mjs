@@ -226,6 +226,30 @@ describe("an app that is bound to agents", () => {
     assert.equal((await page.ask({ type: "send", to: name(stranger), data: 1 })).code, "peer_not_found");
   });
 
+  test("a message stays in the mailbox until the agent has answered a later ping", async () => {
+    const deaf = new Peer(`${server.ws}/v1?token=${client.key}`, { autoPong: false });
+    open.push(deaf);
+    await deaf.next("welcome");
+    const { id } = await server.ok("POST", "/api/v1/messages", {
+      key: provider.key,
+      body: { to_agent_id: client.id, type: "note", payload: {}, delivery_guarantee: "at_least_once" },
+    });
+    const stored = () => server.ok("GET", `/api/v1/messages/${id}/status`, { key: provider.key });
+    const isNote = (frame) => frame.id === id;
+    await deaf.next(isNote);
+
+    // A pong that answers no ping is only a heartbeat.
+    deaf.socket.pong(Buffer.alloc(8, 0xff));
+    await until("the mailbox has retried", async () => (await stored()).retry_count > 0);
+    await deaf.drained();
+    assert.equal((await stored()).status, "delivered");
+    assert.ok(!deaf.frames.some(isNote), "one connection gets one copy");
+
+    await deaf.close();
+    await (await agent(client)).next(isNote);
+    await until("it is acknowledged", async () => (await stored()).status === "acknowledged");
+  });
+
   test("agents are bound by their owner, to one app", async () => {
     const other = await App.make(server);
     const bind = async (of, agents) =>

@@ -1,4 +1,4 @@
-// A subscription at /v1 continues after a close that the server chose.
+// A subscription at /v1 continues on a new connection, from what its client has confirmed.
 
 import assert from "node:assert/strict";
 import { before, describe, test } from "node:test";
@@ -7,8 +7,8 @@ import { onCluster } from "../harness/cluster.mjs";
 import { range } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import "./lib/realtime-sdk.mjs";
-import { App } from "../harness/realtime.mjs";
-import { sleep } from "../harness/server.mjs";
+import { App, Peer } from "../harness/realtime.mjs";
+import { sleep, until } from "../harness/server.mjs";
 
 const LIFETIME_MS = 60_000;
 /** The last of a token's life passes in real time, so that the node closes shortly before the expiry, as it would. */
@@ -42,6 +42,12 @@ describe("subscriptions across a close", () => {
     assert.equal((await peer.ask({ type: "subscribe", ...request })).type, "ack");
     return peer;
   };
+  /** Makes a peer read nothing more, and so answer no ping. Its connection stays open. */
+  const loseNetwork = async (peer) => {
+    await peer.drained();
+    peer.socket.pause();
+    peer.close = () => peer.socket.terminate();
+  };
 
   test("the official client gets each message once across its token's expiry, in every form of the name", async () => {
     const got = { "runs/1": [], "runs/1?since=0": [], "runs/1?last=1": [] };
@@ -64,7 +70,7 @@ describe("subscriptions across a close", () => {
   });
 
   test("after a drain a peer continues on another node, once; other subscriptions start as they say", async () => {
-    const request = { channel: "runs/2", last: 2 };
+    const request = { channel: "runs/2?last=2" };
     for (const n of range(5)) await publish("runs/2", n);
     const first = await subscribed(world.three, "reader", request);
     await becomes(() => heard(first), [3, 4]);
@@ -72,13 +78,88 @@ describe("subscriptions across a close", () => {
     for (const n of [5, 6, 7]) await publish("runs/2", n);
     const [other, otherwise] = [
       await subscribed(world.two, "other", request),
-      await subscribed(world.two, "reader", { ...request, last: 1 }),
+      await subscribed(world.two, "reader", { channel: "runs/2?last=1" }),
     ];
     const [back, reloaded] = [
       await subscribed(world.two, "reader", request),
       await subscribed(world.one, "reader", request),
     ];
     await becomes(() => [other, otherwise, back, reloaded].map(heard), [[6, 7], [7], [5, 6, 7], [6, 7]]);
+  });
+
+  test("a token's expiry skips nothing that a silent peer was sent", async () => {
+    const request = { channel: "runs/silent?since=0" };
+    const { claims, expire } = expiring();
+    const first = await subscribed(world.one, "sleeper", request, claims);
+    await publish("runs/silent", 1);
+    await becomes(() => heard(first), [1]);
+    await loseNetwork(first);
+    await publish("runs/silent", 2);
+    await expire();
+    await until(
+      "the node has closed the connection",
+      async () => (await publish("runs/silent", 3)).body.delivered === 0,
+    );
+    const back = await subscribed(world.two, "sleeper", request);
+    await becomes(
+      () =>
+        heard(back)
+          .filter((n) => n > 1)
+          .slice(0, 2),
+      [2, 3],
+    );
+  });
+
+  test("`since` and `last` in the frame are honoured although a position was saved", async () => {
+    for (const n of [1, 2, 3]) await publish("runs/asked", n);
+    for (const [index, option] of [{ since: 1 }, { last: 2 }].entries()) {
+      const request = { channel: "runs/asked", ...option };
+      const { claims, expire } = expiring();
+      const first = await subscribed(world.one, `asker${index}`, request, claims);
+      await becomes(() => heard(first), [2, 3]);
+      await expire();
+      await first.closed;
+      const back = await subscribed(world.two, `asker${index}`, request);
+      await becomes(() => heard(back), [2, 3]);
+    }
+  });
+
+  for (const [what, isCut, node] of [
+    ["has broken", true, "two"],
+    ["lingers on the same node", false, "one"],
+    ["lingers on another node", false, "two"],
+  ]) {
+    test(`a peer whose connection ${what} gets all that it missed, whatever the name asks for`, async () => {
+      const channel = `runs/${what.replaceAll(" ", "-")}`;
+      const names = [channel, `${channel}?last=1`];
+      const firsts = await Promise.all(names.map((name) => subscribed(world.one, name, { channel: name })));
+      for (const first of firsts) await loseNetwork(first);
+      for (const n of [1, 2, 3]) await publish(channel, n);
+      if (isCut) for (const first of firsts) first.socket.terminate();
+      const backs = await Promise.all(names.map((name) => subscribed(world[node], name, { channel: name })));
+      for (const back of backs) await becomes(() => heard(back), [1, 2, 3]);
+    });
+  }
+
+  test("a program that restarts after a crash gets all that its name asks for", async () => {
+    const request = { channel: "runs/crash?since=0" };
+    await publish("runs/crash", 1);
+    const first = await subscribed(world.one, "crasher", request);
+    await becomes(() => heard(first), [1]);
+    first.socket.terminate();
+    const again = await subscribed(world.one, "crasher", request);
+    await becomes(() => heard(again), [1]);
+  });
+
+  test("`since` is honoured while an earlier request's replay has not finished", async () => {
+    for (const n of [1, 2, 3]) await publish("runs/twice", n);
+    // Without pongs, the node holds the first replay back for a moment.
+    const peer = new Peer(`${world.one.ws}/v1?token=${app.token("hasty")}`, { autoPong: false });
+    world.open.push(() => peer.close());
+    await peer.next("welcome");
+    await peer.ask({ type: "subscribe", channel: "runs/twice", since: 3 });
+    assert.equal((await peer.ask({ type: "subscribe", channel: "runs/twice", since: 1 })).recovered, true);
+    await becomes(() => heard(peer), [2, 3]);
   });
 
   test("a peer that closed by itself starts anew", async () => {

@@ -126,6 +126,10 @@ impl PeerLiveness {
             let Some(pending) = slot.as_mut() else {
                 return;
             };
+            // A client may also send pongs as heartbeats, with a payload of its own choice.
+            if !pending.pings.contains(&number) {
+                return;
+            }
 
             let count = pending
                 .read_callbacks
@@ -228,6 +232,7 @@ mod tests {
         life.record_activity(2);
         life.handle_pong(&sink, b"hello");
         life.handle_pong(&sink, &0_u64.to_be_bytes());
+        life.handle_pong(&sink, &u64::MAX.to_be_bytes());
         assert_eq!(
             calls.load(Ordering::Relaxed),
             0,

@@ -14,7 +14,7 @@
 //! * A *mount* is one of the server's WebSocket endpoints, each of which serves its own set of
 //!   topics.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
 
 use bytes::Bytes;
@@ -35,16 +35,19 @@ use serde_json::value::RawValue;
 use smol_str::SmolStr;
 
 use super::replay::ChannelPosition;
+use super::resume_point::{ResumePoint, SentPosition};
 use super::socket::{PeerHandle, PeerSocket};
 use super::usage::{AppMeter, MessageReservation};
 use crate::phoenix::socket::in_process::{InProcessListener, InProcessSocket, ReadCallback};
-use crate::ports::store::SubscriptionKey;
 use crate::runtime::span;
 use crate::services::Core;
 
 /// How many bytes may wait to be sent to the peer. Further frames stay in the Phoenix socket, which
 /// applies its own rules for slow clients.
 const BACKLOG_BYTES_MAX: usize = 256 * 1024;
+/// How many unconfirmed mailbox messages are remembered. The retries of further messages reach the
+/// peer as duplicates.
+const UNCONFIRMED_MESSAGES_MAX: usize = 1_024;
 
 /// A Phoenix topic, and the socket endpoint (mount) that serves it.
 pub(super) struct BridgedTopic {
@@ -102,6 +105,8 @@ struct BridgeState {
     pending_requests: HashMap<u64, PendingBridgeRequest>,
     /// The joined topics, by name.
     channels: HashMap<SmolStr, BridgedChannel>,
+    /// The ids of the mailbox messages that the peer was sent, but has not confirmed.
+    unconfirmed_messages: HashSet<String>,
 }
 
 /// A joined Phoenix topic.
@@ -118,13 +123,14 @@ struct BridgedChannel {
     last_buffered_seq: Option<u64>,
     /// Set if the topic is a task's stream.
     position: Option<BridgedStreamPosition>,
+    /// Whether the topic's frames are dropped, because the connection is about to close.
+    is_stopped: bool,
 }
 
 /// How much of a task's stream the peer has been sent.
-#[derive(Clone, Copy)]
 pub(super) struct BridgedStreamPosition {
-    /// The key under which the position is saved if the server closes the connection.
-    pub resume_key: SubscriptionKey,
+    /// Set if the subscription can resume on a new connection.
+    pub resume_point: Option<Arc<ResumePoint>>,
     pub last_seq: Option<u64>,
 }
 
@@ -144,6 +150,18 @@ enum PendingBridgeRequest {
 }
 
 impl BridgedChannel {
+    fn resume_point(&self) -> Option<&Arc<ResumePoint>> {
+        self.position.as_ref()?.resume_point.as_ref()
+    }
+
+    /// Returns `None` unless the topic is a task's stream that can resume.
+    fn sent_position(&self) -> Option<SentPosition> {
+        Some(SentPosition {
+            point: self.resume_point()?.clone(),
+            last_sent: self.position.as_ref()?.last_seq,
+        })
+    }
+
     /// Advances the stream position if the payload is a chunk.
     fn record_seq(&mut self, payload: &RawValue) {
         #[derive(Deserialize)]
@@ -270,7 +288,7 @@ impl Bridge {
     ) -> Result<(), Problem> {
         let mount = topic.mount;
         let topic = SmolStr::from(topic.name);
-        let after_seq = position.and_then(|position| position.last_seq);
+        let after_seq = position.as_ref().and_then(|position| position.last_seq);
         let pending = channel.is_some().then(|| PendingBridgeRequest::Join {
             topic: topic.clone(),
             request_id: request_id.map(Box::from),
@@ -288,6 +306,7 @@ impl Bridge {
                 buffer: channel.is_some().then(Vec::new),
                 last_buffered_seq: None,
                 position,
+                is_stopped: false,
             };
             state.channels.insert(topic.clone(), bridged);
             join_ref
@@ -305,18 +324,23 @@ impl Bridge {
         )
     }
 
-    /// Stops the delivery of task streams. Returns the last sequence number that the peer was sent
-    /// on each stream.
-    pub fn leave_streams(&self) -> Vec<(SubscriptionKey, u64)> {
-        let mut state = self.state.lock();
-        state
-            .channels
-            .extract_if(|_, channel| channel.position.is_some())
-            .filter_map(|(_, channel)| {
-                let position = channel.position?;
-                Some((position.resume_key, position.last_seq?))
-            })
-            .collect()
+    /// Returns how far each task stream that can resume has been sent.
+    pub fn sent_positions(&self) -> Vec<SentPosition> {
+        let state = self.state.lock();
+        let channels = state.channels.values();
+        channels.filter_map(BridgedChannel::sent_position).collect()
+    }
+
+    /// Like [`Self::sent_positions`], but also stops the delivery of those streams.
+    pub fn stop_resumable_streams(&self) -> Vec<SentPosition> {
+        let mut positions = Vec::new();
+        for channel in self.state.lock().channels.values_mut() {
+            if let Some(position) = channel.sent_position() {
+                channel.is_stopped = true;
+                positions.push(position);
+            }
+        }
+        positions
     }
 
     pub fn leave_topic(&self, topic: &str) {
@@ -438,33 +462,33 @@ impl Bridge {
                 };
                 forward_reply(peer.socket(), reply, request_id.as_deref(), recovered);
 
-                if reply.is_ok() {
-                    // Send the member list and the other buffered frames only after the peer has
-                    // read the reply. Ordinary channels use the same order.
-                    self.after_peer_has_read(peer, move |bridge, socket| {
-                        bridge.flush_buffer(socket, &topic)
-                    });
-                } else {
+                if !reply.is_ok() {
                     state.channels.remove(&topic);
+                    return;
                 }
+
+                if let Some(channel) = state.channels.get(&topic)
+                    && let Some(point) = channel.resume_point()
+                    && let Some(seq) = stream_start(reply)
+                {
+                    point.start_after(seq);
+                }
+                self.flush_buffer_after_reply(peer, topic);
             }
         }
     }
 
-    /// Calls `callback` from a new task, once the peer has read all frames written so far.
-    fn after_peer_has_read(
-        &self,
-        peer: &Arc<dyn PeerHandle>,
-        callback: impl FnOnce(&Self, &PeerSocket) + Send + 'static,
-    ) {
+    /// Sends the member list and the other buffered frames once the peer has had time to read the
+    /// subscription's reply. Ordinary channels use the same order.
+    fn flush_buffer_after_reply(&self, peer: &Arc<dyn PeerHandle>, topic: SmolStr) {
         let Some(bridge) = self.myself.upgrade() else {
             return;
         };
 
         let peer = peer.clone();
         span::spawn(async move {
-            peer.socket().wait_until_read().await;
-            callback(&bridge, peer.socket());
+            peer.socket().pause_for_reader().await;
+            bridge.flush_buffer(peer.socket(), &topic);
         });
     }
 
@@ -475,6 +499,9 @@ impl Bridge {
         let Some(channel) = state.channels.get_mut(topic) else {
             return;
         };
+        if channel.is_stopped {
+            return;
+        }
 
         // Clients expect a member list on every channel. For a task's stream, it is empty.
         if channel.mount != Mount::Main {
@@ -492,13 +519,51 @@ impl Bridge {
         }
     }
 
-    /// Acknowledges a mailbox message once the peer has read it.
-    fn acknowledge_message(&self, peer: &Arc<dyn PeerHandle>, topic: SmolStr, message_id: String) {
-        self.after_peer_has_read(peer, move |bridge, _| {
-            let payload = Json::from_value(&json!({ "message_id": message_id }));
-            // If this fails, the message is delivered again.
-            let _ = bridge.push(Mount::Main, &topic, event::ACKNOWLEDGE, &payload, None);
+    /// Sends a mailbox message to the peer, and acknowledges it once the peer has answered a later
+    /// ping. Until then the message stays in the mailbox, so a new connection receives it again.
+    fn deliver_message(
+        &self,
+        socket: &PeerSocket,
+        state: &mut BridgeState,
+        message: &ServerMessage<'_>,
+    ) {
+        let Some((message_id, frame)) = bridge::to_direct_frame(message.payload) else {
+            return;
+        };
+
+        // The mailbox retries a message while the peer is slow to answer. A second copy on the same
+        // connection could only arrive after the first, so a retry sends just another ping.
+        if !state.unconfirmed_messages.contains(&message_id) {
+            socket.broadcast(&encoder::text(&frame));
+        }
+        if state.unconfirmed_messages.len() < UNCONFIRMED_MESSAGES_MAX {
+            state.unconfirmed_messages.insert(message_id.clone());
+        }
+
+        let bridge = self.myself.clone();
+        let topic = SmolStr::new(&message.topic);
+        socket.when_read(move || {
+            if let Some(bridge) = bridge.upgrade() {
+                bridge.acknowledge_message(&topic, &message_id);
+            }
         });
+    }
+
+    fn acknowledge_message(&self, topic: &str, message_id: &str) {
+        self.state.lock().unconfirmed_messages.remove(message_id);
+
+        let payload = Json::from_value(&json!({ "message_id": message_id }));
+        // If this fails, the message is delivered again.
+        let _ = self.push(Mount::Main, topic, event::ACKNOWLEDGE, &payload, None);
+    }
+}
+
+/// Returns the seq after which a task's stream starts, according to the reply to its join. The
+/// reply's `first_seq` is 0 if no earlier chunk is sent.
+fn stream_start(reply: &BridgedReply) -> Option<u64> {
+    match reply.number("first_seq")? {
+        0 => reply.number("seq"),
+        first_seq => Some(first_seq - 1),
     }
 }
 
@@ -552,7 +617,7 @@ impl InProcessListener for Bridge {
         let is_from_earlier_join = message
             .join_ref
             .is_some_and(|join_ref| join_ref != channel.join_ref);
-        if is_from_earlier_join {
+        if is_from_earlier_join || channel.is_stopped {
             return;
         }
 
@@ -583,11 +648,7 @@ impl InProcessListener for Bridge {
             }
             event::NEW_MESSAGE if message.is_duplicate_notification() => return,
             event::NEW_MESSAGE if message.topic.starts_with("messages:") => {
-                let Some((message_id, frame)) = bridge::to_direct_frame(message.payload) else {
-                    return;
-                };
-                self.acknowledge_message(&peer, message.topic.as_ref().into(), message_id);
-                vec![frame]
+                return self.deliver_message(socket, &mut state, message);
             }
             event => {
                 channel.record_seq(message.payload);
@@ -607,8 +668,7 @@ impl InProcessListener for Bridge {
 
     fn when_read(&self, callback: ReadCallback) {
         if let Some(peer) = self.peer.upgrade() {
-            let socket = peer.socket();
-            socket.liveness.when_read(&socket.sink, callback);
+            peer.socket().when_read(callback);
         }
     }
 

@@ -110,6 +110,18 @@ impl PeerDirectory {
 
     /// Returns the open connections of a peer on this node.
     fn find(&self, app: AppId, peer_id: &str) -> Vec<Arc<dyn PeerHandle>> {
+        let mut connections = self.find_open_or_closing(app, peer_id, usize::MAX);
+        connections.retain(|peer| peer.socket().is_open());
+        connections
+    }
+
+    /// Returns up to `count_max` connections of a peer on this node.
+    pub(super) fn find_open_or_closing(
+        &self,
+        app: AppId,
+        peer_id: &str,
+        count_max: usize,
+    ) -> Vec<Arc<dyn PeerHandle>> {
         let hash = self.hasher.hash_one((app, peer_id));
         let entries = self.entries.lock();
         entries
@@ -117,10 +129,17 @@ impl PeerDirectory {
             .map(|(_, entry)| &entry.peer)
             .filter(|peer| {
                 let socket = peer.socket();
-                socket.app() == app && socket.grant.peer == peer_id && socket.is_open()
+                socket.app() == app && socket.grant.peer == peer_id
             })
+            .take(count_max)
             .cloned()
             .collect()
+    }
+
+    /// Returns whether another node has a connection of the peer.
+    pub(super) fn is_on_other_nodes(&self, app: AppId, peer_id: &str) -> bool {
+        let topic = peer_topic(app, peer_id);
+        !self.context.pubsub.interested_nodes(&topic).is_empty()
     }
 
     pub(super) fn all(&self) -> Vec<Arc<dyn PeerHandle>> {

@@ -7,6 +7,7 @@ use muster_protocol::realtime::frame::{MessageEnvelope, with_stamp};
 use muster_protocol::realtime::log::{ChannelId, channel_id};
 use muster_protocol::realtime::namespace::{HistoryRetention, ReplayStart};
 
+use super::lost_commits::{CertainSeqs, LossyFailover};
 use super::replay::replay_start;
 use crate::context::Context;
 use crate::ports::store::{ChannelSpan, StoreResult};
@@ -41,6 +42,29 @@ impl<'a> ChannelHistory<'a> {
             .store
             .channel_span(self.id, retention, self.context.environment.now())
             .await
+    }
+
+    /// Returns the seqs that a failover cannot have reused, or `None` if that is true of all seqs.
+    pub(super) async fn certain_seqs(
+        &self,
+        retention: HistoryRetention,
+        stored_range: ChannelSpan,
+    ) -> StoreResult<Option<CertainSeqs>> {
+        let now = self.context.environment.now();
+        let database_history = self.context.history.current();
+        let Some(failover) = LossyFailover::affecting(database_history, retention, now) else {
+            return Ok(None);
+        };
+
+        let first_uncertain = self
+            .context
+            .store
+            .first_channel_seq_since(self.id, failover.first_uncertain_time())
+            .await?;
+        Ok(Some(CertainSeqs {
+            up_to: first_uncertain.map_or(stored_range.last, |seq| seq - 1),
+            limits_saved_positions: failover.affects_saved_positions(now),
+        }))
     }
 
     /// Reads one page of the messages with `after < seq <= up_to`, in order. They are encoded in

@@ -13,10 +13,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use muster_protocol::base::delivery_cursor::{DeliveryCursor, PageFit, SeqRange};
 use muster_protocol::wire::websocket::CloseCode;
 use smol_str::SmolStr;
 
-use super::replay::ReplayRange;
 use super::socket::PeerHandle;
 use crate::egress::{HasSubscriberId, Sink, SubscriberId, WriteClass, WriteOutcome};
 use crate::presence::TrackedMeta;
@@ -64,7 +64,10 @@ struct MemberExtras {
 
 /// The messages that a subscriber must receive before live delivery starts.
 struct MemberCatchUp {
-    replay: ReplayRange,
+    /// The position in the stored messages. The cursor's range ends where `buffer` begins.
+    cursor: DeliveryCursor,
+    /// Whether the subscriber was told `recovered: true`, so that no message may be skipped.
+    is_promised_complete: bool,
     /// Messages published during the replay.
     buffer: Vec<Bytes>,
     /// The sequence number of the last message in `buffer`. If the buffer is discarded, the
@@ -126,9 +129,10 @@ impl RoomMember {
         self
     }
 
-    /// Arranges for the member to receive a range of stored messages before any live messages. Does
-    /// nothing if the member is in a group, or if a replay is already in progress.
-    pub fn schedule_replay(&mut self, replay: ReplayRange) {
+    /// Arranges for the member to receive a range of stored messages before any live messages. A
+    /// replay that is already in progress goes back to the start of the range. Does nothing if the
+    /// member is in a group. `recovered` is what the subscriber is told about the range.
+    pub fn schedule_replay(&mut self, replay: SeqRange, recovered: Option<bool>) {
         let connection_id = self.id;
         let extras = self.extras.get_or_insert_with(|| {
             Box::new(MemberExtras {
@@ -138,15 +142,19 @@ impl RoomMember {
                 catch_up: None,
             })
         });
-        if !extras.is_in_group && extras.catch_up.is_none() {
-            let last_buffered_seq = Some(replay.up_to);
-            extras.catch_up = Some(MemberCatchUp {
-                replay,
-                buffer: Vec::new(),
-                last_buffered_seq,
-                is_reading: false,
-            });
+        if extras.is_in_group {
+            return;
         }
+
+        let catch_up = extras.catch_up.get_or_insert_with(|| MemberCatchUp {
+            cursor: DeliveryCursor::new(replay),
+            is_promised_complete: false,
+            buffer: Vec::new(),
+            last_buffered_seq: Some(replay.up_to),
+            is_reading: false,
+        });
+        catch_up.cursor.rewind(replay.after);
+        catch_up.is_promised_complete = recovered.unwrap_or(catch_up.is_promised_complete);
     }
 
     fn catch_up(&mut self) -> Option<&mut MemberCatchUp> {
@@ -165,30 +173,59 @@ impl RoomMember {
     /// Live messages are buffered during a replay. If the buffer is large when the replay ends, the
     /// buffer is discarded and the replay is extended to cover those messages. They are then sent
     /// one page at a time.
-    pub fn next_replay_range(&mut self) -> Option<ReplayRange> {
+    pub fn next_replay_range(&mut self) -> Option<SeqRange> {
         let catch_up = self.catch_up()?;
-        let is_replay_finished = catch_up.replay.after >= catch_up.replay.up_to;
         if let Some(last_buffered_seq) = catch_up.last_buffered_seq
-            && is_replay_finished
+            && catch_up.cursor.unsent().is_none()
             && total_bytes(&catch_up.buffer) > FLUSH_BYTES_MAX
         {
-            catch_up.replay.up_to = last_buffered_seq;
+            catch_up.cursor.record_stored(last_buffered_seq);
             catch_up.buffer.clear();
         }
 
-        (catch_up.replay.after < catch_up.replay.up_to).then_some(catch_up.replay)
+        catch_up.cursor.unsent()
     }
 
     /// Returns the last seq that was sent, or `None` if no replay is in progress.
     pub fn last_replayed_seq(&mut self) -> Option<u64> {
-        self.catch_up().map(|catch_up| catch_up.replay.after)
+        self.catch_up().map(|catch_up| catch_up.cursor.last_sent())
     }
 
-    /// Advances the replay to `seq`.
-    pub fn advance_replay(&mut self, seq: u64) {
-        if let Some(catch_up) = self.catch_up() {
-            catch_up.replay.after = seq;
+    /// Sends a page that was read from the store, and advances the replay. `range` is the range
+    /// that was requested, and `seqs` are those of the page's messages.
+    pub fn write_page(&mut self, range: SeqRange, seqs: &[u64], frames: &Bytes) -> WriteOutcome {
+        let Some(catch_up) = self
+            .extras
+            .as_mut()
+            .and_then(|extras| extras.catch_up.as_mut())
+        else {
+            return WriteOutcome::Closed;
+        };
+
+        let last_seq = match catch_up.cursor.check_page(range, seqs) {
+            // The caller reads the next page from the cursor's new position.
+            PageFit::Outdated => return WriteOutcome::Accepted,
+            // The reply to the client's next subscription reports the loss.
+            PageFit::Incomplete(_) if catch_up.is_promised_complete => {
+                self.peer.socket().close(
+                    CloseCode::Overloaded,
+                    "messages expired before the client had read them. Subscribe again",
+                );
+                return WriteOutcome::Closed;
+            }
+            PageFit::Complete(last_seq) | PageFit::Incomplete(last_seq) => last_seq,
+        };
+
+        let outcome = if frames.is_empty() {
+            WriteOutcome::Accepted
+        } else {
+            self.sink
+                .write(WriteClass::Stream, std::slice::from_ref(frames))
+        };
+        if outcome == WriteOutcome::Accepted {
+            catch_up.cursor.record_sent(last_seq);
         }
+        outcome
     }
 
     /// Flushes buffered messages and switches to live delivery.
@@ -237,7 +274,7 @@ impl RoomMember {
     /// If the messages are in the store, `stored_range` holds their seqs. A subscriber that is too
     /// slow can then get the messages later through a replay. Without `stored_range`, such a
     /// subscriber is disconnected.
-    pub fn deliver(&mut self, frames: Bytes, stored_range: Option<ReplayRange>) -> WriteOutcome {
+    pub fn deliver(&mut self, frames: Bytes, stored_range: Option<SeqRange>) -> WriteOutcome {
         let fits = |buffer: &[Bytes]| total_bytes(buffer) + frames.len() <= BUFFERED_BYTES_MAX;
 
         if let Some(catch_up) = self
@@ -259,7 +296,7 @@ impl RoomMember {
             // extend the replay to include them.
             if let Some(up_to) = last_buffered_seq {
                 catch_up.buffer.clear();
-                catch_up.replay.up_to = up_to;
+                catch_up.cursor.record_stored(up_to);
                 catch_up.last_buffered_seq = last_buffered_seq;
                 return WriteOutcome::Accepted;
             }
@@ -274,7 +311,7 @@ impl RoomMember {
                 outcome => return outcome,
             }
             if let Some(stored_range) = stored_range {
-                self.schedule_replay(stored_range);
+                self.schedule_replay(stored_range, None);
                 return WriteOutcome::Full;
             }
         }

@@ -12,7 +12,8 @@
 //! # Layout
 //! A module uses only modules from its own line and the lines above it.
 //! * Basics: `replay` (ranges of history), `node_requests` (requests to all nodes), [`keys`] and
-//!   [`end_users`] (credential caches), `open_questions`, `usage` (quotas), `history_reader`
+//!   [`end_users`] (credential caches), `open_questions`, `usage` (quotas), `history_reader`,
+//!   `resume_point` (what a subscriber has confirmed), `lost_commits` (seqs after a failover)
 //! * Reaching a connection: `socket` (its frames), `directory` (lookup by peer id), `expiry`
 //! * Delivery: `member` (one subscriber), `room` (one channel's subscribers on this node), `rooms`,
 //!   `patterns` (wildcards), `groups` and `group_workers` (subscribers that divide messages)
@@ -34,6 +35,7 @@ mod history_reader;
 mod history_writer;
 mod interventions;
 pub mod keys;
+mod lost_commits;
 mod member;
 mod node_requests;
 mod open_questions;
@@ -42,6 +44,7 @@ mod peer;
 mod publishing;
 mod question_requests;
 mod replay;
+mod resume_point;
 mod resuming;
 mod room;
 mod rooms;
@@ -137,6 +140,7 @@ impl Realtime {
             presence.clone(),
             meters.clone(),
         ));
+        rooms.watch_for_lost_commits();
 
         let patterns = Arc::new(PatternRouter::new(context.pubsub.clone(), nodes.clone()));
         let groups = GroupRouter::new(context.clone(), presence.clone(), rooms.clone());
@@ -175,7 +179,7 @@ impl Realtime {
                 rooms: rooms.clone(),
                 fanout: fanout.clone(),
                 queues,
-                positions: ResumePositions::new(context),
+                positions: ResumePositions::new(context, directory.clone(), nodes.clone()),
                 barrier: PresenceBarrier::new(presence.clone(), &nodes),
             },
             context: context.clone(),
@@ -226,6 +230,15 @@ impl Realtime {
                     .questions
                     .record_possible_question();
                 reply(0);
+            }
+            NodeRequest::SaveSilentConnections(app, peer, key) => {
+                runtime::spawn(async move {
+                    let positions = &self.subscription_services.positions;
+                    positions
+                        .save_silent_connections(app, &peer, key, None)
+                        .await;
+                    reply(0);
+                });
             }
             NodeRequest::AppChanged(app) => {
                 runtime::spawn(async move {

@@ -1,5 +1,5 @@
 //! Sends requests about realtime channels to all other nodes, and collects their replies. The
-//! requests flush presence, count or close connections, and reload an app.
+//! requests flush presence, count or close connections, save read positions, and reload an app.
 //!
 //! Requests and replies are ordinary pubsub messages, so they arrive after the sender's earlier
 //! presence updates. A node that does not reply in time is skipped.
@@ -22,6 +22,7 @@ use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
 use crate::context::Context;
+use crate::ports::store::SubscriptionKey;
 use crate::presence::Presence;
 use crate::pubsub::{Subscription, TopicListener};
 use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
@@ -33,6 +34,8 @@ const ALL_NODES_TOPIC: &str = "v1-nodes";
 /// The topic for requests that older nodes (release 92300d0) cannot parse. Older nodes do not
 /// subscribe to this topic, so the sender does not wait for them to reply.
 const NEWER_NODES_TOPIC: &str = "v1-nodes-2";
+/// The same kind of topic, for the request that nodes of release 80a154e cannot parse.
+const POSITIONS_TOPIC: &str = "v1-nodes-3";
 pub(super) const REQUEST_EVENT: &str = "ask";
 pub(super) const REPLY_EVENT: &str = "answer";
 /// The event that carries a channel message to a group member on the receiving node.
@@ -78,6 +81,9 @@ pub(super) enum NodeRequest {
     QuestionOpened(AppId),
     /// Reply with the number of connections that receive this channel through a pattern.
     CountPatterns(AppId, SmolStr),
+    /// Ping this peer's connections that have this subscription, and reply once the read positions
+    /// of the silent ones are stored.
+    SaveSilentConnections(AppId, SmolStr, SubscriptionKey),
 }
 
 #[derive(Deserialize, Serialize)]
@@ -109,6 +115,7 @@ impl NodeRequester {
         for topic in [
             ALL_NODES_TOPIC,
             NEWER_NODES_TOPIC,
+            POSITIONS_TOPIC,
             &node_topic(&self.context.cluster.me().name),
         ] {
             let subscription = self.context.pubsub.listen(topic, 1, listener.clone()).await;
@@ -123,10 +130,10 @@ impl NodeRequester {
         } = &*self.context;
 
         let request_id = self.next_request_id.fetch_add(1, Ordering::Relaxed);
-        let topic = if matches!(body, NodeRequest::CountPatterns(..)) {
-            NEWER_NODES_TOPIC
-        } else {
-            ALL_NODES_TOPIC
+        let topic = match body {
+            NodeRequest::CountPatterns(..) => NEWER_NODES_TOPIC,
+            NodeRequest::SaveSilentConnections(..) => POSITIONS_TOPIC,
+            _ => ALL_NODES_TOPIC,
         };
 
         let request = Json::from_value(&NodeRequestEnvelope {

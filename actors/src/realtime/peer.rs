@@ -37,6 +37,8 @@ use super::group_workers::DeliveryClaims;
 use super::keys::key_principal;
 use super::publishing::{ChannelPublishRequest, PeerMessage, PublishResult};
 use super::question_requests::QuestionHandler;
+use super::resume_point::SentPosition;
+use super::resuming::request_confirmation;
 use super::socket::{PeerHandle, PeerSocket};
 use super::subscribing::ChannelSubscriber;
 use super::subscriptions::SubscriptionTable;
@@ -53,6 +55,9 @@ use crate::runtime::span;
 pub const DEFAULT_FRAME_RATE: Rate = Rate::per_second(100, 200);
 /// The reconnect delay that is suggested to clients when the node shuts down.
 const RETRY_AFTER_MS: u64 = 1_000;
+/// The WebSocket close codes "normal closure" and "going away". A browser sends the second one when
+/// the user leaves the page.
+const DELIBERATE_CLOSE_CODES: [u16; 2] = [1000, 1001];
 
 /// A realtime connection. Every idle connection keeps this struct in memory, so the rarely needed
 /// parts are behind pointers to keep it small.
@@ -412,9 +417,9 @@ impl PeerConnection {
         }
     }
 
-    /// Ends the subscriptions, saves the last sequence number of each, and then calls `close`. The
-    /// saved numbers let the subscriptions resume after a reconnect. Does nothing if the connection
-    /// is already closing.
+    /// Ends the subscriptions, saves the position that the client confirms for each, and then calls
+    /// `close`. The positions let the subscriptions resume after a reconnect. Does nothing if the
+    /// connection is already closing.
     fn save_positions_then(&self, close: impl FnOnce(&PeerSocket) + Send + 'static) {
         // Holding `peer` keeps the connection registered until the positions are saved. A node that
         // is shutting down waits for its registered connections, so it also waits for the save.
@@ -425,13 +430,36 @@ impl PeerConnection {
             return;
         }
 
-        let mut last_seqs = self.subscriptions.lock().leave_rooms_with_history();
+        let mut positions = self.subscriptions.lock().leave_resumable_rooms();
         if let Some(bridge) = &self.bridge {
-            last_seqs.extend(bridge.leave_streams());
+            positions.extend(bridge.stop_resumable_streams());
+        }
+        if positions.is_empty() {
+            return close(&self.socket);
         }
 
-        let positions = &self.realtime.subscription_services.positions;
-        positions.save(self.socket.id, last_seqs, move || close(peer.socket()));
+        let realtime = self.realtime.clone();
+        span::spawn(async move {
+            let saved_positions = &realtime.subscription_services.positions;
+            saved_positions
+                .save_before_close(peer.socket(), positions)
+                .await;
+            close(peer.socket());
+        });
+    }
+
+    /// Removes an ended connection from the directory. If the connection has positions to save, it
+    /// stays there until they are stored, so that the client's next connection waits for them.
+    fn leave_directory(&self) {
+        let directory = self.realtime.directory.clone();
+        let Some(peer) = directory.get(&self.socket) else {
+            return;
+        };
+
+        let saved_positions = &self.realtime.subscription_services.positions;
+        saved_positions.save_after_loss(&self.socket, &self.sent_positions(), move || {
+            directory.remove(peer.socket())
+        });
     }
 }
 
@@ -465,6 +493,14 @@ impl PeerHandle for PeerConnection {
 
     fn match_patterns(&self, channel: &str) -> Option<bool> {
         self.subscriptions.lock().match_patterns(channel)
+    }
+
+    fn sent_positions(&self) -> Vec<SentPosition> {
+        let mut positions = self.subscriptions.lock().sent_positions();
+        if let Some(bridge) = &self.bridge {
+            positions.extend(bridge.sent_positions());
+        }
+        positions
     }
 }
 
@@ -516,12 +552,16 @@ impl ClientConnection for PeerConnection {
         }
     }
 
+    /// Also asks the client to confirm its latest messages. The node calls this method once a
+    /// second, which costs far less than a ping after each message.
     fn end_if_idle(&self, now_ms: u64) {
         let socket = &self.socket;
         let timeout_ms = socket.context.limits.socket_idle_timeout_ms;
         if socket.liveness.is_idle(&socket.sink, now_ms, timeout_ms) {
-            socket.close(CloseCode::ProtocolError, "idle timeout");
+            return socket.close(CloseCode::ProtocolError, "idle timeout");
         }
+
+        request_confirmation(socket, self.sent_positions());
     }
 
     fn is_socket(&self) -> bool {
@@ -572,6 +612,16 @@ impl SocketHandler for PeerConnection {
         Ok(())
     }
 
+    /// A client that leaves on purpose starts anew the next time, so its positions are not saved.
+    fn on_peer_close(&self, code: Option<u16>, _reason: &str) {
+        let is_deliberate = code.is_none_or(|code| DELIBERATE_CLOSE_CODES.contains(&code));
+        if is_deliberate && self.socket.is_open() && !self.socket.sink.is_closed() {
+            for position in self.sent_positions() {
+                position.point.end();
+            }
+        }
+    }
+
     fn close(&self, code: CloseCode, reason: &str) {
         self.socket.close(code, reason);
     }
@@ -582,7 +632,7 @@ impl SocketHandler for PeerConnection {
         socket.stop_reading();
         socket.sink.kill();
 
-        self.realtime.directory.remove(socket);
+        self.leave_directory();
         self.realtime.expiries.remove(socket);
         if let Some(bridge) = &self.bridge {
             for phoenix_socket in bridge.sockets() {

@@ -19,6 +19,7 @@ use muster_protocol::realtime::problem::Problem;
 use muster_protocol::wire::websocket::encoder;
 
 use super::interventions::Interventions;
+use super::replay::RETRY_DELAY;
 use super::socket::PeerHandle;
 use super::usage::AppMeter;
 use crate::egress::{WriteClass, WriteOutcome};
@@ -56,7 +57,7 @@ impl QuestionHandler {
         let socket = self.peer.socket();
         let mut after = None;
 
-        loop {
+        while socket.is_open() {
             let peer_id = Some(socket.grant.peer.to_string());
             let page = self
                 .interventions
@@ -65,7 +66,9 @@ impl QuestionHandler {
             let questions = match page {
                 Ok(questions) => questions,
                 Err(error) => {
-                    return tracing::warn!(%error, "cannot load a realtime client's open questions");
+                    tracing::warn!(%error, "cannot load a realtime client's open questions; retrying");
+                    tokio::time::sleep(RETRY_DELAY).await;
+                    continue;
                 }
             };
             let Some(last) = questions.last() else { return };

@@ -5,23 +5,14 @@ use std::time::Duration;
 
 use muster_protocol::realtime::namespace::ReplayStart;
 
-use crate::ports::store::ChannelSpan;
+use super::lost_commits::CertainSeqs;
+use crate::ports::store::{ChannelSpan, TakenPosition};
 
 /// When a message from another node is missing from the sequence, this is how long to wait for it
 /// before reading it from the store.
 pub(super) const GAP_WAIT: Duration = Duration::from_millis(50);
 /// Retry delay while the store is unavailable.
 pub(super) const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// The range of history still to be sent to a subscriber.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct ReplayRange {
-    /// The last seq that was already sent or skipped.
-    pub after: u64,
-    /// The last seq to read from the store. Later messages are in the subscriber's buffer of live
-    /// messages.
-    pub up_to: u64,
-}
 
 /// The channel position reported in a subscription's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +21,104 @@ pub(super) struct ChannelPosition {
     pub seq: u64,
     /// Whether all requested messages are still available.
     pub recovered: Option<bool>,
+}
+
+/// What the store has of a channel.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StoredMessages {
+    pub range: ChannelSpan,
+    /// Set if a failover may have given some seqs to other messages.
+    pub certain_seqs: Option<CertainSeqs>,
+}
+
+/// What decides where a new subscription starts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct ReplayRequest {
+    /// The subscription's `since` or `last` option.
+    pub from: Option<ReplayStart>,
+    /// The position that the same subscription had confirmed on an earlier connection.
+    pub saved: Option<TakenPosition>,
+}
+
+/// Where a new subscription starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ReplayPlan {
+    /// The replay starts after this seq.
+    pub after: u64,
+    /// The seq to resume after if the client confirms nothing. If messages have expired, this seq
+    /// is before `after`, so that the next reply reports the loss again.
+    pub resume_after: u64,
+    pub position: ChannelPosition,
+}
+
+impl ReplayPlan {
+    /// The result of asking for earlier messages on a channel that stores none.
+    pub const WITHOUT_HISTORY: Self = Self {
+        after: 0,
+        resume_after: 0,
+        position: ChannelPosition {
+            seq: 0,
+            recovered: Some(false),
+        },
+    };
+}
+
+impl ReplayRequest {
+    /// Plans the replay of a channel whose live messages start after `position`.
+    pub fn plan(self, position: u64, stored: StoredMessages) -> ReplayPlan {
+        let (requested_after, _) = replay_start(self.from, position, stored.range);
+        let mut saved = self.saved;
+        if let (Some(saved), Some(certain)) = (&mut saved, stored.certain_seqs)
+            && certain.limits_saved_positions
+        {
+            saved.seq = saved.seq.min(certain.up_to);
+        }
+
+        let saved =
+            saved.filter(|saved| saved.follows_planned_close || saved.seq < requested_after);
+        let from = saved
+            .map(|saved| ReplayStart::Since(saved.seq))
+            .or(self.from);
+        let (after, mut recovered) = replay_start(from, position, stored.range);
+
+        // The client's seq may be that of a lost message, whose successor the client would skip.
+        if let (None, Some(ReplayStart::Since(seq))) = (saved, from)
+            && stored
+                .certain_seqs
+                .is_some_and(|certain| seq > certain.up_to)
+        {
+            recovered = Some(false);
+        }
+
+        let resume_after = match from {
+            Some(ReplayStart::Since(seq)) => seq,
+            _ => after,
+        };
+        ReplayPlan {
+            after,
+            resume_after,
+            position: ChannelPosition {
+                seq: position,
+                recovered,
+            },
+        }
+    }
+
+    /// Returns the seq after which a task's stream starts, or `None` for the stream's default,
+    /// which is the oldest chunk in memory.
+    pub fn stream_start(self) -> Option<u64> {
+        let since = match self.from {
+            Some(ReplayStart::Since(seq)) => Some(seq),
+            _ => None,
+        };
+
+        match self.saved {
+            None => since,
+            Some(saved) if saved.follows_planned_close => Some(saved.seq),
+            // The default start is not known here, so only 0 is sure not to be later.
+            Some(saved) => Some(saved.seq.min(since.unwrap_or(0))),
+        }
+    }
 }
 
 /// Decides where a replay of stored messages starts. `position` is the sequence number of the last
@@ -66,6 +155,70 @@ pub(super) fn replay_start(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_planned_close_lets_a_saved_position_skip_what_the_name_asks_for() {
+        use ReplayStart::{Last, Since};
+
+        // Messages 4 to 10 are kept.
+        let stored = StoredMessages {
+            range: ChannelSpan {
+                last: 10,
+                retained_count: 7,
+            },
+            certain_seqs: None,
+        };
+        for (from, seq, follows_planned_close, want) in [
+            (Some(Since(4)), 8, true, (8, 8, Some(true))),
+            (Some(Since(4)), 8, false, (4, 4, Some(true))),
+            (Some(Last(5)), 8, true, (8, 8, Some(true))),
+            (Some(Last(5)), 8, false, (5, 5, None)),
+            (Some(Last(1)), 8, false, (8, 8, Some(true))),
+            (None, 8, false, (8, 8, Some(true))),
+            (None, 2, false, (3, 2, Some(false))),
+            (None, 2, true, (3, 2, Some(false))),
+        ] {
+            let saved = Some(TakenPosition {
+                seq,
+                follows_planned_close,
+            });
+            let request = ReplayRequest { from, saved };
+            let plan = request.plan(10, stored);
+            assert_eq!(
+                (plan.after, plan.resume_after, plan.position.recovered),
+                want,
+                "{request:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_seq_that_a_failover_may_have_reused_is_not_trusted() {
+        let stored = StoredMessages {
+            range: ChannelSpan {
+                last: 10,
+                retained_count: 10,
+            },
+            certain_seqs: Some(CertainSeqs {
+                up_to: 6,
+                limits_saved_positions: true,
+            }),
+        };
+        let saved = TakenPosition {
+            seq: 8,
+            follows_planned_close: true,
+        };
+
+        for (since, saved, want) in [
+            (6, None, (6, Some(true))),
+            (7, None, (7, Some(false))),
+            (0, Some(saved), (6, Some(true))),
+        ] {
+            let from = Some(ReplayStart::Since(since));
+            let plan = ReplayRequest { from, saved }.plan(10, stored);
+            assert_eq!((plan.after, plan.position.recovered), want, "{since}");
+        }
+    }
 
     #[test]
     fn a_subscriber_begins_where_it_wants_as_far_as_it_is_kept() {

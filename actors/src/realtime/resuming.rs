@@ -1,34 +1,58 @@
-//! Lets subscriptions resume after the server has closed their connection. The server closes a
-//! connection when its token expires, when the node shuts down, or when an operator disconnects the
-//! client.
+//! Lets subscriptions resume on a new connection, on any node.
 //!
 //! After reconnecting, the official SDKs repeat the original subscription request. They do not send
-//! the sequence number (seq) of the last message that they received. The node therefore stores that
-//! seq before it closes the connection. When the same peer repeats the request, on any node, the
-//! subscription continues after the stored seq.
+//! the sequence number (seq) of the last message that they received. The node therefore keeps the
+//! last seq that the client has confirmed with a pong, and stores that *position* when the
+//! connection ends. A request with `since` or `last` in its own fields never uses a position.
+//!
+//! A position is stored in one of two ways:
+//! * After a *planned close* (a token's expiry, a shutdown or an operator's disconnect), the same
+//!   client comes straight back. The position replaces the options in the channel's name.
+//! * After a *lost connection*, the next request may also come from a restarted program that needs
+//!   everything it asks for. The position then only moves the start further back.
+//!
+//! A client can notice a dead connection before the node does. A new subscription therefore first
+//! pings the peer's other connections, and has the positions of the silent ones stored.
 //!
 //! A *peer* is a client of the realtime (publish/subscribe) channels.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{join, join_all};
 use muster_protocol::base::idempotency::derive_id;
+use muster_protocol::base::ids::AppId;
 use muster_protocol::realtime::namespace::ReplayStart;
 
-use super::socket::PeerSocket;
+use super::directory::PeerDirectory;
+use super::node_requests::{NodeRequest, NodeRequester};
+use super::resume_point::SentPosition;
+use super::socket::{PeerHandle, PeerSocket};
 use crate::context::Context;
-use crate::ports::store::{SavedPosition, StoreResult, SubscriptionKey};
+use crate::ports::store::{
+    PositionKeys, SavedPosition, StoreResult, SubscriptionKey, TakenPosition,
+};
 use crate::runtime;
 use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
 use crate::runtime::reply::Reply;
 
-/// How long a saved position is valid.
-const POSITION_TTL_MS: i64 = 60_000;
+/// How long the position of a planned close is valid.
+const CLOSED_TTL_MS: i64 = 60_000;
+/// How long the position of a lost connection is valid.
+const LOST_TTL_MS: i64 = 10 * 60_000;
+/// How long a planned close waits for the client to confirm its last messages.
+const FINAL_PONG_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a new subscription waits for the peer's other connections to answer a ping.
+const OTHER_CONNECTION_TIMEOUT: Duration = Duration::from_millis(500);
+/// How many of a peer's other connections on one node a new subscription pings. The limit matters
+/// if an app gives many clients the same peer id.
+const OTHER_CONNECTIONS_MAX: usize = 16;
 /// How long closing a connection may wait for the store.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(1);
 const POSITIONS_PER_TRANSACTION: usize = 1_000;
 
-/// Returns a key that is the same for identical subscription requests from one peer.
+/// Returns a key that is the same for identical subscription requests from one peer. `from` is the
+/// option in the channel's name.
 pub(super) fn subscription_key(
     socket: &PeerSocket,
     name: &str,
@@ -48,68 +72,202 @@ pub(super) fn subscription_key(
     ])
 }
 
+/// Nodes of release 80a154e take every position under the subscription's own key for a planned
+/// close. The position of a lost connection therefore has a key that those nodes never read.
+fn position_keys(key: SubscriptionKey) -> PositionKeys {
+    PositionKeys {
+        closed: key,
+        lost: derive_id(&[key.as_slice(), b"lost".as_slice()]),
+    }
+}
+
+/// Pings the client if it has unconfirmed messages, so that its positions stay recent.
+pub(super) fn request_confirmation(socket: &PeerSocket, positions: Vec<SentPosition>) {
+    if !positions.iter().all(SentPosition::is_confirmed) {
+        socket.when_read(move || positions.iter().for_each(SentPosition::confirm));
+    }
+}
+
+/// Pings the client, and returns whether it has confirmed the positions within `timeout`. A later
+/// pong still confirms them.
+async fn confirm_within(
+    socket: &PeerSocket,
+    positions: &Arc<[SentPosition]>,
+    timeout: Duration,
+) -> bool {
+    let positions = positions.clone();
+    let confirm = move || positions.iter().for_each(SentPosition::confirm);
+    socket.is_read_within(timeout, confirm).await
+}
+
 /// Saves and restores the positions at which subscriptions stopped.
 pub(super) struct ResumePositions {
     context: Arc<Context>,
+    directory: Arc<PeerDirectory>,
+    nodes: Arc<NodeRequester>,
     writes: WriteQueue<PositionWrite>,
 }
 
 impl ResumePositions {
-    pub fn new(context: &Arc<Context>) -> Self {
+    pub fn new(
+        context: &Arc<Context>,
+        directory: Arc<PeerDirectory>,
+        nodes: Arc<NodeRequester>,
+    ) -> Self {
         let writer = PositionWriter(context.clone());
         Self {
             context: context.clone(),
+            directory,
+            nodes,
             writes: group_commit::start(writer, BatchLimits::UNLIMITED, &context.metrics),
         }
     }
 
-    /// Returns where a subscription should start. If the peer had an identical subscription on an
-    /// earlier connection and its position was saved, that position is returned and deleted.
-    /// Otherwise, `from` is returned.
-    pub async fn take_start(
+    /// Returns the position of an identical subscription on one of the peer's earlier connections,
+    /// and deletes that position from the store.
+    pub async fn take(
         &self,
         socket: &PeerSocket,
-        name: &str,
-        from: Option<ReplayStart>,
-    ) -> StoreResult<Option<ReplayStart>> {
-        let key = subscription_key(socket, name, from);
+        key: SubscriptionKey,
+    ) -> StoreResult<Option<TakenPosition>> {
+        let app = socket.app();
+        let peer_id = &socket.grant.peer;
+        let on_this_node = self.save_silent_connections(app, peer_id, key, Some(socket.id));
+        let on_other_nodes = async {
+            if self.directory.is_on_other_nodes(app, peer_id) {
+                let request = NodeRequest::SaveSilentConnections(app, peer_id.clone(), key);
+                self.nodes.request(request).await;
+            }
+        };
+        join(on_this_node, on_other_nodes).await;
+
         let now = self.context.environment.now();
-        let saved_seq = self.context.store.take_position(key, now).await?;
-        Ok(saved_seq.map(ReplayStart::Since).or(from))
+        let keys = position_keys(key);
+        self.context.store.take_position(keys, now).await
     }
 
-    /// Stores the last seq of each of a connection's subscriptions, and then calls `on_saved`.
-    /// `on_saved` is called even if the store fails or is too slow.
-    pub fn save(
+    /// Stores a taken position again, because the subscription that took it could not start.
+    pub fn put_back(&self, socket: &PeerSocket, key: SubscriptionKey, taken: TakenPosition) {
+        let position = self.lost_position(socket, key, taken.seq);
+        runtime::spawn(self.write(vec![position]));
+    }
+
+    /// Stores a subscription's position for each of the peer's connections on this node that has
+    /// the subscription and does not answer a ping.
+    pub async fn save_silent_connections(
         &self,
-        connection_id: u64,
-        last_seqs: Vec<(SubscriptionKey, u64)>,
+        app: AppId,
+        peer_id: &str,
+        key: SubscriptionKey,
+        except_connection: Option<u64>,
+    ) {
+        let mut connections =
+            self.directory
+                .find_open_or_closing(app, peer_id, OTHER_CONNECTIONS_MAX);
+        connections.retain(|connection| Some(connection.socket().id) != except_connection);
+
+        let checks = connections
+            .iter()
+            .map(|connection| self.hand_over_if_silent(&**connection, key));
+        let positions: Vec<_> = join_all(checks).await.into_iter().flatten().collect();
+
+        // A closing connection may be storing its own position. Writes are stored in order, so even
+        // an empty write waits for that position.
+        let is_any_closing = connections
+            .iter()
+            .any(|connection| !connection.socket().is_open());
+        if is_any_closing || !positions.is_empty() {
+            self.write(positions).await;
+        }
+    }
+
+    async fn hand_over_if_silent(
+        &self,
+        connection: &dyn PeerHandle,
+        key: SubscriptionKey,
+    ) -> Option<SavedPosition> {
+        let mut positions = connection.sent_positions();
+        positions.retain(|position| position.point.key == key);
+        let point = positions.first()?.point.clone();
+
+        let socket = connection.socket();
+        if confirm_within(socket, &positions.into(), OTHER_CONNECTION_TIMEOUT).await {
+            return None;
+        }
+        Some(self.lost_position(socket, key, point.hand_over()?))
+    }
+
+    /// Stores the positions of a connection that the node is about to close. The caller must have
+    /// stopped the delivery of these subscriptions. Returns even if the store fails or is too slow.
+    pub async fn save_before_close(&self, socket: &PeerSocket, positions: Vec<SentPosition>) {
+        let positions = Arc::from(positions);
+        let has_answered = confirm_within(socket, &positions, FINAL_PONG_TIMEOUT).await;
+
+        let now = self.context.environment.now();
+        let mut rows = Vec::new();
+        for SentPosition { point, .. } in positions.iter() {
+            let Some(seq) = point.end() else { continue };
+            rows.push(SavedPosition {
+                key: position_keys(point.key).closed,
+                connection: socket.id,
+                seq,
+                expires_at: now.plus_ms(CLOSED_TTL_MS),
+            });
+
+            // A silent client may have lost its network, and may need longer to come back.
+            if !has_answered {
+                rows.push(self.lost_position(socket, point.key, seq));
+            }
+        }
+
+        self.write(rows).await;
+    }
+
+    /// Stores the positions of a connection that has broken, and then calls `on_saved`. `on_saved`
+    /// is called even if the store fails or is too slow.
+    pub fn save_after_loss(
+        &self,
+        socket: &PeerSocket,
+        positions: &[SentPosition],
         on_saved: impl FnOnce() + Send + 'static,
     ) {
-        if last_seqs.is_empty() {
+        let mut rows = Vec::new();
+        for SentPosition { point, .. } in positions {
+            if let Some(seq) = point.end() {
+                rows.push(self.lost_position(socket, point.key, seq));
+            }
+        }
+        if rows.is_empty() {
             return on_saved();
         }
 
-        let ends_at = self.context.environment.now().plus_ms(POSITION_TTL_MS);
-        let positions = last_seqs
-            .into_iter()
-            .map(|(key, seq)| SavedPosition {
-                key,
-                connection: connection_id,
-                seq,
-                expires_at: ends_at,
-            })
-            .collect();
+        let saved = self.write(rows);
+        runtime::spawn(async move {
+            saved.await;
+            on_saved();
+        });
+    }
 
+    fn lost_position(&self, socket: &PeerSocket, key: SubscriptionKey, seq: u64) -> SavedPosition {
+        SavedPosition {
+            key: position_keys(key).lost,
+            connection: socket.id,
+            seq,
+            expires_at: self.context.environment.now().plus_ms(LOST_TTL_MS),
+        }
+    }
+
+    /// Queues a write at once. The returned future waits for the write, up to `SAVE_TIMEOUT`.
+    fn write(&self, positions: Vec<SavedPosition>) -> impl Future<Output = ()> + Send + use<> {
         let (reply, saved) = Reply::channel();
         // The queue has no bounds, so submitting cannot fail.
         let _ = self
             .writes
             .try_submit(WriteWeight::row(0), PositionWrite { positions, reply });
-        runtime::spawn(async move {
+
+        async move {
             let _ = tokio::time::timeout(SAVE_TIMEOUT, saved).await;
-            on_saved();
-        });
+        }
     }
 }
 

@@ -22,6 +22,7 @@ use std::sync::{Arc, LazyLock, Weak};
 
 use bytes::Bytes;
 use muster_protocol::agents::presence::PresenceAttributes;
+use muster_protocol::base::delivery_cursor::SeqRange;
 use muster_protocol::base::ids::AppId;
 use muster_protocol::base::json::Json;
 use muster_protocol::realtime::frame::MessageEnvelope;
@@ -34,7 +35,6 @@ use smol_str::SmolStr;
 use tokio::sync::OnceCell;
 
 use super::member::{BUFFERED_BYTES_MAX, MemberState, MissedPresence, RoomMember, total_bytes};
-use super::replay::ReplayRange;
 use super::socket::PeerHandle;
 use crate::context::Context;
 use crate::egress::{Sink, SubscriberSet, WriteClass, WriteOutcome, batch};
@@ -212,7 +212,7 @@ impl Room {
                 .filter(|member| member.presence_entry.is_none())
                 .collect();
             // Add the members to presence in the order in which they joined. If a peer has several
-            // subscriptions, presence shows the one that was added first.
+            // subscriptions, presence shows the one that was added last.
             untracked.sort_unstable_by_key(|member| member.join_order);
             for member in untracked {
                 track(member);
@@ -240,14 +240,6 @@ impl Room {
 
     pub fn leave(&self, id: u64) {
         self.state.lock().members.remove(id);
-    }
-
-    /// Removes a subscriber of a channel with history, and returns the last seq that it was sent.
-    pub fn leave_and_get_position(&self, id: u64) -> Option<u64> {
-        let mut state = self.state.lock();
-        let replayed = state.members.get_mut(id)?.last_replayed_seq();
-        state.members.remove(id);
-        replayed.or_else(|| Some(state.reorder_buffer.as_ref()?.position()))
     }
 
     fn handle_published(&self, events: &[(Cow<'static, str>, Json)]) {
@@ -314,7 +306,7 @@ impl Room {
                 .map(|message| message.stamp.map(|stamp| stamp.seq))
         };
         let stored_range = match (seqs().min().flatten(), seqs().max().flatten()) {
-            (Some(first), Some(last)) => Some(ReplayRange {
+            (Some(first), Some(last)) => Some(SeqRange {
                 after: first - 1,
                 up_to: last,
             }),

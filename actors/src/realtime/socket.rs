@@ -21,11 +21,12 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::replay::ChannelPosition;
+use super::resume_point::SentPosition;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Sink, WriteClass, WriteOutcome};
 
-/// How long to wait for a client to confirm that it has read its frames.
+/// How long the next frames are held back for a client that has not read the earlier ones.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// How many bytes of direct messages `pause_direct_messages` may hold back. If more arrive, the
 /// messages are written despite the pause.
@@ -41,6 +42,9 @@ pub(super) trait PeerHandle: Send + Sync {
     /// If the connection receives the channel through a pattern subscription, returns whether the
     /// messages should include their sender's metadata. Otherwise, returns `None`.
     fn match_patterns(&self, channel: &str) -> Option<bool>;
+
+    /// Returns how far each subscription that can resume has been sent.
+    fn sent_positions(&self) -> Vec<SentPosition>;
 }
 
 pub(super) struct PeerSocket {
@@ -221,14 +225,38 @@ impl PeerSocket {
         }
     }
 
-    /// Waits until the client has read everything written so far, or until `READ_TIMEOUT`.
-    pub async fn wait_until_read(&self) {
-        let (sender, confirmation) = oneshot::channel();
-        // Sending fails if the wait has already timed out.
-        let confirm = move || sender.send(()).unwrap_or_default();
-        self.liveness.when_read(&self.sink, Box::new(confirm));
+    /// Runs `callback` once the client has shown that it has read everything written so far. If
+    /// the client never does, the callback never runs.
+    pub fn when_read(&self, callback: impl FnOnce() + Send + 'static) {
+        self.liveness.when_read(&self.sink, Box::new(callback));
+    }
 
-        let _ = tokio::time::timeout(READ_TIMEOUT, confirmation).await;
+    /// Like [`Self::when_read`], but also returns whether `callback` has run within `timeout`.
+    pub async fn is_read_within(
+        &self,
+        timeout: Duration,
+        callback: impl FnOnce() + Send + 'static,
+    ) -> bool {
+        if self.sink.is_closed() {
+            return false;
+        }
+
+        let (sender, confirmation) = oneshot::channel();
+        self.when_read(move || {
+            callback();
+            // Sending fails if the wait has already timed out.
+            let _ = sender.send(());
+        });
+        matches!(
+            tokio::time::timeout(timeout, confirmation).await,
+            Ok(Ok(()))
+        )
+    }
+
+    /// Gives the client up to `READ_TIMEOUT` to read everything written so far, so that the next
+    /// frames arrive separately. The end of this pause does not show that anything was delivered.
+    pub async fn pause_for_reader(&self) {
+        self.is_read_within(READ_TIMEOUT, || {}).await;
     }
 }
 

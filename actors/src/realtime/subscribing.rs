@@ -41,6 +41,8 @@ use super::group_workers::{GroupSubscription, GroupWorker};
 use super::member::RoomMember;
 use super::node_requests::PresenceBarrier;
 use super::patterns::PatternSubscription;
+use super::replay::{ReplayRequest, StoredMessages};
+use super::resume_point::ResumePoint;
 use super::resuming::{ResumePositions, subscription_key};
 use super::room::Room;
 use super::rooms::ChannelRooms;
@@ -50,7 +52,7 @@ use super::subscriptions::{
     SubscriptionTarget,
 };
 use super::usage::{AppMeter, ChannelFeatures};
-use crate::ports::store::{ChannelSpan, StoreResult};
+use crate::ports::store::{StoreResult, SubscriptionKey};
 use crate::queues::Queues;
 
 /// The parts of the node that subscribing needs. All connections share them.
@@ -75,6 +77,8 @@ struct ChannelSubscribeRequest {
     pattern: Option<Pattern>,
     with_metadata: bool,
     options: SubscribeOptions,
+    /// Whether `since` or `last` is a field of the frame, as opposed to an option in the name.
+    has_start_in_frame: bool,
     features: ChannelFeatures,
 }
 
@@ -107,6 +111,7 @@ impl ChannelSubscribeRequest {
             name.clone()
         };
         let features = meter.features(&channel);
+        let has_start_in_frame = options.from.is_some();
         let options = options.or(options_in_name);
 
         match (&options.group, options.from) {
@@ -123,14 +128,10 @@ impl ChannelSubscribeRequest {
                 pattern,
                 with_metadata,
                 options,
+                has_start_in_frame,
                 features,
             }),
         }
-    }
-
-    /// Returns whether the subscription's position is saved when the server closes the connection.
-    fn is_resumable(&self) -> bool {
-        self.features.history.is_some() && self.options.group.is_none()
     }
 }
 
@@ -294,7 +295,9 @@ impl ChannelSubscriber<'_> {
         let room = self.services.rooms.get_or_create(socket.app(), channel);
         room.open().await;
 
-        let (stored_range, from) = match self.prepare_replay(&room, request).await {
+        let can_resume = request.features.history.is_some() && options.group.is_none();
+        let resume_key = self.resume_key(request).filter(|_| can_resume);
+        let (stored, replay) = match self.prepare_replay(&room, request, resume_key).await {
             Ok(replay) => replay,
             Err(error) => {
                 tracing::warn!(%error, "cannot read a channel's history");
@@ -310,20 +313,26 @@ impl ChannelSubscriber<'_> {
         }
         let member_id = member.id;
 
-        let (position, has_joined) = {
+        let (plan, has_joined) = {
             let mut table = self.table.lock();
             let entry = table.current_entry(name, generation);
             let has_joined = entry.is_some();
-            let position = room.enter(has_joined.then_some(member), stored_range, from);
+            let plan = room.enter(has_joined.then_some(member), stored, replay);
             if let Some(entry) = entry {
-                let membership = self.membership(&room, member_id, request, group_worker);
+                let start = plan.map(|plan| plan.resume_after);
+                let resume_point = resume_key.map(|key| ResumePoint::new(key, start));
+                let membership =
+                    self.membership(&room, member_id, request, group_worker, resume_point);
                 entry.target = SubscriptionTarget::Room(membership);
             }
-            (position, has_joined)
+            (plan, has_joined)
         };
+        if !has_joined && !socket.is_open() {
+            self.put_back_position(resume_key, replay);
+        }
 
         self.services.barrier.wait().await;
-        socket.acknowledge_at(request_id, position);
+        socket.acknowledge_at(request_id, plan.map(|plan| plan.position));
         if !has_joined {
             // The client has cancelled or replaced this request. Skip `send_backlog`, because a
             // newer subscription may be using the same member id and could be sent an incomplete
@@ -331,7 +340,7 @@ impl ChannelSubscriber<'_> {
             return;
         }
 
-        socket.wait_until_read().await;
+        socket.pause_for_reader().await;
         room.send_backlog(member_id);
         drop(pause);
         self.table.lock().set_slots(name, options.slots);
@@ -357,27 +366,61 @@ impl ChannelSubscriber<'_> {
             .map(Some)
     }
 
-    /// Returns the range of stored messages, if the channel has history, and where the replay
-    /// should start.
+    /// Returns the key under which the subscription's position is saved. A client that sets `since`
+    /// or `last` in the frame keeps track of its own position, so its subscription has no key.
+    fn resume_key(&self, request: &ChannelSubscribeRequest) -> Option<SubscriptionKey> {
+        let socket = self.peer.socket();
+        (!request.has_start_in_frame)
+            .then(|| subscription_key(socket, &request.name, request.options.from))
+    }
+
+    /// Combines the request's options with the position that is saved under `resume_key`, which
+    /// uses up that position.
+    async fn take_replay_request(
+        &self,
+        request: &ChannelSubscribeRequest,
+        resume_key: Option<SubscriptionKey>,
+    ) -> StoreResult<ReplayRequest> {
+        let saved = match resume_key {
+            Some(key) => {
+                self.services
+                    .positions
+                    .take(self.peer.socket(), key)
+                    .await?
+            }
+            None => None,
+        };
+        Ok(ReplayRequest {
+            from: request.options.from,
+            saved,
+        })
+    }
+
+    /// Keeps the saved position of a subscription that could not start, for the client's next try.
+    fn put_back_position(&self, resume_key: Option<SubscriptionKey>, replay: ReplayRequest) {
+        if let (Some(key), Some(saved)) = (resume_key, replay.saved) {
+            let socket = self.peer.socket();
+            self.services.positions.put_back(socket, key, saved);
+        }
+    }
+
+    /// Returns what the store has, if the channel has history, and what to replay.
     async fn prepare_replay(
         &self,
         room: &Room,
         request: &ChannelSubscribeRequest,
-    ) -> StoreResult<(Option<ChannelSpan>, Option<ReplayStart>)> {
-        let mut from = request.options.from;
+        resume_key: Option<SubscriptionKey>,
+    ) -> StoreResult<(Option<StoredMessages>, ReplayRequest)> {
+        let replay = self.take_replay_request(request, resume_key).await?;
         let Some(retention) = request.features.history else {
-            return Ok((None, from));
+            return Ok((None, replay));
         };
 
-        if request.is_resumable() {
-            from = self
-                .services
-                .positions
-                .take_start(self.peer.socket(), &request.name, from)
-                .await?;
-        }
-        let stored_range = room.sync_with_store(retention).await?;
-        Ok((Some(stored_range), from))
+        let stored = room
+            .sync_with_store(retention)
+            .await
+            .inspect_err(|_| self.put_back_position(resume_key, replay))?;
+        Ok((Some(stored), replay))
     }
 
     /// Builds the `RoomMembership` of a member that has entered a room. If the request names a
@@ -388,6 +431,7 @@ impl ChannelSubscriber<'_> {
         member_id: u64,
         request: &ChannelSubscribeRequest,
         group_worker: Option<GroupWorker>,
+        resume_point: Option<Arc<ResumePoint>>,
     ) -> RoomMembership {
         let socket = self.peer.socket();
         let group = request.options.group.as_ref().map(|name| {
@@ -407,19 +451,12 @@ impl ChannelSubscriber<'_> {
                 delivery,
             })
         });
-        let resume_key = request.is_resumable().then(|| {
-            Box::new(subscription_key(
-                socket,
-                &request.name,
-                request.options.from,
-            ))
-        });
 
         RoomMembership {
             room: room.clone(),
             member_id,
             group,
-            resume_key,
+            resume_point,
         }
     }
 
@@ -452,7 +489,7 @@ impl ChannelSubscriber<'_> {
         // members may not know of this member yet. Wait until they do.
         self.services.barrier.wait().await;
         socket.acknowledge_at(request_id, position);
-        socket.wait_until_read().await;
+        socket.pause_for_reader().await;
         room.send_backlog(member_id);
     }
 
@@ -468,27 +505,26 @@ impl ChannelSubscriber<'_> {
     ) -> Result<(), Problem> {
         let socket = self.peer.socket();
         let name = &request.name;
-        let start = self
-            .services
-            .positions
-            .take_start(socket, name, request.options.from)
-            .await;
+        let resume_key = self.resume_key(request);
+        let replay = self.take_replay_request(request, resume_key).await;
 
         {
             let mut table = self.table.lock();
             if table.current_entry(name, generation).is_none() {
+                if let Ok(replay) = replay
+                    && !socket.is_open()
+                {
+                    self.put_back_position(resume_key, replay);
+                }
                 socket.acknowledge(request_id);
                 return Ok(());
             }
             table.remove_pending(name);
         }
 
-        let last_seq = match start.map_err(|_| Problem::BackendError)? {
-            Some(ReplayStart::Since(seq)) => Some(seq),
-            _ => None,
-        };
+        let last_seq = replay.map_err(|_| Problem::BackendError)?.stream_start();
         let position = BridgedStreamPosition {
-            resume_key: subscription_key(socket, name, request.options.from),
+            resume_point: resume_key.map(|key| ResumePoint::new(key, last_seq)),
             last_seq,
         };
         self.bridge()?

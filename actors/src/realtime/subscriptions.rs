@@ -13,8 +13,8 @@ use tokio::sync::OnceCell;
 
 use super::group_workers::{GroupWorker, GroupWorkerIdentity};
 use super::patterns::{AppWideSubscription, PatternSubscription};
+use super::resume_point::{ResumePoint, SentPosition};
 use super::room::Room;
-use crate::ports::store::SubscriptionKey;
 use crate::presence::TrackedMeta;
 
 /// How many subscriptions one connection may have.
@@ -58,8 +58,8 @@ pub(super) struct RoomMembership {
     pub room: Arc<Room>,
     pub member_id: u64,
     pub group: Option<Box<GroupMembership>>,
-    /// The key under which the position is saved, if the channel has history.
-    pub resume_key: Option<Box<SubscriptionKey>>,
+    /// Set if the subscription can resume on a new connection.
+    pub resume_point: Option<Arc<ResumePoint>>,
 }
 
 impl Drop for RoomMembership {
@@ -244,22 +244,31 @@ impl SubscriptionTable {
         self.entries.retain(|entry| entry.name != name);
     }
 
-    /// Stops delivery on the channels with history, and returns the last sequence number that each
-    /// subscription has received.
-    pub fn leave_rooms_with_history(&self) -> Vec<(SubscriptionKey, u64)> {
-        let mut last_seqs = Vec::new();
+    /// Returns how far each subscription that can resume has been sent.
+    pub fn sent_positions(&self) -> Vec<SentPosition> {
+        self.collect_positions(Room::last_sent)
+    }
+
+    /// Like [`Self::sent_positions`], but also stops the delivery of those subscriptions.
+    pub fn leave_resumable_rooms(&self) -> Vec<SentPosition> {
+        self.collect_positions(Room::leave_and_get_last_sent)
+    }
+
+    fn collect_positions(&self, last_sent: fn(&Room, u64) -> Option<u64>) -> Vec<SentPosition> {
+        let mut positions = Vec::new();
         for membership in self
             .entries
             .iter()
             .filter_map(SubscriptionEntry::membership)
         {
-            if let Some(key) = &membership.resume_key
-                && let Some(seq) = membership.room.leave_and_get_position(membership.member_id)
-            {
-                last_seqs.push((**key, seq));
+            if let Some(point) = &membership.resume_point {
+                positions.push(SentPosition {
+                    point: point.clone(),
+                    last_sent: last_sent(&membership.room, membership.member_id),
+                });
             }
         }
-        last_seqs
+        positions
     }
 
     /// Removes all subscriptions, which also cancels the pending ones. The caller must drop the

@@ -44,6 +44,12 @@ pub trait AppHistoryStore: Send + Sync + 'static {
         retention: HistoryRetention,
         now: Timestamp,
     ) -> StoreResult<ChannelSpan>;
+    /// Returns the number of the first stored message that was published at `time` or later.
+    async fn first_channel_seq_since(
+        &self,
+        channel: ChannelId,
+        time: Timestamp,
+    ) -> StoreResult<Option<u64>>;
     /// Returns the messages with `after < number <= up_to` in order, limited to `count_max`
     /// messages and about `bytes_max` bytes. Returns at least one message if any exists.
     async fn channel_messages(
@@ -60,8 +66,11 @@ pub trait AppHistoryStore: Send + Sync + 'static {
     /// A client may have had several connections, and each may have saved its own position. This
     /// method returns the lowest position, so that the client misses no message. When the client's
     /// other connections resume later, they can get that same position.
-    async fn take_position(&self, key: SubscriptionKey, now: Timestamp)
-    -> StoreResult<Option<u64>>;
+    async fn take_position(
+        &self,
+        keys: PositionKeys,
+        now: Timestamp,
+    ) -> StoreResult<Option<TakenPosition>>;
     /// Deletes expired history, bounded by `rows_max`. Returns the number of rows deleted.
     async fn purge_channels(&self, now: Timestamp, rows_max: usize) -> StoreResult<usize>;
 }
@@ -74,7 +83,24 @@ pub type SubscriptionKey = [u8; 16];
 pub struct SavedPosition {
     pub key: SubscriptionKey,
     pub connection: u64,
-    /// The number of the last message that was sent.
+    /// The number of the last message that the client has confirmed.
     pub seq: u64,
     pub expires_at: Timestamp,
+}
+
+/// The keys under which one subscription's positions are saved.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct PositionKeys {
+    /// The key for connections that the server closed on purpose.
+    pub closed: SubscriptionKey,
+    /// The key for connections that broke or went silent.
+    pub lost: SubscriptionKey,
+}
+
+/// The lowest saved position of a subscription.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TakenPosition {
+    pub seq: u64,
+    /// Whether any of the subscription's positions was saved under [`PositionKeys::closed`].
+    pub follows_planned_close: bool,
 }

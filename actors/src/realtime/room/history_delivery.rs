@@ -10,29 +10,61 @@
 //! * A *gap* is a range of seqs that have not arrived.
 
 use bytes::Bytes;
+use muster_protocol::base::delivery_cursor::SeqRange;
 use muster_protocol::realtime::frame::MessageEnvelope;
 use muster_protocol::realtime::namespace::{HistoryRetention, ReplayStart};
 use muster_protocol::wire::websocket::CloseCode;
 
 use super::{Room, RoomState};
-use crate::egress::{WriteClass, WriteOutcome};
-use crate::ports::store::{ChannelSpan, StoreResult};
+use crate::egress::WriteOutcome;
+use crate::ports::store::StoreResult;
 use crate::realtime::history_reader::ChannelHistory;
-use crate::realtime::member::RoomMember;
-use crate::realtime::replay::{ChannelPosition, GAP_WAIT, RETRY_DELAY, ReplayRange, replay_start};
+use crate::realtime::member::{MemberState, RoomMember};
+use crate::realtime::replay::{
+    ChannelPosition, GAP_WAIT, RETRY_DELAY, ReplayPlan, ReplayRequest, StoredMessages,
+};
 use crate::runtime::span;
 
+impl RoomState {
+    /// Returns the last seq that a subscriber was sent. Returns `None` if the subscriber has left,
+    /// or may not have been sent the reply to its subscription yet.
+    fn last_sent(&mut self, member_id: u64) -> Option<u64> {
+        let member = self.members.get_mut(member_id)?;
+        if matches!(member.state, MemberState::AwaitingMemberList(_)) {
+            return None;
+        }
+
+        let live_position = self.reorder_buffer.as_ref().map(|order| order.position());
+        member.last_replayed_seq().or(live_position)
+    }
+}
+
 impl Room {
+    pub fn last_sent(&self, member_id: u64) -> Option<u64> {
+        self.state.lock().last_sent(member_id)
+    }
+
+    /// Removes a subscriber, and returns the last seq that it was sent.
+    pub fn leave_and_get_last_sent(&self, member_id: u64) -> Option<u64> {
+        let mut state = self.state.lock();
+        let last_sent = state.last_sent(member_id);
+        state.members.remove(member_id);
+        last_sent
+    }
+
     pub fn history(&self) -> ChannelHistory<'_> {
         ChannelHistory::new(&self.registry.context, self.app, &self.channel)
     }
 
     /// Sets up the room's reorder buffer if it has none, and delivers the stored messages that this
-    /// node has missed. Returns the range of seqs that are stored.
-    pub async fn sync_with_store(&self, retention: HistoryRetention) -> StoreResult<ChannelSpan> {
+    /// node has missed. Returns what the store has.
+    pub async fn sync_with_store(
+        &self,
+        retention: HistoryRetention,
+    ) -> StoreResult<StoredMessages> {
         // Messages that arrive during the read wait in the reorder buffer.
         self.state.lock().reorder_buffer.get_or_insert_default();
-        let stored_range = self.history().stored_range(retention).await?;
+        let stored = self.stored_messages(retention).await?;
 
         {
             let mut state = self.state.lock();
@@ -43,55 +75,82 @@ impl Room {
             } = &mut *state;
             if let Some(order) = order.as_mut().filter(|order| !order.has_started()) {
                 let now_ms = self.registry.context.environment.now().unix_ms();
-                let deliverable = order.start_after(stored_range.last, now_ms);
+                let deliverable = order.start_after(stored.range.last, now_ms);
                 self.deliver(members, &deliverable);
             }
         }
 
         // A subscriber that has reconnected from another node may already have seen messages that
         // this node has not received. Read those messages now.
-        self.read_up_to(stored_range.last).await?;
-        Ok(stored_range)
+        self.read_up_to(stored.range.last).await?;
+        Ok(stored)
     }
 
-    /// Adds a subscriber, and returns the position to report in the subscription's reply.
+    async fn stored_messages(&self, retention: HistoryRetention) -> StoreResult<StoredMessages> {
+        let history = self.history();
+        let range = history.stored_range(retention).await?;
+        let certain_seqs = history.certain_seqs(retention, range).await?;
+        Ok(StoredMessages {
+            range,
+            certain_seqs,
+        })
+    }
+
+    /// Forgets the room's position, and makes its subscribers subscribe again. Call this when the
+    /// store may have lost messages, because new messages then get seqs that were already
+    /// delivered.
+    pub fn restart_numbering(&self) {
+        let mut state = self.state.lock();
+        if state.reorder_buffer.take().is_none() {
+            return;
+        }
+
+        for member in state.members.iter().filter(|member| !member.is_in_group()) {
+            close_after_lost_commits(member);
+        }
+    }
+
+    /// Adds a subscriber, and returns where its subscription starts.
     ///
     /// `member` is `None` if the client unsubscribed while its request was in progress.
-    /// `stored_range` is `None` if the channel has no history.
+    /// `stored` is `None` if the channel has no history.
     pub fn enter(
         &self,
         member: Option<RoomMember>,
-        stored_range: Option<ChannelSpan>,
-        from: Option<ReplayStart>,
-    ) -> Option<ChannelPosition> {
+        stored: Option<StoredMessages>,
+        request: ReplayRequest,
+    ) -> Option<ReplayPlan> {
         let mut state = self.state.lock();
-        let Some(stored_range) = stored_range else {
+        let Some(stored) = stored else {
             if let Some(member) = member {
                 self.add_member(&mut state, member);
             }
-            return from.is_some().then_some(ChannelPosition {
-                seq: 0,
-                recovered: Some(false),
-            });
+            return request
+                .from
+                .is_some()
+                .then_some(ReplayPlan::WITHOUT_HISTORY);
         };
 
         let position = state
             .reorder_buffer
             .as_ref()
-            .map_or(stored_range.last, |order| order.position());
-        let (after, recovered) = replay_start(from, position, stored_range);
+            .map_or(stored.range.last, |order| order.position());
+        let plan = request.plan(position, stored);
         if let Some(mut member) = member {
-            member.schedule_replay(ReplayRange {
-                after,
+            // Only `restart_numbering` removes the buffer that `sync_with_store` has set up.
+            if state.reorder_buffer.is_none() {
+                close_after_lost_commits(&member);
+            }
+
+            let range = SeqRange {
+                after: plan.after,
                 up_to: position,
-            });
+            };
+            member.schedule_replay(range, plan.position.recovered);
             self.add_member(&mut state, member);
         }
 
-        Some(ChannelPosition {
-            seq: position,
-            recovered,
-        })
+        Some(plan)
     }
 
     /// Schedules a replay for an existing subscriber.
@@ -101,29 +160,27 @@ impl Room {
         retention: HistoryRetention,
         from: Option<ReplayStart>,
     ) -> StoreResult<Option<ChannelPosition>> {
-        let stored_range = self.history().stored_range(retention).await?;
+        let stored = self.stored_messages(retention).await?;
 
         let mut state = self.state.lock();
         let position = state
             .reorder_buffer
             .as_ref()
-            .map_or(stored_range.last, |order| order.position());
+            .map_or(stored.range.last, |order| order.position());
         let Some(member) = state.members.get_mut(member_id) else {
             return Ok(None);
         };
 
-        let (after, recovered) = replay_start(from, position, stored_range);
+        let plan = ReplayRequest { from, saved: None }.plan(position, stored);
         if from.is_some() {
-            member.schedule_replay(ReplayRange {
-                after,
+            let range = SeqRange {
+                after: plan.after,
                 up_to: position,
-            });
+            };
+            member.schedule_replay(range, plan.position.recovered);
         }
 
-        Ok(Some(ChannelPosition {
-            seq: position,
-            recovered,
-        }))
+        Ok(Some(plan.position))
     }
 
     /// Reads and delivers the messages that this node has missed, up to and including `up_to`.
@@ -227,7 +284,7 @@ impl Room {
                     }
                 };
 
-                let last_seq = page.last().map_or(range.up_to, |(seq, _)| *seq);
+                let seqs: Vec<u64> = page.iter().map(|(seq, _)| *seq).collect();
                 let frames = {
                     let mut state = room.state.lock();
                     let Some(member) = state.members.get_mut(member_id) else {
@@ -241,7 +298,7 @@ impl Room {
                 };
 
                 loop {
-                    match room.write_replayed(member_id, &frames, last_seq) {
+                    match room.write_page(member_id, range, &seqs, &frames) {
                         WriteOutcome::Accepted => break,
                         WriteOutcome::Closed => return,
                         WriteOutcome::Full => sink.drained().await,
@@ -251,25 +308,23 @@ impl Room {
         });
     }
 
-    /// Sends stored messages to a subscriber, and records `last_seq` as the last seq that it was
-    /// sent. Both steps happen under one lock, so the record is accurate whenever the subscriber
-    /// leaves.
-    fn write_replayed(&self, member_id: u64, frames: &Bytes, last_seq: u64) -> WriteOutcome {
-        let mut state = self.state.lock();
-        let Some(member) = state.members.get_mut(member_id) else {
-            return WriteOutcome::Closed;
-        };
-
-        let outcome = if frames.is_empty() {
-            WriteOutcome::Accepted
-        } else {
-            member
-                .sink
-                .write(WriteClass::Stream, std::slice::from_ref(frames))
-        };
-        if outcome == WriteOutcome::Accepted {
-            member.advance_replay(last_seq);
+    fn write_page(
+        &self,
+        member_id: u64,
+        range: SeqRange,
+        seqs: &[u64],
+        frames: &Bytes,
+    ) -> WriteOutcome {
+        match self.state.lock().members.get_mut(member_id) {
+            Some(member) => member.write_page(range, seqs, frames),
+            None => WriteOutcome::Closed,
         }
-        outcome
     }
+}
+
+fn close_after_lost_commits(member: &RoomMember) {
+    member.peer.socket().close(
+        CloseCode::Disconnected,
+        "a database failover may have lost a channel's latest messages. Reconnect",
+    );
 }

@@ -28,6 +28,7 @@ mod live;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use muster_protocol::base::delivery_cursor::{DeliveryCursor, SeqRange};
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
@@ -62,15 +63,13 @@ pub(super) struct ChannelFeed {
     weak_self: Weak<Self>,
 }
 
-/// The delivery position in the input stream or the output stream.
+/// The delivery state of the input stream or the output stream.
 #[derive(Clone, Copy, Default)]
-struct DeliveryCursor {
+struct StreamDelivery {
     /// Whether the subscriber is on the receiving side of this stream.
     is_receiver: bool,
-    /// The number of the last chunk that was sent.
-    last_sent: u64,
-    /// The number of the newest chunk that is known to exist.
-    last_known: u64,
+    /// The position, in the order in which the chunks arrived.
+    cursor: DeliveryCursor,
     /// Whether the stream's completion was sent.
     is_complete: bool,
     /// True if the agent has never received anything from this stream, on any subscription.
@@ -84,7 +83,7 @@ struct ChannelFeedState {
     is_catching_up: bool,
     /// Whether events may have been lost without leaving a gap in the chunk numbers.
     needs_reload: bool,
-    cursors: [DeliveryCursor; 2],
+    streams: [StreamDelivery; 2],
     /// The events that wait for the catch-up to finish, in order.
     buffered_events: Vec<BufferedEvent>,
     /// Whether the end of the task has been sent or buffered.
@@ -94,6 +93,15 @@ struct ChannelFeedState {
 }
 
 impl ChannelFeedState {
+    /// Returns the first direction that has unsent chunks, and the numbers of those chunks.
+    fn next_unsent_chunks(&self) -> Option<(ChannelDirection, SeqRange)> {
+        ChannelDirection::ALL.into_iter().find_map(|direction| {
+            let delivery = self.streams[stream_index(direction)];
+            let unsent = delivery.cursor.unsent()?;
+            delivery.is_receiver.then_some((direction, unsent))
+        })
+    }
+
     fn has_buffered_completion(&self, direction: ChannelDirection) -> bool {
         self.buffered_events
             .iter()
@@ -126,7 +134,7 @@ impl BufferedEvent {
     }
 }
 
-const fn cursor_index(direction: ChannelDirection) -> usize {
+const fn stream_index(direction: ChannelDirection) -> usize {
     match direction {
         ChannelDirection::Input => 0,
         ChannelDirection::Output => 1,
@@ -173,12 +181,11 @@ impl ChannelFeed {
         subscriber: Arc<SubscriberHandle>,
         liveness: Arc<PeerLiveness>,
     ) -> Arc<Self> {
-        let streams = [DeliveryCursor::default(); 2];
         let feed_state = ChannelFeedState {
             has_begun: false,
             is_catching_up: true,
             needs_reload: false,
-            cursors: streams,
+            streams: [StreamDelivery::default(); 2],
             buffered_events: Vec::new(),
             is_ended: false,
             restart_attempt: None,
@@ -225,18 +232,17 @@ impl ChannelFeed {
 
             for direction in ChannelDirection::ALL {
                 let stream = state.stream(direction);
-                let cursor = &mut feed_state.cursors[cursor_index(direction)];
-                cursor.is_receiver = facts.is_on_side(self.agent, direction.sender().other());
-                cursor.last_sent = stream.chunks;
-                cursor.last_known = cursor.last_known.max(stream.chunks);
-                cursor.is_first_delivery =
-                    cursor.is_receiver && state.needs_notification(self.agent, direction);
+                let delivery = &mut feed_state.streams[stream_index(direction)];
+                delivery.is_receiver = facts.is_on_side(self.agent, direction.sender().other());
+                delivery.cursor.record_sent(stream.chunks);
+                delivery.is_first_delivery =
+                    delivery.is_receiver && state.needs_notification(self.agent, direction);
 
                 // By default, a subscriber is not sent the chunks that its own side wrote. To get
                 // them, it must give a `seq` to start after.
-                let may_replay = cursor.is_receiver || request.after_seq(direction).is_some();
+                let may_replay = delivery.is_receiver || request.after_seq(direction).is_some();
                 let should_replay =
-                    request.replay.unwrap_or(cursor.is_first_delivery) && may_replay;
+                    request.replay.unwrap_or(delivery.is_first_delivery) && may_replay;
                 if should_replay {
                     let after = request.after_seq(direction);
                     replays.extend(ChunkReplay::ranges_after(direction, after, stream.chunks));
@@ -246,10 +252,10 @@ impl ChannelFeed {
                     continue;
                 };
 
-                if !(should_replay && cursor.is_receiver) {
+                if !(should_replay && delivery.is_receiver) {
                     // The stream was completed before the agent joined. Only a replay repeats the
                     // completion event.
-                    cursor.is_complete = true;
+                    delivery.is_complete = true;
                 } else if !feed_state.has_buffered_completion(direction) {
                     feed_state
                         .buffered_events
@@ -331,15 +337,16 @@ impl ChannelFeed {
 
         loop {
             self.reload_if_needed().await?;
-            if let Some((direction, after)) = self.next_unsent_chunks() {
+            let unsent_chunks = self.state.lock().next_unsent_chunks();
+            if let Some((direction, SeqRange { after, up_to })) = unsent_chunks {
                 let chunks = self
                     .read_chunks(direction, ChunkRange::ByArrival { after })
                     .await?;
                 if chunks.is_empty() {
                     // The chunks have expired.
                     let mut feed_state = self.state.lock();
-                    let cursor = &mut feed_state.cursors[cursor_index(direction)];
-                    cursor.last_sent = cursor.last_known;
+                    let delivery = &mut feed_state.streams[stream_index(direction)];
+                    delivery.cursor.record_sent(up_to);
                 }
 
                 for stored in &chunks {
@@ -351,9 +358,8 @@ impl ChannelFeed {
                     }
 
                     let mut feed_state = self.state.lock();
-                    let cursor = &mut feed_state.cursors[cursor_index(direction)];
-                    cursor.last_sent = stored.arrival_number;
-                    cursor.last_known = cursor.last_known.max(stored.arrival_number);
+                    let delivery = &mut feed_state.streams[stream_index(direction)];
+                    delivery.cursor.record_sent(stored.arrival_number);
                     self.record_first_delivery(&mut feed_state, direction);
                 }
 
@@ -372,26 +378,11 @@ impl ChannelFeed {
         }
     }
 
-    /// Returns the first direction that has unsent chunks, and the number of the last chunk that
-    /// was sent in that direction.
-    fn next_unsent_chunks(&self) -> Option<(ChannelDirection, u64)> {
-        let feed_state = self.state.lock();
-        ChannelDirection::ALL.into_iter().find_map(|direction| {
-            let cursor = feed_state.cursors[cursor_index(direction)];
-            (cursor.is_receiver && cursor.last_sent < cursor.last_known)
-                .then_some((direction, cursor.last_sent))
-        })
-    }
-
     /// Removes and returns the next buffered event. If none is left, the feed switches to live
     /// delivery while it still holds the lock, so that no event is missed.
     fn next_buffered_event(&self) -> CatchUpStep {
         let mut feed_state = self.state.lock();
-        let has_unsent_chunks = feed_state
-            .cursors
-            .iter()
-            .any(|cursor| cursor.is_receiver && cursor.last_sent < cursor.last_known);
-        if feed_state.needs_reload || has_unsent_chunks {
+        if feed_state.needs_reload || feed_state.next_unsent_chunks().is_some() {
             return CatchUpStep::ReadStore;
         }
 
@@ -403,7 +394,7 @@ impl ChannelFeed {
 
         let event = feed_state.buffered_events.remove(0);
         if let Some(direction) = event.completed_stream {
-            feed_state.cursors[cursor_index(direction)].is_complete = true;
+            feed_state.streams[stream_index(direction)].is_complete = true;
             self.record_first_delivery(&mut feed_state, direction);
         }
         CatchUpStep::Event(event.name, event.payload)
@@ -440,10 +431,10 @@ impl ChannelFeed {
 
         for direction in ChannelDirection::ALL {
             let stream = state.stream(direction);
-            let cursor = &mut feed_state.cursors[cursor_index(direction)];
-            cursor.last_known = cursor.last_known.max(stream.chunks);
+            let delivery = &mut feed_state.streams[stream_index(direction)];
+            delivery.cursor.record_stored(stream.chunks);
 
-            let awaits_completion = cursor.is_receiver && !cursor.is_complete;
+            let awaits_completion = delivery.is_receiver && !delivery.is_complete;
             if awaits_completion
                 && let Some(closing) = &stream.trailer
                 && !feed_state.has_buffered_completion(direction)
@@ -514,7 +505,12 @@ impl ChannelFeed {
         feed_state: &mut ChannelFeedState,
         direction: ChannelDirection,
     ) {
-        if std::mem::take(&mut feed_state.cursors[cursor_index(direction)].is_first_delivery) {
+        // The events of an ended subscription are dropped, although its connection may stay open.
+        if self.subscriber.is_closed() {
+            return;
+        }
+
+        if std::mem::take(&mut feed_state.streams[stream_index(direction)].is_first_delivery) {
             let shared = self.shared.clone();
             let task = self.task;
             let agent = self.agent;

@@ -10,6 +10,7 @@
 //! * The *feed* is the subscriber's delivery state. It has one cursor for each stream, with the
 //!   numbers of the last chunk that was sent and of the newest chunk that exists.
 
+use muster_protocol::base::delivery_cursor::LiveDelivery;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
@@ -18,7 +19,7 @@ use muster_protocol::tasks::finish_requests::FinishOptions;
 use muster_protocol::wire::topic::event;
 
 use super::{
-    BUFFERED_EVENTS_MAX, BufferedEvent, ChannelFeed, ChannelFeedState, DeliveryCursor, cursor_index,
+    BUFFERED_EVENTS_MAX, BufferedEvent, ChannelFeed, ChannelFeedState, StreamDelivery, stream_index,
 };
 use crate::egress::{WriteClass, WriteOutcome};
 use crate::pubsub::TopicListener;
@@ -33,7 +34,7 @@ impl ChannelFeed {
         // `has_begun` is false until the server has replied to the join request. An event that
         // arrives before then cannot be sent yet, so the feed must read it from the store later.
         feed_state.needs_reload |= !feed_state.has_begun;
-        if !feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver
+        if !feed_state.streams[stream_index(ChannelDirection::Output)].is_receiver
             || attempt <= feed_state.restart_attempt
         {
             return;
@@ -44,10 +45,10 @@ impl ChannelFeed {
         }
 
         feed_state.restart_attempt = attempt;
-        feed_state.cursors[cursor_index(ChannelDirection::Output)] = DeliveryCursor {
+        feed_state.streams[stream_index(ChannelDirection::Output)] = StreamDelivery {
             is_receiver: true,
             is_first_delivery: true,
-            ..DeliveryCursor::default()
+            ..StreamDelivery::default()
         };
         self.subscriber
             .push(WriteClass::Control, event::OUTPUT_RESTART, payload);
@@ -61,17 +62,15 @@ impl ChannelFeed {
         chunk_number: u64,
         payload: &Json,
     ) -> bool {
-        let cursor = &mut feed_state.cursors[cursor_index(direction)];
-        cursor.last_known = cursor.last_known.max(chunk_number);
+        let delivery = &mut feed_state.streams[stream_index(direction)];
+        match delivery.cursor.on_published(chunk_number) {
+            // A running catch-up will read this chunk from the store.
+            _ if feed_state.is_catching_up => return false,
+            LiveDelivery::Skip => return false,
+            LiveDelivery::CatchUp => return true,
+            LiveDelivery::Send => {}
+        }
 
-        // A running catch-up will read this chunk from the store.
-        if feed_state.is_catching_up || chunk_number <= cursor.last_sent {
-            return false;
-        }
-        let has_gap = chunk_number > cursor.last_sent + 1;
-        if has_gap {
-            return true;
-        }
         if self
             .subscriber
             .push(WriteClass::Stream, direction.chunk_event(), payload)
@@ -80,7 +79,7 @@ impl ChannelFeed {
             return true;
         }
 
-        cursor.last_sent = chunk_number;
+        delivery.cursor.record_sent(chunk_number);
         self.record_first_delivery(feed_state, direction);
         false
     }
@@ -97,9 +96,9 @@ impl ChannelFeed {
             .stream_position
             .map(|(direction, _)| direction);
         if let Some((direction, chunk_number)) = channel_event.stream_position {
-            let cursor = &mut feed_state.cursors[cursor_index(direction)];
-            cursor.last_known = cursor.last_known.max(chunk_number);
-            if cursor.is_complete || feed_state.has_buffered_completion(direction) {
+            let delivery = &mut feed_state.streams[stream_index(direction)];
+            delivery.cursor.record_stored(chunk_number);
+            if delivery.is_complete || feed_state.has_buffered_completion(direction) {
                 return false;
             }
         }
@@ -109,8 +108,8 @@ impl ChannelFeed {
         }
 
         let are_all_chunks_sent = direction.is_none_or(|direction| {
-            let cursor = &feed_state.cursors[cursor_index(direction)];
-            cursor.last_sent == cursor.last_known
+            let delivery = &feed_state.streams[stream_index(direction)];
+            delivery.cursor.unsent().is_none()
         });
         if !feed_state.is_catching_up
             && are_all_chunks_sent
@@ -120,7 +119,7 @@ impl ChannelFeed {
                 != WriteOutcome::Full
         {
             if let Some(direction) = direction {
-                feed_state.cursors[cursor_index(direction)].is_complete = true;
+                feed_state.streams[stream_index(direction)].is_complete = true;
                 self.record_first_delivery(feed_state, direction);
             }
             self.mark_finished_if_ended(feed_state);
@@ -161,7 +160,7 @@ impl TopicListener for ChannelFeed {
             feed_state.needs_reload |= !feed_state.has_begun;
 
             // An agent that is both the client and the old provider stays subscribed as the client.
-            let is_client = feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver;
+            let is_client = feed_state.streams[stream_index(ChannelDirection::Output)].is_receiver;
             let is_former_provider =
                 feed_state.has_begun && !is_client && provider != Some(self.agent);
             drop(feed_state);
@@ -180,10 +179,10 @@ impl TopicListener for ChannelFeed {
                 // subscriber is neither. Chunks that are published in that time are skipped here,
                 // and the feed reads them from the store later.
                 ChannelAudience::Only(TaskSide::Client) => {
-                    feed_state.cursors[cursor_index(ChannelDirection::Output)].is_receiver
+                    feed_state.streams[stream_index(ChannelDirection::Output)].is_receiver
                 }
                 ChannelAudience::Only(TaskSide::Provider) => {
-                    feed_state.cursors[cursor_index(ChannelDirection::Input)].is_receiver
+                    feed_state.streams[stream_index(ChannelDirection::Input)].is_receiver
                 }
             };
 
@@ -197,8 +196,8 @@ impl TopicListener for ChannelFeed {
                             &channel_event.payload,
                         )
                     } else {
-                        let cursor = &mut feed_state.cursors[cursor_index(direction)];
-                        cursor.last_known = cursor.last_known.max(chunk_number);
+                        let delivery = &mut feed_state.streams[stream_index(direction)];
+                        delivery.cursor.record_stored(chunk_number);
                         false
                     }
                 }

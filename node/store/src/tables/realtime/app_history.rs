@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    AppHistoryStore, ChannelSpan, SavedPosition, StoreResult, SubscriptionKey,
+    AppHistoryStore, ChannelSpan, PositionKeys, SavedPosition, StoreResult, TakenPosition,
 };
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::AppId;
@@ -252,6 +252,17 @@ pub async fn available_range(
     })
 }
 
+async fn first_seq_since(
+    sql: &Sql<'_>,
+    channel: ChannelId,
+    time: Timestamp,
+) -> Result<Option<u64>, SqlFailure> {
+    let query = "SELECT seq FROM app_messages WHERE channel = ?1 AND published_at >= ?2
+        ORDER BY seq LIMIT 1";
+    sql.optional(query, &values![channel, time], |row| row.take())
+        .await
+}
+
 /// Returns a channel's messages after `after_seq` and up to `up_to`, in order. The first message
 /// does not count towards `bytes_max`.
 pub async fn messages(
@@ -407,6 +418,15 @@ impl AppHistoryStore for SqlStore {
             .await
     }
 
+    async fn first_channel_seq_since(
+        &self,
+        channel: ChannelId,
+        time: Timestamp,
+    ) -> StoreResult<Option<u64>> {
+        self.read(transaction!(|sql| first_seq_since(sql, channel, time).await))
+            .await
+    }
+
     async fn channel_messages(
         &self,
         channel: ChannelId,
@@ -431,14 +451,14 @@ impl AppHistoryStore for SqlStore {
 
     async fn take_position(
         &self,
-        key: SubscriptionKey,
+        keys: PositionKeys,
         now: Timestamp,
-    ) -> StoreResult<Option<u64>> {
+    ) -> StoreResult<Option<TakenPosition>> {
         // Most subscriptions have no saved position, so check with a read and avoid waiting for a
         // write.
         let positions = self
             .read(transaction!(|sql| app_positions::saved_positions(
-                sql, key, now
+                sql, keys, now
             )
             .await))
             .await?;
@@ -446,7 +466,7 @@ impl AppHistoryStore for SqlStore {
             return Ok(None);
         }
 
-        self.write(transaction!(|sql| app_positions::take(sql, key, now).await))
+        self.write(transaction!(|sql| app_positions::take(sql, keys, now).await))
             .await
     }
 

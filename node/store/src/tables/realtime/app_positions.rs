@@ -1,8 +1,8 @@
-//! Saves how far each subscription to a realtime channel had read when the server closed its
-//! connection, so that the client can resume there. A position is a message's sequence number.
+//! Saves how far each subscription to a realtime channel had read when its connection
+//! ended, so that the client can resume there. A position is a message's sequence number.
 //! Several connections of one client can have a position under the same key.
 
-use muster_actors::ports::store::{SavedPosition, SubscriptionKey};
+use muster_actors::ports::store::{PositionKeys, SavedPosition, TakenPosition};
 use muster_protocol::base::time::Timestamp;
 
 use crate::sql::{Sql, SqlFailure, values};
@@ -19,22 +19,32 @@ pub async fn save(sql: &Sql<'_>, positions: &[SavedPosition]) -> Result<(), SqlF
     }
 
     let insert = "INSERT INTO app_positions (key, connection, seq, ends_at) VALUES (?1, ?2, ?3, ?4)
-        ON CONFLICT (key, connection) DO NOTHING";
+        ON CONFLICT (key, connection) DO UPDATE SET seq = excluded.seq, ends_at = excluded.ends_at";
     sql.execute_for_each(insert, &rows).await?;
     Ok(())
 }
 
-/// Returns the sequence number and connection id of each saved position of a subscription, lowest
-/// first.
+pub struct PositionRow {
+    seq: u64,
+    connection: Vec<u8>,
+    key: Vec<u8>,
+}
+
+/// Returns the saved positions of a subscription, lowest first.
 pub async fn saved_positions(
     sql: &Sql<'_>,
-    key: SubscriptionKey,
+    keys: PositionKeys,
     now: Timestamp,
-) -> Result<Vec<(u64, Vec<u8>)>, SqlFailure> {
-    let query =
-        "SELECT seq, connection FROM app_positions WHERE key = ?1 AND ends_at > ?2 ORDER BY seq";
-    sql.many(query, &values![key.to_vec(), now], |row| {
-        Ok((row.take()?, row.take()?))
+) -> Result<Vec<PositionRow>, SqlFailure> {
+    let query = "SELECT seq, connection, key FROM app_positions
+        WHERE key IN (?1, ?2) AND ends_at > ?3 ORDER BY seq";
+    let values = values![keys.closed.to_vec(), keys.lost.to_vec(), now];
+    sql.many(query, &values, |row| {
+        Ok(PositionRow {
+            seq: row.take()?,
+            connection: row.take()?,
+            key: row.take()?,
+        })
     })
     .await
 }
@@ -48,19 +58,25 @@ pub async fn saved_positions(
 /// other connections.
 pub async fn take(
     sql: &Sql<'_>,
-    key: SubscriptionKey,
+    keys: PositionKeys,
     now: Timestamp,
-) -> Result<Option<u64>, SqlFailure> {
-    let saved = saved_positions(sql, key, now).await?;
-    for (_, connection) in saved.iter().rev() {
-        let delete = "DELETE FROM app_positions WHERE key = ?1 AND connection = ?2";
-        let deleted = sql
-            .execute(delete, &values![key.to_vec(), connection.clone()])
-            .await?;
+) -> Result<Option<TakenPosition>, SqlFailure> {
+    let saved = saved_positions(sql, keys, now).await?;
+    for position in saved.iter().rev() {
+        let delete = "DELETE FROM app_positions WHERE key IN (?1, ?2) AND connection = ?3";
+        let values = values![
+            keys.closed.to_vec(),
+            keys.lost.to_vec(),
+            position.connection.clone()
+        ];
+        let deleted = sql.execute(delete, &values).await?;
 
         // If another node has deleted this position in the meantime, try the next one.
         if deleted > 0 {
-            return Ok(saved.first().map(|(seq, _)| *seq));
+            return Ok(saved.first().map(|lowest| TakenPosition {
+                seq: lowest.seq,
+                follows_planned_close: saved.iter().any(|row| row.key == keys.closed),
+            }));
         }
     }
 

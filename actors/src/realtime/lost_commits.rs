@@ -1,0 +1,95 @@
+//! Decides which positions in a channel are still valid after a database failover.
+//!
+//! A failover can lose a channel's newest messages. The store then gives their sequence numbers
+//! (seqs) to new messages. A subscriber that had received a lost message would skip the new message
+//! with the same seq, and the seq alone does not show which of the two the subscriber has. So only
+//! the seqs of messages from before the failover are *certain*.
+//!
+//! An *era* is a stretch of the database's history without a failover. Its number is the Unix time
+//! in milliseconds at which it began.
+
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::history::{CommitLoss, DatabaseHistory};
+use muster_protocol::realtime::namespace::HistoryRetention;
+
+/// A message gets its timestamp before it is stored, from the clock of a node. A message that was
+/// stored after a failover can therefore have a timestamp up to this much earlier.
+const TIMESTAMP_MARGIN_MS: i64 = 60_000;
+/// For how long after a failover a saved position may date from before it. This is longer than a
+/// saved position is valid.
+const SAVED_POSITIONS_AFFECTED_MS: i64 = 15 * 60_000;
+
+/// A failover that may have lost messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LossyFailover {
+    at: Timestamp,
+}
+
+impl LossyFailover {
+    /// Returns the latest such failover, unless all messages from before it have expired.
+    pub fn affecting(
+        history: DatabaseHistory,
+        retention: HistoryRetention,
+        now: Timestamp,
+    ) -> Option<Self> {
+        let era = if history.loss == CommitLoss::Undecided {
+            history.era
+        } else {
+            history.last_lossy_era
+        };
+
+        let at = Timestamp::from_unix_ms(i64::try_from(era).ok()?);
+        (era != 0 && at > retention.expiry_cutoff(now)).then_some(Self { at })
+    }
+
+    /// Returns the earliest timestamp that a message with a reused seq can have.
+    pub fn first_uncertain_time(self) -> Timestamp {
+        self.at.plus_ms(-TIMESTAMP_MARGIN_MS)
+    }
+
+    pub fn affects_saved_positions(self, now: Timestamp) -> bool {
+        now.ms_since(self.at) < SAVED_POSITIONS_AFFECTED_MS
+    }
+}
+
+/// The seqs of one channel that a failover cannot have given to other messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct CertainSeqs {
+    pub up_to: u64,
+    /// Whether a saved position may date from before the failover.
+    pub limits_saved_positions: bool,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failover_matters_while_a_loss_is_not_excluded_and_its_messages_are_kept() {
+        let retention = HistoryRetention {
+            messages: 10,
+            ms: 1_000,
+        };
+        for (loss, last_lossy_era, now_ms, want) in [
+            (CommitLoss::None, 0, 5_100, None),
+            (CommitLoss::Undecided, 0, 5_100, Some(5_000)),
+            (CommitLoss::Possible, 5_000, 5_100, Some(5_000)),
+            (CommitLoss::None, 4_500, 5_100, Some(4_500)),
+            (CommitLoss::Certain, 5_000, 6_100, None),
+        ] {
+            let history = DatabaseHistory {
+                era: 5_000,
+                loss,
+                last_lossy_era,
+                ..DatabaseHistory::default()
+            };
+            let now = Timestamp::from_unix_ms(now_ms);
+            let failover = LossyFailover::affecting(history, retention, now);
+            assert_eq!(
+                failover.map(|failover| failover.at.unix_ms()),
+                want,
+                "{history:?}"
+            );
+        }
+    }
+}
