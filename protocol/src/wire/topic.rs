@@ -266,6 +266,8 @@ pub mod event {
     pub const TASK_ASSIGNED: &str = "task.assigned";
     /// Tells an agent of a task it can claim.
     pub const TASK_OFFERED: &str = "task.offered";
+    /// Asks a worker what it has seen of its tasks, after a database failover.
+    pub const WORK_VERIFY: &str = "work.verify";
     /// Tells a worker that its claim has ended.
     pub const TASK_REVOKED: &str = "task.revoked";
     /// Tells a worker that still has its claim on a task that a question was answered.

@@ -14,7 +14,7 @@ pub(super) const WORK_READY: EventEntry = client_request(
     event::WORK_READY,
     "Sets how many tasks the worker runs at once. This covers both queued tasks and tasks addressed to \
      the agent. Send it after every join.",
-    r#"{"type":"object","required":["slots"],"properties":{"slots":{"type":"integer","minimum":0,"maximum":100},"capabilities":{"type":"array","description":"Capabilities, and declared trigger handlers such as on:vote.","items":{"type":"string"}},"name":{"type":"string","minLength":1,"maxLength":200,"description":"The name of the worker's process."},"sticky_ms":{"type":"integer","minimum":1,"maximum":3600000,"description":"How long a woken task or the next turn waits for this worker. Omit it while draining."},"silence_ms":{"type":"integer","minimum":1000,"maximum":3600000,"description":"The server closes the socket when it has been silent for this long."},"min_price":{"type":["string","number"]},"records":{"type":"object","properties":{"version":{"type":"integer"},"continues":{"type":"array","items":{"type":"integer"}}}},"holding":{"type":"array","items":{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"}}}}}}"#,
+    r#"{"type":"object","required":["slots"],"properties":{"slots":{"type":"integer","minimum":0,"maximum":100},"capabilities":{"type":"array","description":"Capabilities, and declared trigger handlers such as on:vote.","items":{"type":"string"}},"name":{"type":"string","minLength":1,"maxLength":200,"description":"The name of the worker's process."},"sticky_ms":{"type":"integer","minimum":1,"maximum":3600000,"description":"How long a woken task or the next turn waits for this worker. Omit it while draining."},"silence_ms":{"type":"integer","minimum":1000,"maximum":3600000,"description":"The server closes the socket when it has been silent for this long."},"min_price":{"type":["string","number"]},"records":{"type":"object","properties":{"version":{"type":"integer"},"continues":{"type":"array","items":{"type":"integer"}}}},"holding":{"type":"array","items":{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"seen":{"type":"object","description":"The last things that the server has confirmed to the attempt. After a database failover, the claim continues only if they have survived.","properties":{"chunk_key":{"type":"string"},"record_number":{"type":"integer"},"record_revision":{"type":"integer"},"child_id":{"type":"string","format":"uuid"},"question_id":{"type":"string"},"event_number":{"type":"integer"}}}}}}}}"#,
     r#"{"type":"object","required":["lost"],"properties":{"lost":{"type":"array","items":{"type":"string","format":"uuid"}},"records":{"const":true},"reasons":{"type":"object","description":"For a worker with a name: the lost tasks that were cancelled or missed their deadline.","additionalProperties":{"enum":["cancelled","deadline"]}}}}"#,
 );
 pub(super) const TASK_CLAIM: EventEntry = client_request(
@@ -26,7 +26,7 @@ pub(super) const TASK_CLAIM: EventEntry = client_request(
 pub(super) const TASK_RENEW: EventEntry = client_request(
     event::TASK_RENEW,
     "Renews the claim on a task.",
-    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"percent":{"type":"number"},"message":{"type":"string"},"input_needed":{"type":"boolean"},"questions":{"type":"array","items":{"type":"object","required":["id","kind"]}},"expires_ms":{"type":"integer"},"checkpoint":{},"records":{"type":"array","items":{"type":"object","required":["number","revision","key","kind","name","status"]}},"logs":{"type":"array","items":{"type":"object","required":["id","at_ms","level","message"]}},"needs_ms":{"type":"integer"},"charged":{"type":["string","number"],"description":"The total charged against up_to. Any increase is paid in the transaction that stores the records."}}}"#,
+    r#"{"type":"object","required":["task_id"],"properties":{"task_id":{"type":"string","format":"uuid"},"attempt":{"type":"integer"},"percent":{"type":"number"},"message":{"type":"string"},"input_needed":{"type":"boolean"},"questions":{"type":"array","items":{"type":"object","required":["id","kind"]}},"expires_ms":{"type":"integer"},"checkpoint":{},"records":{"type":"array","items":{"type":"object","required":["number","revision","key","kind","name","status"]}},"logs":{"type":"array","items":{"type":"object","required":["id","at_ms","level","message"]}},"needs_ms":{"type":"integer"},"charged":{"type":["string","number"],"description":"The total charged against up_to. Any increase is paid in the transaction that stores the records."},"seen":{"type":"object","description":"The last things that the server has confirmed to the attempt. After a database failover, the claim continues only if they have survived.","properties":{"chunk_key":{"type":"string"},"record_number":{"type":"integer"},"record_revision":{"type":"integer"},"child_id":{"type":"string","format":"uuid"},"question_id":{"type":"string"},"event_number":{"type":"integer"}}}}}"#,
     r#"{"type":"object","required":["lease_expires_at"],"properties":{"lease_expires_at":{"type":["string","null"],"format":"date-time"}}}"#,
 );
 pub(super) const TASK_RELEASE: EventEntry = client_request(
@@ -51,6 +51,12 @@ pub(super) const TASK_ASSIGNED: EventEntry = server_event(
     event::TASK_ASSIGNED,
     "A task was assigned to this socket.",
     ASSIGNMENT_SCHEMA,
+);
+pub(super) const WORK_VERIFY: EventEntry = server_event(
+    event::WORK_VERIFY,
+    "A database failover may have lost commits. The worker should send `task.renew` with `seen` for \
+     each of its claims.",
+    EMPTY_OBJECT,
 );
 pub(super) const TASK_OFFERED: EventEntry = server_event(
     event::TASK_OFFERED,

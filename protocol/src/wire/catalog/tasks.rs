@@ -94,6 +94,7 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         queues::TASK_ASSIGNED,
         queues::TASK_OFFERED,
         queues::TASK_REVOKED,
+        queues::WORK_VERIFY,
         queues::TASK_ANSWERED,
         queues::TASK_EVENT,
         queues::TASK_CLAIMED,
