@@ -46,6 +46,8 @@ metrics! {
             "Time to lock and read the counters of rules, including one round trip", muster_store::metrics::RULE_LOCK_WAIT.clone();
         pub store_lock_timeouts: Counter = "store_lock_timeouts",
             "Transactions that gave up waiting for a lock, and ran again", muster_store::metrics::LOCK_TIMEOUTS.clone();
+        pub commits_lost: Family<Label, Gauge> = "store_commits_lost",
+            "1 for an hour after a failover of the database has lost commits, by certainty";
         pub expiry_backlog: Family<Label, Gauge> = "expiry_backlog" in Seconds,
             "How far behind this node is with deleting expired data, by kind";
         pub mcp_sessions: Gauge = "mcp_sessions", "MCP sessions open now";

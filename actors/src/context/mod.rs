@@ -4,10 +4,12 @@
 //! * [`quotas`] limits the bytes that each user stores.
 //! * [`upgrade_gate`] keeps new features off until every node supports them.
 //! * [`expiry_backlog`] measures how far behind the deletion of expired data is.
+//! * [`history`] tells whether the database has failed over, and whether commits were lost.
 //! * `journal_clearing` removes erased content from the store's journals, the temporary rows that
 //!   hold the newest chunks of many streams.
 
 pub mod expiry_backlog;
+pub mod history;
 pub(crate) mod journal_clearing;
 pub mod quotas;
 pub mod settings;
@@ -24,6 +26,7 @@ use muster_protocol::step_records::writes::StepWrites;
 use tokio::sync::{Notify, broadcast};
 
 use crate::context::expiry_backlog::ExpiryBacklog;
+use crate::context::history::History;
 use crate::context::journal_clearing::JournalClearing;
 use crate::context::quotas::Quotas;
 use crate::context::upgrade_gate::UpgradeGate;
@@ -57,6 +60,7 @@ pub struct Context {
     pub agent_erased: Notify,
     pub upgrades: UpgradeGate,
     pub expiry: ExpiryBacklog,
+    pub history: History,
     /// The estimated size of each task's step records.
     step_bytes: Cache<TaskId, EstimatedTotal>,
 }
@@ -79,6 +83,7 @@ impl Context {
             journals: JournalClearing::start(store.clone(), &environment, &metrics),
             quotas: Quotas::new(store.clone(), environment.clone(), limits.clone()),
             expiry: ExpiryBacklog::new(&environment),
+            history: History::new(store.clone()),
             upgrades: UpgradeGate::new(store.clone(), cluster.is_alone()),
             store,
             cluster,

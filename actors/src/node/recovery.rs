@@ -5,19 +5,21 @@
 //! Every step can safely be repeated. Several nodes can therefore start at once, and a node that is
 //! killed midway simply starts the recovery again.
 //!
-//! `muster restore` marks a store as restored, and `node/store/src/postgres/origin.rs` detects a
+//! `muster restore` marks a store as restored, and `node/store/src/postgres/history.rs` detects a
 //! restore of PostgreSQL. The node then sends `JobEvent::Restored` to every open task. The task's
 //! state machine takes the task from its worker, so workers need no special code for a restore. It
 //! also skips a range of attempt numbers, because workers may still use numbers that were issued
 //! after the backup. A task that cannot be run again fails instead. For stream readers, see
 //! `protocol/src/streams/generation.rs`.
 //!
+//! A failover is not a restore, even if it loses commits. The running nodes then repair only what
+//! is affected, as `actors/src/context/history.rs` describes.
+//!
 //! A *handoff* is a message that offers a task to another agent.
 
 use std::time::Duration;
 
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::conversations::conversation::version_after_restore;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 
 use crate::ports::store::restores::RestoredTask;
@@ -35,15 +37,9 @@ pub(super) async fn recover(core: &Core, store: &dyn Store) -> StoreResult<()> {
     };
 
     tracing::info!("the store was restored from a backup; resetting its open tasks");
-    // Clients may have seen conversation versions that are newer than the backup. Raise the version
-    // of every conversation, one page at a time, so that no version number is used twice.
-    let mut conversation = None;
-    while let Some(last) = store
-        .raise_conversation_versions(version_after_restore(restored_at), conversation)
-        .await?
-    {
-        conversation = Some(last);
-    }
+    core.history
+        .raise_conversation_versions(restored_at)
+        .await?;
 
     let mut after = None;
     let mut tasks = 0_usize;

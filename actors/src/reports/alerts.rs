@@ -28,6 +28,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::history::CommitLoss;
 use muster_protocol::reports::alerts::{
     self, ActiveAlerts, AlertChange, AlertKind, AlertSettings, AlertSeverity, AlertSubject,
     SustainedConditions, WINDOW_MINUTES,
@@ -244,6 +245,18 @@ impl Alerts {
             &AlertSubject::Node,
             AlertKind::StoreDamaged,
             (rows > 0).then_some(AlertSeverity::Error),
+        );
+    }
+
+    /// Updates the alerts about commits that the database has lost recently.
+    pub fn record_commit_loss(&self, loss: CommitLoss) {
+        let certain = (loss == CommitLoss::Certain).then_some(AlertSeverity::Critical);
+        let possible = (loss == CommitLoss::Possible).then_some(AlertSeverity::Warning);
+        self.update_system_alert(&AlertSubject::Node, AlertKind::CommitsLost, certain);
+        self.update_system_alert(
+            &AlertSubject::Node,
+            AlertKind::CommitsPossiblyLost,
+            possible,
         );
     }
 

@@ -20,6 +20,7 @@ use muster_actors::runtime;
 use muster_actors::runtime::failure_log::FailureLog;
 use muster_actors::services::Core;
 use muster_platform::error::RunError;
+use muster_protocol::cluster::history::CommitLoss;
 use tokio_util::sync::CancellationToken;
 
 use self::runner::JobTrigger::{Continuous, EveryMs, EveryMsOrOn, On, PauseMs};
@@ -88,6 +89,12 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
         job!("read positions", EveryMs(250), |app| app.core.task_notifications.flush().await?),
         job!("message expiry", EveryMs(5_000), |app| expire_messages(&app.core).await?)
             .skipping(|app| skips_unless_first_node_or_behind(app, ExpiringData::Messages)),
+        // Notices a failover of PostgreSQL even on an idle node, and reports lost commits.
+        job!("database history", EveryMs(1_000), |app| report_lost_commits(app).await?)
+            .during_drain(has_connections),
+        // Makes clients reload their conversations after commits were lost.
+        job!("repair after lost commits", EveryMs(1_000), |app| app.core.history.repair_after_loss().await?)
+            .skipping(skips_unless_first_node),
         // Deletes expired rows from the store. Messages, conversations, tasks and files have their
         // own jobs for this.
         job!("retention", EveryMs(30_000), |app| app.core.maintenance.purge(&app.closing).await)
@@ -293,6 +300,21 @@ async fn expire_messages(core: &Core) -> Result<(), RunError> {
     let (ended, forgotten) = core.messages.sweep().await?;
     if ended + forgotten > 0 {
         tracing::info!(ended, forgotten, "expired messages");
+    }
+    Ok(())
+}
+
+async fn report_lost_commits(app: &App) -> Result<(), RunError> {
+    let loss = app.core.history.exchange_reports().await?;
+    app.core.alerts.record_commit_loss(loss);
+    for (certainty, counted) in [
+        ("certain", CommitLoss::Certain),
+        ("possible", CommitLoss::Possible),
+    ] {
+        app.metrics
+            .commits_lost
+            .get_or_create(&[("certainty", certainty)])
+            .set(i64::from(loss == counted));
     }
     Ok(())
 }

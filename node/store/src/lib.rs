@@ -37,14 +37,17 @@ use std::time::Duration;
 use async_trait::async_trait;
 use muster_actors::ports::store::{Store, StoreError, StoreResult};
 use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::clocks::ClockOffsets;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::cluster::registry::{Registration, RegistryRow};
 use muster_protocol::limits::Limits;
 use tokio::sync::Semaphore;
 
 use crate::sql::{ErasedTransaction, Execution, Transaction, TypedExecution, transaction};
 use crate::tables::accounts::caller_lookups::CallerLookups;
+use crate::tables::hosted::fence::InstanceFence;
 use crate::tables::rules::RuleCache;
 use crate::tables::tasks::writes::start_streaming_tasks;
 use crate::tables::{accounts, agents, deadlines};
@@ -58,6 +61,7 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 pub struct SqlStore {
     database: Backend,
     rules: Arc<RuleCache>,
+    instance_fence: Arc<InstanceFence>,
     caller_lookups: CallerLookups,
     /// Limits the number of connections that are used for listing, so that slow list queries cannot
     /// block all other reads. `scan_permits` does the same for scans.
@@ -141,6 +145,7 @@ impl SqlStore {
         Self {
             database,
             rules: Arc::default(),
+            instance_fence: Arc::default(),
             caller_lookups: CallerLookups::default(),
             list_permits: permits_for_fraction(2),
             scan_permits: permits_for_fraction(3),
@@ -339,6 +344,20 @@ impl Store for SqlStore {
         match &self.database {
             Backend::Embedded(_) => Ok(ClockOffsets::default()),
             Backend::Postgres(database) => database.compare_clocks(node, clock).await,
+        }
+    }
+
+    async fn renew_registration(&self, own: &Registration) -> StoreResult<Vec<RegistryRow>> {
+        match &self.database {
+            Backend::Embedded(_) => Ok(Vec::new()),
+            Backend::Postgres(database) => postgres::members::renew(&database.pool, own).await,
+        }
+    }
+
+    async fn end_registration(&self, key: &NodeKey) -> StoreResult<()> {
+        match &self.database {
+            Backend::Embedded(_) => Ok(()),
+            Backend::Postgres(database) => postgres::members::remove(&database.pool, key).await,
         }
     }
 

@@ -13,6 +13,7 @@
 //! * [`registry`] and [`standing`] use the database to settle who is a member and who can work.
 //! * [`clocks`] gives all nodes a common time.
 //! * [`feature`] lists the features that stay disabled until every node is upgraded.
+//! * [`history`] decides whether a failover of the database has lost commits.
 //! * [`interest`] tracks which nodes subscribe to which topics.
 //! * [`owner`] chooses the node that writes a task's stream or runs a hosted agent.
 //! * [`stream`] defines the messages between a stream's owner node and the other nodes.
@@ -24,6 +25,7 @@ pub mod clocks;
 pub mod feature;
 pub mod frame;
 mod hash;
+pub mod history;
 pub mod interest;
 pub mod membership;
 pub mod owner;

@@ -113,6 +113,10 @@ text_forms! {
         StoreFailing = "store_failing",
         /// A node has found damaged rows in the store.
         StoreDamaged = "store_damaged",
+        /// The database has lost commits that it had confirmed.
+        CommitsLost = "commits_lost",
+        /// The database has failed over, and no node can tell whether commits were lost.
+        CommitsPossiblyLost = "commits_possibly_lost",
         /// A payment channel is frozen until the operator resolves its dispute.
         PaymentDispute = "payment_dispute",
     }
@@ -146,6 +150,12 @@ impl AlertKind {
             }
             Self::StoreDamaged => {
                 "The store has damaged rows. To list them, run `muster doctor` or see the node's log."
+            }
+            Self::CommitsLost => {
+                "The database has lost acknowledged writes in a failover. Repeat recent revocations and erasures."
+            }
+            Self::CommitsPossiblyLost => {
+                "The database has failed over, and may have lost acknowledged writes unless its standby was synchronous."
             }
             Self::PaymentDispute => {
                 "A payment channel of the agent is frozen until the operator resolves its dispute."

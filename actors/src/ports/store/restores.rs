@@ -1,10 +1,13 @@
-//! The operations with which a node recovers after the store has been restored from a backup.
+//! The operations with which a node recovers after the store has been restored from a backup, and
+//! notices that a failover has lost commits.
 //!
 //! A *handoff* is a message that offers a task to another agent.
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::history::{CommitLoss, DatabaseHistory};
+use tokio::sync::watch;
 
 use super::StoreResult;
 
@@ -23,7 +26,7 @@ pub trait RestoreStore: Send + Sync {
     /// cannot detect by itself.
     async fn mark_restored(&self, now: Timestamp) -> StoreResult<()>;
     /// Looks for signs of a restore. Returns the time of the restore, unless a node has already
-    /// finished recovering from it.
+    /// finished recovering from it. From this call on, the store keeps [`Self::history`] current.
     async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>>;
     /// Raises the version of each conversation in one page to at least `version`. Restoring a
     /// backup sets the versions back. Without this step, new changes would get version numbers that
@@ -40,4 +43,15 @@ pub trait RestoreStore: Send + Sync {
     /// recovery.
     async fn restored_tasks(&self, after: Option<TaskId>) -> StoreResult<Vec<RestoredTask>>;
     async fn finish_restore(&self) -> StoreResult<()>;
+
+    /// Returns what the node knows about failovers. The value changes before any call runs on a
+    /// server that has taken over.
+    fn history(&self) -> watch::Receiver<DatabaseHistory>;
+    /// Updates [`Self::history`] with what the other nodes have found. Returns the possible or
+    /// certain loss about which the operator must currently be alerted.
+    async fn check_history(&self, has_evidence_of_loss: bool) -> StoreResult<CommitLoss>;
+    /// Returns the era that began with a loss of commits, unless a node has called
+    /// [`Self::finish_repair`] for that era.
+    async fn unrepaired_era(&self) -> StoreResult<Option<u64>>;
+    async fn finish_repair(&self, era: u64) -> StoreResult<()>;
 }

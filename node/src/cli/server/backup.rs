@@ -1,4 +1,4 @@
-//! `muster backup`, `muster restore` and `muster store mark-restored`.
+//! `muster backup`, `muster restore`, `muster store mark-restored` and `muster store mark-moved`.
 //!
 //! The *store* is the node's database. A row is *damaged* if its stored data can no longer be
 //! decoded.
@@ -153,6 +153,23 @@ pub(crate) async fn mark_restored(config: &Config) -> Result<(), RunError> {
     crate::cli::print(&format!(
         "The store is marked as restored. Start the nodes.\n{AFTER_RESTORE_CHECKLIST}"
     ));
+    Ok(())
+}
+
+/// Records in a PostgreSQL store that it was moved with all its data, and advances its sequences.
+pub(crate) async fn mark_moved(config: &Config) -> Result<(), RunError> {
+    let settings = config.store.postgres().ok_or(
+        "store.url is not set. Set MUSTER_STORE_URL to the database's new URL. The folder of an embedded \
+         store can be moved without this command.",
+    )?;
+    let sql_store = Box::pin(SqlStore::postgres_with(&settings, &config.limits))
+        .await
+        .map_err(backup::error_message)?;
+
+    let result = sql_store.mark_moved().await;
+    sql_store.close().await;
+    result.map_err(backup::error_message)?;
+    crate::cli::print("The store is marked as moved. Start the nodes.");
     Ok(())
 }
 

@@ -51,6 +51,9 @@ pub(crate) enum StoreCommand {
     /// Record that the store was restored, for example from a disk snapshot. Run this command before you start the
     /// nodes.
     MarkRestored(StoreConfigArguments),
+    /// Record that a stopped PostgreSQL database was moved with all its data, so that its open tasks are not reset. Run
+    /// this command before you start the nodes.
+    MarkMoved(StoreConfigArguments),
     /// Turn on all features of this release after an upgrade. Older releases can then no longer run on the store.
     Finalize(StoreConfigArguments),
 }
@@ -146,6 +149,9 @@ pub(crate) async fn run(command: StoreCommand) -> Result<(), RunError> {
         StoreCommand::Finalize(settings) => finalize(&settings.load()?).await,
         StoreCommand::MarkRestored(settings) => {
             Box::pin(super::backup::mark_restored(&settings.load()?)).await
+        }
+        StoreCommand::MarkMoved(settings) => {
+            Box::pin(super::backup::mark_moved(&settings.load()?)).await
         }
         StoreCommand::Distribute(settings) => {
             let config = settings.load()?;

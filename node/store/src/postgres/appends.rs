@@ -146,6 +146,18 @@ impl AppendQueue {
         self.writer.tails.lock().lacks_keys(task, keys)
     }
 
+    /// Returns a function that drops the cached chunks of this node's journals. After commits were
+    /// lost, compaction would otherwise store chunks that the node has already reported as missing.
+    pub fn cache_dropper(&self) -> impl Fn() + Send + Sync + use<> {
+        // The pools keep the function, and the writer keeps a pool.
+        let writer = Arc::downgrade(&self.writer);
+        move || {
+            if let Some(writer) = writer.upgrade() {
+                writer.tails.lock().forget_all();
+            }
+        }
+    }
+
     /// Finishes what is queued and ends the dispatcher.
     pub async fn close(&self) {
         self.queue.close();

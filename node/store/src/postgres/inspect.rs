@@ -37,6 +37,17 @@ pub struct Inspection {
     pub connections_max: usize,
     /// How far the local clock is ahead of the server's.
     pub clock_ahead_ms: i64,
+    pub replication: Replication,
+}
+
+/// What the server shows about its standbys.
+pub struct Replication {
+    /// Whether a commit of Muster waits for a standby.
+    pub is_synchronous: bool,
+    /// The number of connected standbys and other receivers of the write-ahead log.
+    pub standbys: u64,
+    /// How many of them are known not to confirm commits. Only a role with `pg_monitor` can tell.
+    pub asynchronous_standbys: u64,
 }
 
 /// Connects as a node would and reads the server's settings.
@@ -147,5 +158,20 @@ async fn read_properties(
             .collect(),
         connections_max,
         clock_ahead_ms,
+        replication: read_replication(&sql).await?,
     })
+}
+
+async fn read_replication(sql: &Sql<'_>) -> Result<Replication, SqlFailure> {
+    let query = "SELECT trim(current_setting('synchronous_standby_names')) <> ''
+            AND current_setting('synchronous_commit') NOT IN ('off', 'local'),
+        count(*), count(*) FILTER (WHERE sync_state IN ('async', 'potential')) FROM pg_stat_replication";
+    sql.one(query, &[], |row| {
+        Ok(Replication {
+            is_synchronous: row.take()?,
+            standbys: row.take()?,
+            asynchronous_standbys: row.take()?,
+        })
+    })
+    .await
 }

@@ -5,6 +5,9 @@
 //!
 //! A write is a single statement, and is safe to retry. The rows of a journal are numbered, so a
 //! retry can see whether its row has already been inserted.
+//!
+//! A journal is written only during the run of the database server in which it was opened, because
+//! a promoted standby may have missed some of the journal's changes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,11 +22,8 @@ use crate::logs::{SEGMENTS_FORMAT, journals};
 use crate::sql::pages::saturating_i64;
 use crate::sql::postgres::pool::{PooledConnection, PostgresPool};
 use crate::sql::postgres::tickets::NEXT_ID;
+use crate::sql::postgres::witness::{OwnCommit, SERVER_START_TIME};
 use crate::sql::{Sql, SqlFailure, Value, values};
-
-/// An SQL expression that identifies the current run of the database server. A journal must not be
-/// used after a failover, because the promoted standby may have missed some of its changes.
-const SERVER_START_TIME: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
 
 /// How many checks in a row must confirm that a node of an older release is gone. No journal may be
 /// opened while such a node is running. One check is not enough, because the older node may only be
@@ -103,12 +103,23 @@ impl JournalWriter {
     pub async fn write(&self, row: &mut JournalRow) -> StoreResult<()> {
         while !row.tasks.is_empty() {
             let pending_row = &*row;
-            match self
-                .pool
-                .run_idempotent(|connection| insert(connection, pending_row))
-                .await?
-            {
-                InsertOutcome::Inserted => break,
+            let insert_row = |connection: PooledConnection| async move {
+                let mark = connection.witness_mark();
+                Ok((insert(connection, pending_row).await?, mark))
+            };
+            let (outcome, mark) = self.pool.run_idempotent(insert_row).await?;
+
+            let commit = OwnCommit::JournalRow {
+                journal: row.journal,
+                number: row.number,
+            };
+            match outcome {
+                InsertOutcome::Inserted => {
+                    // If the server has changed meanwhile, look for the row on the new server.
+                    if self.pool.witness().record(mark, commit).is_ok() {
+                        break;
+                    }
+                }
                 InsertOutcome::Rejected(fenced) => self.tails.lock().record_rejection(row, fenced),
             }
         }

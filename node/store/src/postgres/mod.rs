@@ -21,12 +21,16 @@ pub(crate) mod direct;
 pub mod distribute;
 pub mod error_advice;
 mod grants;
+pub(crate) mod history;
 pub mod indexes;
 pub mod inspect;
 mod journal_writer;
-pub(crate) mod origin;
+pub(crate) mod members;
+mod origin;
+mod sequences;
 mod shared_calls;
 mod tail_cache;
+mod testimony;
 #[cfg(test)]
 mod tests;
 pub mod upgrade;
@@ -41,6 +45,7 @@ use muster_protocol::limits::Limits;
 
 use self::appends::{APPENDERS, AppendQueue};
 use self::contention::LockContention;
+use self::history::{HistoryKeeper, Occasion};
 use self::indexes::FilterIndexes;
 use self::shared_calls::SharedCalls;
 use crate::append::BeginTasks;
@@ -58,6 +63,9 @@ use crate::sql::{Dialect, ErasedTransaction, Execution, Sql, SqlFailure, values}
 pub(crate) const MARK_COPIED: &str = "COMMENT ON TABLE muster_schema IS 'copied'";
 pub const UNMARK_COPIED: &str = "COMMENT ON TABLE muster_schema IS NULL";
 
+/// How long a closing store tries to record that it has stopped writing.
+const SIGN_OFF_TIMEOUT: Duration = Duration::from_secs(1);
+
 pub struct PostgresDatabase {
     pub(crate) pool: Arc<PostgresPool>,
     /// A separate pool, so that chunk appends and task queue transactions do not wait for slow
@@ -66,6 +74,7 @@ pub struct PostgresDatabase {
     pub(crate) appends: AppendQueue,
     pub(crate) contention: LockContention,
     pub(crate) filter_indexes: FilterIndexes,
+    pub(crate) history: Arc<HistoryKeeper>,
     pub(crate) shared_reads: SharedCalls,
     pub(crate) shared_writes: SharedCalls,
     /// Whether the upgrade to this release was already finalized when the store was opened.
@@ -214,6 +223,7 @@ impl PostgresDatabase {
             appends,
             contention,
             filter_indexes,
+            history: Arc::new(HistoryKeeper::new(shared.tickets.writer_id())),
             shared_reads,
             shared_writes,
             was_finalized,
@@ -237,7 +247,7 @@ impl PostgresDatabase {
             limits,
             PlanningMode::ByStatistics,
         )
-        .map(Arc::new)
+        .map(|pool| Arc::new(pool.without_durable_writes()))
     }
 
     pub(crate) fn read(&self, statements: ErasedTransaction) -> Execution<'_> {
@@ -259,7 +269,7 @@ impl PostgresDatabase {
     ///
     /// * Closes idle connections.
     /// * Deletes the tickets (deduplication ids) of this process's finished writes.
-    /// * Deletes all tickets and clock records that are older than a day.
+    /// * Deletes all tickets, clock records and registrations that are older than a day.
     /// * Moves the stream chunks that stopped nodes left in their journals (temporary storage) to
     ///   the permanent tables.
     pub(crate) async fn clean_up(&self) -> StoreResult<()> {
@@ -267,9 +277,10 @@ impl PostgresDatabase {
         self.filter_indexes.check(&self.pool).await?;
         // Record the database's current identity. A node can later compare it to detect that the
         // database was restored from a backup.
-        Box::pin(origin::keep_current(&self.pool)).await?;
+        Box::pin(self.history.update(&self.pool, Occasion::Upkeep)).await?;
         let (writer_id, first_open_ticket) = self.shared.tickets.settled_boundary();
-        let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day')
+        let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day'),
+                dead AS (DELETE FROM members WHERE at < now() - interval '1 day')
             DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";
         self.pool
             .write(|connection| async move {
@@ -300,6 +311,9 @@ impl PostgresDatabase {
 
     pub(crate) async fn close(&self) {
         self.appends.close().await;
+        // If this fails, a failover within the next minute is reported as a possible loss.
+        let signing_off = Box::pin(self.history.sign_off(&self.pool));
+        drop(tokio::time::timeout(SIGN_OFF_TIMEOUT, signing_off).await);
         self.pool.close();
         self.append_pool.close();
     }

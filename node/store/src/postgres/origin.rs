@@ -1,241 +1,324 @@
-//! Detects that the database was restored from a backup with PostgreSQL's own tools, which do not
-//! notify Muster.
+//! Finds out what has happened to the database since a node last used it. PostgreSQL's own tools
+//! for restores, failovers and upgrades do not notify Muster.
 //!
-//! Nodes keep rewriting the row `origin` in `meta` with facts that a restore does not preserve:
-//! * The transaction and the database that wrote the row. After `pg_restore`, the row's
-//!   `xmin` no longer matches.
-//! * The WAL timeline, which changes in a point-in-time recovery.
+//! Nodes keep rewriting the row `origin` in `meta` with facts that those operations change:
 //!
-//! A failover changes the timeline as well, so a new timeline alone proves nothing. It counts as a
-//! restore only if the server also shows that it has recovered from a backup. In any other case,
-//! the node warns that writes may be lost.
+//! | Operation | Transaction that wrote the row | Timeline | System identifier |
+//! | --- | --- | --- | --- |
+//! | Loading a dump, logical replication | changes | any | any |
+//! | Failover, point-in-time recovery | stays | rises | stays |
+//! | `pg_upgrade` | stays | starts at 1 | changes |
+//!
+//! Older releases read and write the row too, so it has exactly four numbers. The remaining facts
+//! are in a [`Lineage`], which is stored with the history record.
+//!
+//! These facts can only suggest a restore. The nodes that kept running can refute the suggestion,
+//! as [`super::history`] describes.
 
-use muster_actors::ports::store::StoreResult;
+use serde::{Deserialize, Serialize};
 
-use crate::sql::postgres::pool::PostgresPool;
 use crate::sql::{Row, Sql, SqlFailure, values};
 
 const DATABASE: &str = "(SELECT oid::bigint FROM pg_database WHERE datname = current_database())";
+pub const NOW_MS: &str = "(extract(epoch FROM clock_timestamp()) * 1000)::bigint";
+
+/// The row has this transaction id while a restore is suspected. No real transaction has this id,
+/// so a starting node of any release resets the open tasks.
+const SUSPECTED_RESTORE: u64 = 0;
 
 /// Whether the server shows that it has recovered from a backup, and was not a standby. Every role
 /// may evaluate this.
 ///
 /// The condition is true in two cases:
 ///
-/// * The server has a recovery target.
+/// * The server has a recovery target. A standby can inherit that setting from its primary, so the
+///   target does not count if the server has streamed from a primary and replayed all it received.
 /// * The server has replayed WAL since its start, is configured to read WAL from an archive, and
 ///   has never requested WAL from a primary.
 const SHOWS_RECOVERY: &str = "(EXISTS (SELECT 1 FROM pg_settings WHERE setting <> '' AND name IN
         ('recovery_target', 'recovery_target_lsn', 'recovery_target_name', 'recovery_target_time', 'recovery_target_xid'))
-    OR (EXISTS (SELECT 1 FROM pg_settings WHERE setting <> '' AND name = 'restore_command')
-        AND pg_last_wal_replay_lsn() IS NOT NULL AND pg_last_wal_receive_lsn() IS NULL))";
+        AND (pg_last_wal_receive_lsn() <= pg_last_wal_replay_lsn()) IS NOT TRUE
+    OR EXISTS (SELECT 1 FROM pg_settings WHERE setting <> '' AND name = 'restore_command')
+        AND pg_last_wal_replay_lsn() IS NOT NULL AND pg_last_wal_receive_lsn() IS NULL)";
 
-/// The current facts about the row `origin` and the database server.
-#[derive(Clone, Copy)]
-struct CurrentFacts {
-    row_xmin: u64,
+/// Identifies a database and its branch of history. A fact that the server hides is `None`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Lineage {
+    system_id: Option<i64>,
+    timeline: Option<u64>,
     database_oid: u64,
-    server_started_ms: u64,
+    /// The id of the table `meta`, which `pg_upgrade` preserves.
+    table_oid: u64,
+}
+
+/// The value of the row `origin`.
+#[derive(Clone, Copy)]
+struct StoredOrigin {
+    transaction_id: u64,
+    database_oid: u64,
+    timeline: Option<u64>,
+    written_ms: u64,
+}
+
+/// The row `origin`, together with the current facts.
+#[derive(Clone, Copy)]
+pub struct Origin {
+    /// `None` in a new store, and in a store that `muster store copy` has written.
+    stored: Option<StoredOrigin>,
+    row_xmin: u64,
     shows_recovery: bool,
+    pub lineage: Lineage,
+    /// The time on the database's clock.
+    pub now_ms: u64,
 }
 
-/// What has happened to the database since the row `origin` was written.
-#[derive(Debug, PartialEq, Eq)]
-enum History {
-    Unchanged,
-    /// A failover, or a recovery that left no evidence. Writes may or may not have been lost.
+/// What has happened to the database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Change {
+    /// Nothing that can lose a commit.
+    None,
+    /// A failover, or a recovery that left no evidence.
     NewTimeline,
-    Restored,
+    LooksRestored,
 }
 
-/// The current WAL timeline, or `None` if the database does not reveal it.
-pub async fn timeline(pool: &PostgresPool) -> Option<u64> {
-    // Aurora has no WAL files.
-    let query = "SELECT CASE WHEN to_regproc('aurora_version') IS NULL
-        THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint ELSE 0 END";
-    let found = pool
-        .read(|connection| async move { Sql::Postgres(&connection).count(query, &[]).await })
-        .await;
-    found.ok().filter(|timeline| *timeline > 0)
-}
+impl Origin {
+    /// Locks the row until the transaction ends, and reads it.
+    pub async fn lock(sql: &Sql<'_>) -> Result<Self, SqlFailure> {
+        // Lock the row in a separate statement. If this has to wait for another node, the next
+        // statement then sees that node's update.
+        let create =
+            "INSERT INTO meta (key, value) VALUES ('origin', '') ON CONFLICT (key) DO NOTHING";
+        sql.execute(create, &[]).await?;
+        sql.execute("SELECT 1 FROM meta WHERE key = 'origin' FOR UPDATE", &[])
+            .await?;
 
-/// Locks the row `origin`, and returns whether the database was restored since the row was last
-/// written. Logs a warning if the timeline has changed for a reason that the database does not
-/// reveal.
-pub async fn check(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, SqlFailure> {
-    // Lock the row in a separate statement. If this has to wait for another node, the next
-    // statement then sees that node's update.
-    sql.execute("SELECT 1 FROM meta WHERE key = 'origin' FOR UPDATE", &[])
-        .await?;
+        // Aurora has no WAL files.
+        let timeline = "SELECT CASE WHEN to_regproc('aurora_version') IS NULL
+            THEN ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::bigint END";
+        let timeline = number_if_allowed(sql, timeline).await?;
+        let system_id = "SELECT system_identifier FROM pg_control_system()";
+        let system_id = number_if_allowed(sql, system_id).await?;
 
-    // A database that hides its timeline, such as Aurora, may reject the other WAL functions too.
-    let shows_recovery = if timeline.is_some() {
-        SHOWS_RECOVERY
-    } else {
-        "false"
-    };
-    let query = format!(
-        "SELECT value, xmin::text::bigint, {DATABASE}, (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint,
-            {shows_recovery}
-        FROM meta WHERE key = 'origin'"
-    );
-    let Some((stored, current)) = sql.optional(&query, &[], read_row).await? else {
-        return Ok(false);
-    };
-
-    let history = history_since(&stored, current, timeline);
-    if history == History::NewTimeline {
-        tracing::warn!(
-            "PostgreSQL is on a new WAL timeline, and Muster cannot tell whether writes were lost. Open tasks \
-             continue, which is correct after a failover to a synchronous standby. If you restored a backup or \
-             the failover lost writes, stop all nodes, run `muster store mark-restored`, and start them again"
+        // A database that hides its timeline may reject the other WAL functions too.
+        let shows_recovery = timeline.map_or("false", |_| SHOWS_RECOVERY);
+        let query = format!(
+            "SELECT value, xmin::text::bigint, {shows_recovery}, {DATABASE}, tableoid::bigint, {NOW_MS}
+            FROM meta WHERE key = 'origin'"
         );
+        let mut origin = sql.one(&query, &[], read_origin).await?;
+        origin.lineage.timeline = timeline.map(i64::cast_unsigned);
+        origin.lineage.system_id = system_id;
+        Ok(origin)
     }
-    Ok(history == History::Restored)
+
+    /// Writes the current facts to the row.
+    pub async fn renew(&self, sql: &Sql<'_>, is_restore_suspected: bool) -> Result<(), SqlFailure> {
+        let transaction_id = if is_restore_suspected {
+            SUSPECTED_RESTORE.to_string()
+        } else {
+            "txid_current() % 4294967296".to_owned()
+        };
+        let write = format!(
+            "UPDATE meta SET value = convert_to(concat_ws(' ', {transaction_id}, {DATABASE}, ?1::bigint, {NOW_MS}), 'UTF8')
+            WHERE key = 'origin'"
+        );
+        let timeline = self.lineage.timeline.unwrap_or(0);
+        sql.execute(&write, &values![timeline]).await.map(drop)
+    }
+
+    /// Returns whether an earlier check has suspected a restore, from which no node has recovered.
+    pub fn is_restore_suspected(&self) -> bool {
+        self.stored
+            .is_some_and(|stored| stored.transaction_id == SUSPECTED_RESTORE)
+    }
+
+    /// Returns when a node last wrote the row, by the clock of the server that it used.
+    pub fn written_ms(&self) -> u64 {
+        self.stored.map_or(0, |stored| stored.written_ms)
+    }
+
+    /// Compares the row and the `recorded` lineage with the current facts.
+    pub fn change_since(&self, recorded: Option<Lineage>) -> Change {
+        let Some(stored) = self.stored else {
+            return Change::None;
+        };
+        if stored.transaction_id != self.row_xmin && !self.is_restore_suspected() {
+            return Change::LooksRestored;
+        }
+
+        let current = self.lineage;
+        let has_lower_timeline = current.timeline.is_some() && current.timeline < stored.timeline;
+        let is_upgraded = match recorded {
+            Some(recorded) if recorded.system_id.is_some() && current.system_id.is_some() => {
+                recorded.system_id != current.system_id && recorded.table_oid == current.table_oid
+            }
+            _ => has_lower_timeline,
+        };
+        if is_upgraded {
+            return Change::None;
+        }
+
+        let has_new_timeline = are_known_to_differ(stored.timeline, current.timeline);
+        if stored.database_oid != current.database_oid || (has_new_timeline && self.shows_recovery)
+        {
+            return Change::LooksRestored;
+        }
+
+        // A node of an older release may have renewed the row already, but not the lineage.
+        let has_new_lineage = recorded.is_some_and(|recorded| {
+            are_known_to_differ(recorded.timeline, current.timeline)
+                || are_known_to_differ(recorded.system_id, current.system_id)
+        });
+        if has_new_timeline || has_new_lineage {
+            Change::NewTimeline
+        } else {
+            Change::None
+        }
+    }
 }
 
-fn read_row(row: &mut Row<'_>) -> Result<(Vec<u8>, CurrentFacts), SqlFailure> {
-    let stored = row.take()?;
-    let current = CurrentFacts {
-        row_xmin: row.take()?,
-        database_oid: row.take()?,
-        server_started_ms: row.take()?,
-        shows_recovery: row.take()?,
+fn are_known_to_differ<T: PartialEq>(earlier: Option<T>, current: Option<T>) -> bool {
+    earlier.is_some() && current.is_some() && earlier != current
+}
+
+/// Runs a query that a hosted database may reject, and returns `None` if it does.
+async fn number_if_allowed(sql: &Sql<'_>, query: &str) -> Result<Option<i64>, SqlFailure> {
+    sql.execute_batch("SAVEPOINT optional_fact").await?;
+    let (number, end) = match sql.one(query, &[], |row| row.take::<Option<i64>>()).await {
+        Ok(number) => (number, "RELEASE optional_fact"),
+        Err(failure) if failure.is_server_failure() => return Err(failure),
+        Err(_) => (None, "ROLLBACK TO optional_fact; RELEASE optional_fact"),
     };
-    Ok((stored, current))
+    sql.execute_batch(end).await?;
+    Ok(number)
 }
 
-/// Writes the current transaction id, database id, timeline and time to the row `origin`.
-pub async fn renew(sql: &Sql<'_>, timeline: Option<u64>) -> Result<(), SqlFailure> {
-    let write = format!(
-        "INSERT INTO meta (key, value) VALUES ('origin', convert_to(concat_ws(' ', txid_current() % 4294967296, {DATABASE},
-            ?1::bigint, (extract(epoch FROM clock_timestamp()) * 1000)::bigint), 'UTF8'))
-        ON CONFLICT (key) DO UPDATE SET value = excluded.value"
-    );
-    sql.execute(&write, &values![timeline.unwrap_or(0)]).await?;
-    Ok(())
+fn read_origin(row: &mut Row<'_>) -> Result<Origin, SqlFailure> {
+    Ok(Origin {
+        stored: parse(&row.take::<Vec<u8>>()?),
+        row_xmin: row.take()?,
+        shows_recovery: row.take()?,
+        lineage: Lineage {
+            database_oid: row.take()?,
+            table_oid: row.take()?,
+            ..Lineage::default()
+        },
+        now_ms: row.take()?,
+    })
 }
 
-/// Rewrites the row `origin` with the current facts, and returns `false`. If the database was
-/// restored, returns `true` instead and leaves the row unchanged, so that the next node to start
-/// also detects the restore.
-async fn renew_unless_restored(sql: &Sql<'_>, timeline: Option<u64>) -> Result<bool, SqlFailure> {
-    let is_restored = check(sql, timeline).await?;
-    if !is_restored {
-        renew(sql, timeline).await?;
-    }
-    Ok(is_restored)
-}
-
-/// Compares the stored value of the row with the current facts.
-fn history_since(stored: &[u8], current: CurrentFacts, timeline: Option<u64>) -> History {
-    let numbers: Vec<u64> = String::from_utf8_lossy(stored)
+fn parse(value: &[u8]) -> Option<StoredOrigin> {
+    let numbers: Vec<u64> = String::from_utf8_lossy(value)
         .split(' ')
         .filter_map(|word| word.parse().ok())
         .collect();
-    // `muster store copy` empties the row, because a copy must not count as a restore.
-    let [transaction_id, database_oid, old_timeline, written_ms] = numbers[..] else {
-        return History::Unchanged;
+    let [transaction_id, database_oid, timeline, written_ms] = numbers[..] else {
+        return None;
     };
-
-    if transaction_id != current.row_xmin || database_oid != current.database_oid {
-        return History::Restored;
-    }
-
-    let has_new_timeline =
-        old_timeline != 0 && timeline.is_some_and(|timeline| timeline != old_timeline);
-    if !has_new_timeline {
-        return History::Unchanged;
-    }
-
-    // `shows_recovery` alone does not prove a restore, because a standby that was promoted in a
-    // failover can inherit old recovery settings from its primary. The server's start time tells
-    // the two cases apart. A restored server started after the row was written, while a standby was
-    // already running.
-    if current.shows_recovery && current.server_started_ms > written_ms {
-        History::Restored
-    } else {
-        History::NewTimeline
-    }
-}
-
-/// Renews the row `origin` on a running node. Logs a warning if the database has been restored in
-/// the meantime.
-pub async fn keep_current(pool: &PostgresPool) -> StoreResult<()> {
-    let timeline = Box::pin(timeline(pool)).await;
-    if pool
-        .write(|connection| async move {
-            Box::pin(renew_unless_restored(&Sql::Postgres(&connection), timeline)).await
-        })
-        .await?
-    {
-        tracing::warn!(
-            "the database was restored or rewritten while this node was running, so API responses may be \
-             incomplete. Stop all nodes, then start them again"
-        );
-    }
-    Ok(())
+    Some(StoredOrigin {
+        transaction_id,
+        database_oid,
+        timeline: (timeline != 0).then_some(timeline),
+        written_ms,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{CurrentFacts, History, history_since};
+    use super::{Change, Lineage, Origin, parse};
 
-    /// Transaction 700 wrote this row in database 16384, on timeline 1, at 5000 ms.
-    const STORED: &[u8] = b"700 16384 1 5000";
-
-    const RESTARTED: CurrentFacts = CurrentFacts {
-        row_xmin: 700,
+    const RECORDED: Lineage = Lineage {
+        system_id: Some(42),
+        timeline: Some(2),
         database_oid: 16384,
-        server_started_ms: 6000,
-        shows_recovery: false,
+        table_oid: 16400,
     };
 
-    const RECOVERED: CurrentFacts = CurrentFacts {
-        shows_recovery: true,
-        ..RESTARTED
-    };
+    /// Transaction 700 wrote the row in database 16384, on timeline 2.
+    fn unchanged() -> Origin {
+        Origin {
+            stored: parse(b"700 16384 2 5000"),
+            row_xmin: 700,
+            shows_recovery: false,
+            lineage: RECORDED,
+            now_ms: 6000,
+        }
+    }
 
-    #[test]
-    fn loading_a_dump_is_a_restore() {
-        let rewritten = CurrentFacts {
-            row_xmin: 800,
-            ..RESTARTED
-        };
-        assert_eq!(history_since(STORED, rewritten, Some(1)), History::Restored);
+    fn change_after(edit: impl FnOnce(&mut Origin)) -> Change {
+        let mut origin = unchanged();
+        edit(&mut origin);
+        origin.change_since(Some(RECORDED))
     }
 
     #[test]
-    fn a_point_in_time_recovery_is_a_restore() {
-        let history = history_since(STORED, RECOVERED, Some(2));
-        assert_eq!(history, History::Restored);
+    fn a_loaded_dump_or_a_copy_from_a_template_looks_restored() {
+        let loaded = change_after(|origin| origin.row_xmin = 800);
+        assert_eq!(loaded, Change::LooksRestored);
+
+        let copied = change_after(|origin| origin.lineage.database_oid = 17000);
+        assert_eq!(copied, Change::LooksRestored);
     }
 
     #[test]
-    fn a_failover_is_not_a_restore() {
-        let running_with_inherited_settings = CurrentFacts {
-            server_started_ms: 4000,
-            ..RECOVERED
-        };
-        for standby in [RESTARTED, running_with_inherited_settings] {
-            assert_eq!(
-                history_since(STORED, standby, Some(2)),
-                History::NewTimeline
-            );
+    fn a_new_timeline_looks_restored_only_with_signs_of_a_recovery() {
+        for (shows_recovery, expected) in
+            [(false, Change::NewTimeline), (true, Change::LooksRestored)]
+        {
+            let change = change_after(|origin| {
+                origin.lineage.timeline = Some(3);
+                origin.shows_recovery = shows_recovery;
+            });
+            assert_eq!(change, expected);
         }
     }
 
     #[test]
-    fn a_restart_without_a_new_timeline_changes_nothing() {
-        for timeline in [Some(1), None] {
-            let history = history_since(STORED, RECOVERED, timeline);
-            assert_eq!(history, History::Unchanged);
+    fn a_restart_changes_nothing() {
+        for timeline in [Some(2), None] {
+            let change = change_after(|origin| {
+                origin.lineage.timeline = timeline;
+                origin.shows_recovery = true;
+            });
+            assert_eq!(change, Change::None);
         }
     }
 
     #[test]
-    fn a_copied_store_is_not_a_restore() {
-        let history = history_since(b"", RECOVERED, Some(2));
-        assert_eq!(history, History::Unchanged);
+    fn pg_upgrade_changes_nothing_even_if_it_renumbers_the_database() {
+        let mut origin = unchanged();
+        origin.lineage.system_id = Some(43);
+        origin.lineage.timeline = Some(1);
+        origin.lineage.database_oid = 16401;
+
+        assert_eq!(origin.change_since(Some(RECORDED)), Change::None);
+        assert_eq!(origin.change_since(None), Change::None);
+    }
+
+    #[test]
+    fn a_failover_is_found_after_an_older_release_has_renewed_the_row() {
+        let change = change_after(|origin| {
+            origin.stored = parse(b"700 16384 3 5500");
+            origin.lineage.timeline = Some(3);
+            origin.shows_recovery = true;
+        });
+        assert_eq!(change, Change::NewTimeline);
+    }
+
+    #[test]
+    fn a_suspected_restore_is_not_found_a_second_time() {
+        let change = change_after(|origin| origin.stored = parse(b"0 16384 2 5000"));
+        assert_eq!(change, Change::None);
+    }
+
+    #[test]
+    fn a_copied_store_changes_nothing() {
+        let change = change_after(|origin| {
+            origin.stored = parse(b"");
+            origin.lineage = Lineage::default();
+        });
+        assert_eq!(change, Change::None);
     }
 }

@@ -182,6 +182,15 @@ impl TailCache {
         self.tails.remove(&task);
     }
 
+    /// Drops every tail, and stops using the existing journals.
+    pub fn forget_all(&mut self) {
+        self.tails.clear();
+        self.current = None;
+        for journal in self.journals.values_mut() {
+            journal.is_closed = true;
+        }
+    }
+
     pub fn committed_tail(&self, task: TaskId) -> Option<(AttachedStream, Vec<Chunk>)> {
         self.tails.get(&task).map(|tail| {
             (

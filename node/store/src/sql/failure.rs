@@ -18,6 +18,8 @@ pub enum SqlFailure {
     NoConnection(String),
     /// No reply arrived, even though the server's statement timeout expired long ago.
     NoReply,
+    /// The connection may lead to another server than the one that the node has inspected.
+    ServerChanged,
     /// The call can succeed after these repair statements have been run, each in its own
     /// transaction.
     RetryAfter(Vec<String>),
@@ -55,6 +57,9 @@ impl From<SqlFailure> for StoreError {
                 Self::Unavailable("some of a stream's chunks cannot be read".into())
             }
             SqlFailure::NoReply => Self::Unavailable("no answer in time".into()),
+            SqlFailure::ServerChanged => {
+                Self::Unavailable("the database server has changed. Retry later".into())
+            }
         }
     }
 }
@@ -78,7 +83,9 @@ impl SqlFailure {
     pub fn is_transient(&self) -> bool {
         match self {
             Self::Refused(_) => false,
-            Self::NoConnection(_) | Self::NoReply | Self::RetryAfter(_) => true,
+            Self::NoConnection(_) | Self::NoReply | Self::ServerChanged | Self::RetryAfter(_) => {
+                true
+            }
             Self::Sql(error) => match error.code() {
                 Some(code) => {
                     [
@@ -132,12 +139,12 @@ impl SqlFailure {
         matches!(self, Self::Sql(error) if error.code().is_some_and(|code| codes.contains(code)))
     }
 
-    /// Whether the server is down, hung, stopping or read-only. None of the connections to that
-    /// server can then be used.
+    /// Whether the server is down, hung, stopping, read-only or replaced. None of the connections to
+    /// that server can then be used.
     #[must_use]
     pub fn is_server_failure(&self) -> bool {
         let Self::Sql(error) = self else {
-            return matches!(self, Self::NoReply);
+            return matches!(self, Self::NoReply | Self::ServerChanged);
         };
 
         match error.code() {

@@ -1,19 +1,37 @@
 //! Queries for recovering after the database has been restored from a backup. The row `restored_at`
 //! in the table `meta` exists from the restore until a node has finished the recovery.
+//! Likewise, the row `unrepaired_era` exists from a loss of commits until a node has raised the
+//! versions of the conversations.
+
+use std::sync::LazyLock;
+use std::time::Duration;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
 use muster_actors::ports::store::restores::{RestoreStore, RestoredTask};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::history::{CommitLoss, DatabaseHistory};
+use tokio::sync::watch;
 
-use crate::postgres::origin;
+use crate::postgres::PostgresDatabase;
+use crate::postgres::history::{self, HistoryInspector, HistoryUpdate, Occasion, WitnessIdentity};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
 use crate::sqlite::backup::MARK_RESTORED;
 use crate::{Backend, SqlStore};
 
 const PAGE_ROWS: usize = 500;
 const SELECT_RESTORED_AT: &str = "SELECT value FROM meta WHERE key = 'restored_at'";
+const SELECT_UNREPAIRED_ERA: &str = "SELECT value FROM meta WHERE key = 'unrepaired_era'";
+
+/// How often, and at which interval, a starting node checks whether the running nodes have refuted
+/// a suspected restore. Each running node uses the database at least once a second.
+const WITNESS_CHECKS: usize = 6;
+const WITNESS_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The history of an embedded store, which cannot fail over.
+static UNCHANGING_HISTORY: LazyLock<watch::Sender<DatabaseHistory>> =
+    LazyLock::new(watch::Sender::default);
 
 async fn record_restore(sql: &Sql<'_>, now: Timestamp) -> Result<(), SqlFailure> {
     sql.execute(MARK_RESTORED, &values![&now.unix_ms().to_be_bytes()])
@@ -22,16 +40,37 @@ async fn record_restore(sql: &Sql<'_>, now: Timestamp) -> Result<(), SqlFailure>
 }
 
 /// Records a restore if PostgreSQL shows signs of one, and saves the database's current state for
-/// the next check. `timeline` is PostgreSQL's timeline id.
+/// the next check.
 async fn detect_restore(
     sql: &Sql<'_>,
-    timeline: Option<u64>,
+    witness: WitnessIdentity,
+    may_wait: bool,
     now: Timestamp,
-) -> Result<(), SqlFailure> {
-    if origin::check(sql, timeline).await? {
+) -> Result<HistoryUpdate, SqlFailure> {
+    let is_marked = restored_at(sql).await?.is_some();
+    let occasion = Occasion::Start {
+        is_marked,
+        may_wait,
+    };
+    let update = Box::pin(history::update(sql, witness, occasion)).await?;
+    if update.is_restored {
         record_restore(sql, now).await?;
     }
-    origin::renew(sql, timeline).await
+    Ok(update)
+}
+
+async fn unrepaired_era(sql: &Sql<'_>) -> Result<Option<u64>, SqlFailure> {
+    let stored = sql
+        .optional(SELECT_UNREPAIRED_ERA, &[], |row| row.take::<[u8; 8]>())
+        .await?;
+    Ok(stored.map(u64::from_be_bytes))
+}
+
+async fn finish_repair(sql: &Sql<'_>, era: u64) -> Result<(), SqlFailure> {
+    let delete = "DELETE FROM meta WHERE key = 'unrepaired_era' AND value = ?1";
+    sql.execute(delete, &values![&era.to_be_bytes()])
+        .await
+        .map(drop)
 }
 
 async fn restored_at(sql: &Sql<'_>) -> Result<Option<Timestamp>, SqlFailure> {
@@ -51,7 +90,8 @@ async fn raise_conversation_versions(
     after: [u8; 16],
 ) -> Result<Option<ConversationId>, SqlFailure> {
     let lock_page = format!(
-        "SELECT id FROM conversations WHERE id > ?1 AND EXISTS ({SELECT_RESTORED_AT}) ORDER BY id LIMIT ?2 FOR UPDATE"
+        "SELECT id FROM conversations WHERE id > ?1 AND (EXISTS ({SELECT_RESTORED_AT}) OR EXISTS ({SELECT_UNREPAIRED_ERA}))
+        ORDER BY id LIMIT ?2 FOR UPDATE"
     );
     let ids: Vec<ConversationId> = sql
         .many(&lock_page, &values![after, PAGE_ROWS], |row| row.take())
@@ -89,6 +129,56 @@ async fn finish_recovery(sql: &Sql<'_>) -> Result<(), SqlFailure> {
         .map(drop)
 }
 
+impl SqlStore {
+    /// Records that a stopped PostgreSQL database was moved with all its data, so that no node
+    /// takes the move for a restore. An embedded store needs no such record.
+    ///
+    /// # Errors
+    /// Fails if the database cannot be written.
+    pub async fn mark_moved(&self) -> StoreResult<()> {
+        match &self.database {
+            Backend::Embedded(_) => Ok(()),
+            Backend::Postgres(database) => {
+                Box::pin(database.history.update(&database.pool, Occasion::Moved)).await
+            }
+        }
+    }
+
+    /// Checks the database's history for a starting node, and has every later server inspected.
+    async fn watch_history(&self, database: &PostgresDatabase, now: Timestamp) -> StoreResult<()> {
+        let server = database
+            .pool
+            .read(|connection| async move { connection.server_name().await })
+            .await?;
+
+        let witness = database.history.identity();
+        for checks_left in (0..=WITNESS_CHECKS).rev() {
+            let may_wait = checks_left > 0;
+            let detect = transaction!(|sql| detect_restore(sql, witness, may_wait, now).await);
+            let update = self.write(detect).await?;
+            if !update.is_restore_suspected {
+                database.history.announce_at_start(&update);
+                break;
+            }
+            tokio::time::sleep(WITNESS_CHECK_INTERVAL).await;
+        }
+
+        let rules = self.rules.clone();
+        let instance_fence = self.instance_fence.clone();
+        let drop_cached_chunks = database.appends.cache_dropper();
+        let inspector = HistoryInspector {
+            keeper: database.history.clone(),
+            forget_shared_state: Box::new(move || rules.forget()),
+            forget_own_writes: Box::new(move || {
+                drop_cached_chunks();
+                instance_fence.fence_existing_claims();
+            }),
+        };
+        database.pool.witness().watch(server, Box::new(inspector));
+        Ok(())
+    }
+}
+
 #[async_trait]
 impl RestoreStore for SqlStore {
     async fn mark_restored(&self, now: Timestamp) -> StoreResult<()> {
@@ -98,9 +188,7 @@ impl RestoreStore for SqlStore {
 
     async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>> {
         if let Backend::Postgres(database) = &self.database {
-            let timeline = Box::pin(origin::timeline(&database.pool)).await;
-            self.write(transaction!(|sql| detect_restore(sql, timeline, now).await))
-                .await?;
+            Box::pin(self.watch_history(database, now)).await?;
         }
         self.read(transaction!(|sql| restored_at(sql).await)).await
     }
@@ -126,6 +214,39 @@ impl RestoreStore for SqlStore {
 
     async fn finish_restore(&self) -> StoreResult<()> {
         self.write(transaction!(|sql| finish_recovery(sql).await))
+            .await
+    }
+
+    fn history(&self) -> watch::Receiver<DatabaseHistory> {
+        match &self.database {
+            Backend::Embedded(_) => UNCHANGING_HISTORY.subscribe(),
+            Backend::Postgres(database) => database.history.subscribe(),
+        }
+    }
+
+    async fn check_history(&self, has_evidence_of_loss: bool) -> StoreResult<CommitLoss> {
+        let Backend::Postgres(database) = &self.database else {
+            return Ok(CommitLoss::None);
+        };
+
+        if has_evidence_of_loss {
+            Box::pin(
+                database
+                    .history
+                    .update(&database.pool, Occasion::OutsideEvidence),
+            )
+            .await?;
+        }
+        Box::pin(database.history.poll(&database.pool)).await
+    }
+
+    async fn unrepaired_era(&self) -> StoreResult<Option<u64>> {
+        self.read(transaction!(|sql| unrepaired_era(sql).await))
+            .await
+    }
+
+    async fn finish_repair(&self, era: u64) -> StoreResult<()> {
+        self.write(transaction!(|sql| finish_repair(sql, era).await))
             .await
     }
 }

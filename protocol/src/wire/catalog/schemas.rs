@@ -31,7 +31,7 @@ pub(super) const WEBHOOK_DISABLED: &str = r#"{"type":"object","required":["webho
 pub(super) const ALERT: EventEntry = server_event(
     event::ALERT,
     "An alert fired, became more severe, or cleared. A cleared alert has the severity info. Sent to subscribers.",
-    r#"{"type":"object","required":["id","severity","type","message","agent_id","at"],"properties":{"id":{"type":"string"},"severity":{"enum":["critical","error","warning","info"]},"type":{"enum":["failure_rate","stalled","offline_with_tasks","dead_letters","figures_dropped","no_worker","no_host","stuck_tasks","quota","disk_full","store_failing","store_damaged","payment_dispute"]},"channel_ids":{"type":"array","maxItems":20,"items":{"type":"string","format":"uuid"},"description":"The disputed payment channels."},"capability":{"type":"string"},"version":{"type":["integer","null"]},"message":{"type":"string"},"agent_id":{"type":["string","null"]},"at":{"type":"string","format":"date-time"}}}"#,
+    r#"{"type":"object","required":["id","severity","type","message","agent_id","at"],"properties":{"id":{"type":"string"},"severity":{"enum":["critical","error","warning","info"]},"type":{"enum":["failure_rate","stalled","offline_with_tasks","dead_letters","figures_dropped","no_worker","no_host","stuck_tasks","quota","disk_full","store_failing","store_damaged","commits_lost","commits_possibly_lost","payment_dispute"]},"channel_ids":{"type":"array","maxItems":20,"items":{"type":"string","format":"uuid"},"description":"The disputed payment channels."},"capability":{"type":"string"},"version":{"type":["integer","null"]},"message":{"type":"string"},"agent_id":{"type":["string","null"]},"at":{"type":"string","format":"date-time"}}}"#,
 );
 
 pub(super) const ANALYTICS_EVENTS: &[EventEntry] = &[

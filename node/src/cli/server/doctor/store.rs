@@ -15,7 +15,7 @@ use std::time::Duration;
 use muster_platform::system_clock;
 use muster_protocol::limits::Limits;
 use muster_protocol::reports::alerts::{FREE_BYTES_LOW, FREE_BYTES_MIN};
-use muster_store::postgres::inspect::Inspection;
+use muster_store::postgres::inspect::{Inspection, Replication};
 use muster_store::sqlite::backup::error_message;
 use muster_store::sqlite::folder::{COPIED_MARKER, STORE_FILE, check_name};
 use muster_store::{postgres, sqlite};
@@ -139,6 +139,8 @@ fn check_postgres_server(inspection: &Inspection, limits: &Limits, report: &mut 
         );
     }
 
+    check_standbys(&inspection.replication, report);
+
     let used = postgres::connections_used(inspection.connections_max, limits);
     if used < limits.store_connections_max {
         let detail = format!(
@@ -174,6 +176,42 @@ fn check_postgres_server(inspection: &Inspection, limits: &Limits, report: &mut 
     }
 
     report.compare_clock("PostgreSQL", inspection.clock_ahead_ms);
+}
+
+fn check_standbys(replication: &Replication, report: &mut DoctorReport) {
+    let &Replication {
+        is_synchronous,
+        standbys,
+        asynchronous_standbys,
+    } = replication;
+
+    if !is_synchronous && standbys == 0 {
+        report.ok(
+            CHECK,
+            "PostgreSQL shows no standby, synchronous or otherwise",
+        );
+    } else if !is_synchronous {
+        report.warn(
+            CHECK,
+            "PostgreSQL's standbys are asynchronous, so a failover can lose acknowledged writes",
+            "Set synchronous_standby_names, and keep synchronous_commit = on. With Patroni, set \
+             synchronous_mode.",
+        );
+    } else if standbys == asynchronous_standbys {
+        report.warn(
+            CHECK,
+            "PostgreSQL requires a synchronous standby, but none is connected, so writes have to wait",
+            "Start a standby that synchronous_standby_names lists.",
+        );
+    } else if asynchronous_standbys > 0 {
+        let detail = format!(
+            "commits wait for a synchronous standby, but not for {asynchronous_standbys} of the {standbys} \
+             standbys. Promote only a synchronous one"
+        );
+        report.ok(CHECK, detail);
+    } else {
+        report.ok(CHECK, "commits wait for a synchronous standby");
+    }
 }
 
 fn check_embedded_store(folder: &Path, report: &mut DoctorReport) {

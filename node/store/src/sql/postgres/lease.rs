@@ -9,8 +9,8 @@
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -20,11 +20,13 @@ use muster_actors::ports::store::StoreError;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio_postgres::Row;
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 
 use super::connections::BorrowedConnection;
 use super::parameters::{EncodedParameter, Parameter};
 use super::pooler::{Pooler, PreparedStatement};
+use super::witness::{SERVER_START_TIME, ServerName, WitnessMark};
 use crate::sql::failure::SqlFailure;
 
 /// The future of a running statement. It is boxed, because a transaction with many statements would
@@ -39,6 +41,11 @@ pub struct ServerGeneration(AtomicU64);
 impl ServerGeneration {
     pub(super) fn current(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
+    }
+
+    /// Advances the counter, because a connection has reached another server.
+    pub(super) fn end_current(&self) {
+        self.0.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Advances the counter, because a connection that belongs to `generation` has seen the server
@@ -64,6 +71,7 @@ pub(super) struct LeaseOptions {
     pub server_generation: Arc<ServerGeneration>,
     /// The value of `server_generation` when the connection was borrowed.
     pub generation: u64,
+    pub witness_mark: WitnessMark,
     /// How long to wait for the reply to a statement. `None` waits indefinitely.
     pub reply_timeout: Option<Duration>,
     pub pooler: Option<Arc<Pooler>>,
@@ -87,6 +95,8 @@ pub struct ConnectionLease {
     /// Whether BEGIN has been sent and its reply is still outstanding.
     is_begin_pending: watch::Sender<bool>,
     deferred: Mutex<Vec<DeferredStatement>>,
+    /// The only server on which a pooler may run this connection's transactions.
+    required_server: OnceLock<Arc<ServerName>>,
 }
 
 impl ConnectionLease {
@@ -98,7 +108,33 @@ impl ConnectionLease {
             reply_count: AtomicU64::new(0),
             is_begin_pending: watch::Sender::new(false),
             deferred: Mutex::default(),
+            required_server: OnceLock::new(),
         }
+    }
+
+    pub fn witness_mark(&self) -> WitnessMark {
+        self.options.witness_mark
+    }
+
+    /// Returns whether the connection is borrowed for the first time.
+    pub(super) fn is_new(&self) -> bool {
+        self.object()
+            .is_ok_and(|object| Object::metrics(object).recycle_count == 0)
+    }
+
+    pub(super) fn require_server(&self, server: Arc<ServerName>) {
+        self.required_server.get_or_init(|| server);
+    }
+
+    pub async fn server_name(&self) -> Result<ServerName, SqlFailure> {
+        let query = format!(
+            "SELECT {SERVER_START_TIME}, oid::bigint FROM pg_database WHERE datname = current_database()"
+        );
+        let row = self.one(&query, &[]).await?;
+        Ok(ServerName {
+            started_at: row.try_get(0)?,
+            database_oid: row.try_get(1)?,
+        })
     }
 
     fn object(&self) -> Result<&Object, SqlFailure> {
@@ -294,16 +330,28 @@ impl ConnectionLease {
     }
 
     async fn send_batch(&self, sql: &str) -> Result<(), SqlFailure> {
+        let required_server = self.required_server.get().map(Arc::as_ref);
         let sql_with_settings = self
             .options
             .pooler
             .as_ref()
-            .and_then(|pooler| pooler.with_settings(sql));
-        self.wait_for_reply(pin!(
-            self.object()?
-                .batch_execute(sql_with_settings.as_deref().unwrap_or(sql))
-        ))
-        .await
+            .and_then(|pooler| pooler.with_settings(sql, required_server));
+        let outcome = self
+            .wait_for_reply(pin!(
+                self.object()?
+                    .batch_execute(sql_with_settings.as_deref().unwrap_or(sql))
+            ))
+            .await;
+
+        match outcome {
+            Err(SqlFailure::Sql(error))
+                if sql_with_settings.is_some()
+                    && error.code() == Some(&SqlState::DIVISION_BY_ZERO) =>
+            {
+                Err(SqlFailure::ServerChanged)
+            }
+            outcome => outcome,
+        }
     }
 
     /// Sends `begin`, and runs `statements` without waiting for the reply to `begin`. Fails only if

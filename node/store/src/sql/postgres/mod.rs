@@ -15,3 +15,4 @@ pub mod session;
 pub mod tickets;
 mod tls;
 mod url;
+pub mod witness;

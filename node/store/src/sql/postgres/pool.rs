@@ -12,6 +12,10 @@
 //! read-only, or if a statement still has no reply long after the server's own timeout. A store
 //! call that times out as a whole does not end the generation, because that does not prove that the
 //! server has failed.
+//!
+//! A new connection may lead to another server, which may lack the last commits. The [`Witness`]
+//! inspects that server before any call uses it. If commits of this process are missing, the calls
+//! that were already running fail, because their statements may build on those commits.
 
 use std::future::Future;
 use std::pin::pin;
@@ -32,6 +36,7 @@ use super::pooler::Pooler;
 use super::retries::{CallRetries, prepare_retry};
 use super::session::{PlanningMode, reply_timeout, session_settings};
 use super::tickets::{TicketIssuer, WriteTicket};
+use super::witness::{OwnCommit, Witness, WitnessMark};
 use crate::metrics;
 pub use crate::sql::failure::SqlFailure;
 
@@ -50,6 +55,8 @@ pub struct PostgresPool {
     generation: Mutex<u64>,
     call_timeout: Duration,
     reply_timeout: Duration,
+    /// False if the pool's writes do not wait to be durable, so that a failover may lose them.
+    has_durable_writes: bool,
 }
 
 /// State shared by all pools of a store.
@@ -58,6 +65,7 @@ pub struct SharedPoolState {
     pub tickets: Arc<TicketIssuer>,
     pub server_generation: Arc<ServerGeneration>,
     pub connections: Arc<PoolRegistry>,
+    pub witness: Arc<Witness<ConnectionLease>>,
     background_permit: Arc<Semaphore>,
 }
 
@@ -67,6 +75,7 @@ impl Default for SharedPoolState {
             tickets: TicketIssuer::new(),
             server_generation: Arc::default(),
             connections: Arc::default(),
+            witness: Arc::default(),
             background_permit: Arc::new(Semaphore::new(1)),
         }
     }
@@ -102,7 +111,19 @@ impl PostgresPool {
             generation,
             call_timeout,
             reply_timeout: reply_timeout(limits),
+            has_durable_writes: true,
         })
+    }
+
+    /// Declares that the pool's writes turn `synchronous_commit` off. Their loss is not reported.
+    #[must_use]
+    pub fn without_durable_writes(mut self) -> Self {
+        self.has_durable_writes = false;
+        self
+    }
+
+    pub fn witness(&self) -> &Witness<ConnectionLease> {
+        &self.shared.witness
     }
 
     /// Returns the current server generation, a counter that advances when the database server
@@ -117,16 +138,28 @@ impl PostgresPool {
         current
     }
 
+    /// Borrows a connection for a call that began at `call_began`.
     async fn connect(
         &self,
         reply_timeout: Option<Duration>,
+        call_began: WitnessMark,
     ) -> Result<PooledConnection, SqlFailure> {
         let background_permit = if background::is_current() {
             Box::pin(self.background_permit()).await
         } else {
             None
         };
+
+        // Read the mark before the generation. An inspection ends the generation when it begins, so
+        // a connection from before the inspection is then never borrowed with a newer mark.
+        let witness_mark = self.witness().mark();
+        if witness_mark.losses != call_began.losses {
+            let problem = "the database has changed servers and lacks recent writes. Retry later";
+            return Err(StoreError::Unavailable(problem.into()).into());
+        }
+
         let terms = LeaseOptions {
+            witness_mark,
             server_generation: self.shared.server_generation.clone(),
             generation: self.generation(),
             reply_timeout,
@@ -134,10 +167,51 @@ impl PostgresPool {
             _background_permit: background_permit,
         };
 
-        Ok(Arc::new(ConnectionLease::new(
-            metrics::pool_wait(self.connections.get()).await?,
-            terms,
-        )))
+        let borrowed = metrics::pool_wait(self.connections.get()).await?;
+        let connection = Arc::new(ConnectionLease::new(borrowed, terms));
+        if !self.witness().is_watching() {
+            return Ok(connection);
+        }
+
+        let mut server = self.witness().server_since(witness_mark);
+        if server.is_none() || connection.is_new() {
+            Box::pin(self.check_server(&connection)).await?;
+            server = self.witness().server_since(witness_mark);
+        }
+
+        // After an inspection, the call starts over with a connection of the new generation.
+        connection.require_server(server.ok_or(SqlFailure::ServerChanged)?);
+        Ok(connection)
+    }
+
+    /// Finds out which server a connection leads to, and has that server inspected if it is new.
+    async fn check_server(&self, connection: &ConnectionLease) -> Result<(), SqlFailure> {
+        connection.set_reusable(false);
+        let checked = async {
+            let server = if self.pooler.is_some() {
+                connection.in_transaction(connection.server_name()).await?
+            } else {
+                connection.server_name().await?
+            };
+            let retire_connections = || self.shared.server_generation.end_current();
+            self.witness()
+                .inspect(server, connection, retire_connections)
+                .await
+        };
+
+        checked
+            .await
+            .inspect_err(|failure| connection.record_failure(failure))?;
+        connection.set_reusable(true);
+        Ok(())
+    }
+
+    fn record_commit(&self, mark: WitnessMark, ticket: &WriteTicket) -> Result<(), SqlFailure> {
+        if !self.has_durable_writes {
+            return Ok(());
+        }
+        self.witness()
+            .record(mark, OwnCommit::Ticket(ticket.number()))
     }
 
     /// Waits until no other background job is using a connection, so that the jobs take turns on
@@ -169,10 +243,11 @@ impl PostgresPool {
     where
         Fut: Future<Output = Result<T, SqlFailure>>,
     {
+        let call_began = self.witness().mark();
         let mut retries = CallRetries::new();
         let retry_loop = async {
             loop {
-                match self.try_read(&run).await {
+                match self.try_read(call_began, &run).await {
                     Ok(result) => return Ok(result),
                     Err(failure) => retries.back_off(failure).await?,
                 }
@@ -185,12 +260,13 @@ impl PostgresPool {
 
     async fn try_read<T, Fut>(
         &self,
+        call_began: WitnessMark,
         run: &impl Fn(PooledConnection) -> Fut,
     ) -> Result<T, SqlFailure>
     where
         Fut: Future<Output = Result<T, SqlFailure>>,
     {
-        let connection = self.connect(Some(self.reply_timeout)).await?;
+        let connection = self.connect(Some(self.reply_timeout), call_began).await?;
         connection.set_reusable(false);
 
         let running = pin!(run(connection.clone()));
@@ -202,7 +278,7 @@ impl PostgresPool {
 
         connection.set_reusable(!matches!(
             &result,
-            Err(SqlFailure::Sql(_) | SqlFailure::NoReply)
+            Err(SqlFailure::Sql(_) | SqlFailure::NoReply | SqlFailure::ServerChanged)
         ));
 
         let Err(failure) = result else { return result };
@@ -232,6 +308,7 @@ impl PostgresPool {
     where
         Fut: Future<Output = Result<T, SqlFailure>>,
     {
+        let call_began = self.witness().mark();
         let ticket = self.shared.tickets.issue();
         let mut unconfirmed_result = None;
         let mut retries = CallRetries::new();
@@ -239,7 +316,13 @@ impl PostgresPool {
         let retry_loop = async {
             loop {
                 match self
-                    .try_write(&ticket, lock_wait, &mut unconfirmed_result, &run)
+                    .try_write(
+                        call_began,
+                        &ticket,
+                        lock_wait,
+                        &mut unconfirmed_result,
+                        &run,
+                    )
                     .await
                 {
                     Ok(result) => return Ok(result),
@@ -265,6 +348,7 @@ impl PostgresPool {
     /// succeeded.
     async fn try_write<T, Fut>(
         &self,
+        call_began: WitnessMark,
         ticket: &WriteTicket,
         lock_wait: Option<Duration>,
         unconfirmed_result: &mut Option<T>,
@@ -273,7 +357,7 @@ impl PostgresPool {
     where
         Fut: Future<Output = Result<T, SqlFailure>>,
     {
-        let connection = self.connect(Some(self.reply_timeout)).await?;
+        let connection = self.connect(Some(self.reply_timeout), call_began).await?;
         connection.set_reusable(false);
 
         let mut begin = ticket.begin_sql();
@@ -295,11 +379,12 @@ impl PostgresPool {
                     // The server rejected a deferred statement, so nothing was committed.
                     *unconfirmed_result = None;
                 }
-                committed
+                committed.and_then(|()| self.record_commit(connection.witness_mark(), ticket))
             }
             Err(failure) if failure.is_unique_violation() && unconfirmed_result.is_some() => {
                 // The ticket already exists, so the earlier attempt did commit.
                 self.roll_back_failed(&connection, &failure).await;
+                self.record_commit(connection.witness_mark().for_earlier_commit(), ticket)?;
                 return unconfirmed_result.take().ok_or(failure);
             }
             Err(failure) | Ok(Err(failure)) => Err(failure),
@@ -342,7 +427,7 @@ impl PostgresPool {
     where
         Fut: Future<Output = Result<T, SqlFailure>>,
     {
-        let connection = self.connect(None).await?;
+        let connection = self.connect(None, self.witness().mark()).await?;
         connection.set_reusable(false);
         let result = run(connection.clone()).await;
         connection.set_reusable(result.is_ok());

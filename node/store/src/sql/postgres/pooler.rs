@@ -12,6 +12,7 @@ use tokio_postgres::types::Type;
 use tokio_postgres::{Client, Error, Row, Statement};
 
 use super::parameters::Parameter;
+use super::witness::{SERVER_START_TIME, ServerName};
 
 /// The capacity of the cache of parameter types. It exceeds the number of statements in the store.
 const STATEMENTS_MAX: usize = 4_096;
@@ -31,10 +32,18 @@ impl Pooler {
 
     /// Inserts the session settings after BEGIN. Returns `None` if `statements` does not start with
     /// BEGIN.
-    pub fn with_settings(&self, statements: &str) -> Option<String> {
+    ///
+    /// A pooler can switch to another server without closing the node's connections. The settings
+    /// therefore divide by zero on any server other than `server`. The error aborts the transaction,
+    /// including the statements that have already been sent after BEGIN.
+    pub fn with_settings(&self, statements: &str, server: Option<&ServerName>) -> Option<String> {
         let rest = statements.strip_prefix("BEGIN")?;
+        let server_check = server.map_or_else(String::new, |ServerName { started_at, .. }| {
+            let started_at = started_at.replace('\'', "");
+            format!(" UNION ALL SELECT (1 / ({SERVER_START_TIME} = '{started_at}')::int)::text")
+        });
         Some(format!(
-            "BEGIN ISOLATION LEVEL READ COMMITTED; {}{rest}",
+            "BEGIN ISOLATION LEVEL READ COMMITTED; {}{server_check}{rest}",
             self.settings
         ))
     }

@@ -46,6 +46,8 @@ pub fn quote_identifier(name: &str) -> String {
 /// Returns the SQL that configures each new connection, or each transaction if a pooler is used. It
 /// makes commits durable even if the server defaults to `synchronous_commit = off`. Other values of
 /// that setting, which concern standbys, are left unchanged.
+///
+/// The last statement is a SELECT of one text column, which `Pooler::with_settings` extends.
 pub(super) fn session_settings(
     limits: &Limits,
     plans: PlanningMode,

@@ -63,6 +63,11 @@ impl TicketIssuer {
             .store(saturating_i64(writer), Ordering::Relaxed);
     }
 
+    #[must_use]
+    pub fn writer_id(&self) -> u64 {
+        self.writer_id.load(Ordering::Relaxed).cast_unsigned()
+    }
+
     /// Returns this process's writer id, and the number of its oldest write that may still be
     /// retried. The process's rows with lower numbers can be deleted from the table `writes`.
     #[must_use]
@@ -94,6 +99,11 @@ pub struct WriteTicket {
 }
 
 impl WriteTicket {
+    #[must_use]
+    pub const fn number(&self) -> i64 {
+        self.number
+    }
+
     /// Returns the SQL that begins the transaction and inserts the ticket.
     #[must_use]
     pub fn begin_sql(&self) -> String {

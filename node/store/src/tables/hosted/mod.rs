@@ -7,12 +7,13 @@
 //! reject the writes of an earlier owner.
 
 mod classes;
+pub(crate) mod fence;
 mod instances;
 mod timers;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer, StoreResult,
+    AgentClass, ClassOwner, DueTimer, HostedStore, NewTimer, StoreError, StoreResult,
 };
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -92,14 +93,12 @@ impl HostedStore for SqlStore {
         now: Timestamp,
         instances_max: usize,
     ) -> StoreResult<ClaimedInstance> {
-        self.write(transaction!(|sql| instances::claim(
-            sql,
-            &key,
-            now,
-            instances_max
-        )
-        .await))
-            .await
+        let lowest_epoch = self.instance_fence.lowest_new_epoch(now);
+        let claim =
+            transaction!(|sql| instances::claim(sql, &key, lowest_epoch, instances_max).await);
+        let claimed = self.write(claim).await?;
+        self.instance_fence.record_claim(claimed.epoch);
+        Ok(claimed)
     }
 
     async fn has_instance(&self, key: InstanceKey) -> StoreResult<bool> {
@@ -118,6 +117,9 @@ impl HostedStore for SqlStore {
         epoch: u64,
         change: InstanceChange,
     ) -> StoreResult<()> {
+        if self.instance_fence.is_fenced(epoch) {
+            return Err(StoreError::Fenced);
+        }
         self.write(transaction!(|sql| instances::save(
             sql, &key, epoch, &change
         )

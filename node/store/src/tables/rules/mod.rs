@@ -83,6 +83,12 @@ impl RuleCache {
         self.rules.lock().clone()
     }
 
+    /// Makes the next transaction read all rules. After a failover that lost a change, the cached
+    /// version number may be given to other rules.
+    pub fn forget(&self) {
+        *self.rules.lock() = Arc::default();
+    }
+
     pub fn has_webhooks(&self) -> bool {
         self.has_webhooks.load(Ordering::Relaxed)
     }
