@@ -11,12 +11,14 @@
 //! * A *permit* is a reservation of bytes from an agent's quota for pending requests.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::streams::chunk::ChunkClaim;
+use muster_protocol::tasks::lifecycle::era::LostCommit;
 use muster_protocol::tasks::lifecycle::event::{
     JobEffect, JobEvent, ProgressReport, WaitRequest, WorkerAction,
 };
@@ -26,6 +28,7 @@ use muster_protocol::tasks::record::NOBODY;
 use super::caller::{AppliedEvent, ClaimCaller, StoredRenewal};
 use super::command::{BATCH_MAX, DispatcherCommand};
 use super::state::QueueState;
+use super::witnesses::loss_event;
 use crate::runtime::fair_semaphore::FairSemaphore;
 use crate::runtime::reply::Reply;
 use crate::streams::StreamService;
@@ -35,6 +38,10 @@ use crate::streams::queued::WorkClaims;
 const CALL_BYTES_PER_AGENT: usize = 8 * 1024 * 1024;
 /// The maximum total size of all agents' pending requests.
 const CALL_BYTES_MAX: usize = 32 * CALL_BYTES_PER_AGENT;
+/// After a database failover, a call without a socket waits this often and this long for the nodes
+/// to find out whether commits were lost.
+const WITNESS_WAITS_MAX: usize = 40;
+const WITNESS_WAIT: Duration = Duration::from_millis(500);
 
 /// Returns how many bytes a request counts against its agent's quota. Small requests are rounded up
 /// to a minimum size, so that the quota also limits the number of requests. As a result, an agent's
@@ -162,6 +169,35 @@ impl TaskCalls {
     /// # Errors
     /// Fails if the task's state machine rejects the event, or if the store fails.
     pub async fn apply(&self, task_id: TaskId, event: JobEvent) -> Result<AppliedEvent, Refusal> {
+        let is_request =
+            matches!(&event, JobEvent::WorkerCall(worker, ..) if worker.socket.is_none());
+        if is_request && self.state.is_awaiting_witnesses() {
+            return Box::pin(self.apply_once_judged(task_id, event)).await;
+        }
+        self.apply_once(task_id, event).await
+    }
+
+    /// Repeats a worker's call for as long as its claim cannot be judged after a failover. Unlike
+    /// the libraries, a program that uses REST might not retry.
+    async fn apply_once_judged(
+        &self,
+        task_id: TaskId,
+        event: JobEvent,
+    ) -> Result<AppliedEvent, Refusal> {
+        for _ in 0..WITNESS_WAITS_MAX {
+            if !self.state.is_awaiting_witnesses() {
+                break;
+            }
+            match self.apply_once(task_id, event.clone()).await {
+                Err(refusal) if refusal.code == ErrorCode::StoreUnavailable => {}
+                result => return result,
+            }
+            tokio::time::sleep(WITNESS_WAIT).await;
+        }
+        self.apply_once(task_id, event).await
+    }
+
+    async fn apply_once(&self, task_id: TaskId, event: JobEvent) -> Result<AppliedEvent, Refusal> {
         self.apply_all(vec![(task_id, event)])
             .await
             .pop()
@@ -381,6 +417,16 @@ impl TaskCalls {
 impl WorkClaims for TaskCalls {
     fn chunk_refused(&self, principal: &Principal, task_id: TaskId, refusal: &Refusal) {
         self.record_rejection(principal, task_id, refusal);
+    }
+
+    async fn chunks_lost(&self, task_id: TaskId, attempt: u32) -> Result<(), Refusal> {
+        let commit = if attempt == 0 {
+            LostCommit::DirectOutput
+        } else {
+            LostCommit::Work
+        };
+        let event = loss_event(commit, attempt);
+        self.apply(task_id, event).await.map(drop)
     }
 
     async fn renew_claim(

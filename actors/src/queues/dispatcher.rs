@@ -52,6 +52,10 @@ use crate::runtime::supervisor::ChildSpec;
 const HEARTBEAT_MS: i64 = 2_000;
 /// A node without a heartbeat for this long counts as dead.
 pub(super) const HEARTBEAT_TIMEOUT_MS: i64 = 10_000;
+/// How long a node assigns no waiting tasks after a database failover that may have lost commits.
+/// In that time, witnesses can end a task that has already run or was cancelled, and the nodes can
+/// prove a failover lossless, which spares the tasks a jump in their attempt numbers.
+const SCAN_PAUSE_AFTER_FAILOVER_MS: i64 = 3_000;
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(250);
 
 /// The new jobs that wait for a batch. Each kind has a separate limit per batch, so that a burst of
@@ -197,7 +201,10 @@ impl QueueDispatcher {
         // If the previous batch failed, it may still have committed claims that this node does not
         // know about.
         let last_batch_failed = std::mem::take(&mut workers.has_unconfirmed_batch);
-        if last_batch_failed {
+        // After a failover, the store may have claims whose ending it has lost.
+        let era = context.history.era();
+        let has_failed_over = std::mem::replace(&mut workers.era, era) != era;
+        if last_batch_failed || has_failed_over {
             // Each stored claim refers to its node's heartbeat row. Switch to a new row, and stop
             // updating the old one. Any claims that this node does not know about then look like
             // the claims of a dead node, and are recovered in the same way.
@@ -228,6 +235,7 @@ impl QueueDispatcher {
             may_store_answers: context.upgrades.has_allowed(Feature::StepRecords),
             may_store_last_worker: context.upgrades.has_allowed(Feature::Cleanups),
             sticky_workers: Some(Arc::new(StickyTopics(context.pubsub.clone()))),
+            failovers: Some(self.state.clone()),
             may_defer: true,
             limits: context.limits.clone(),
             ..Batch::default()
@@ -259,6 +267,12 @@ impl QueueDispatcher {
         }
 
         additions.move_to_batch(&mut batch, &mut replies);
+        let is_scanning_paused = batch.doubtful_failover().is_some_and(|failover| {
+            now.ms_since(failover.noticed_at()).abs() < SCAN_PAUSE_AFTER_FAILOVER_MS
+        });
+        if !is_scanning_paused {
+            batch.scans = workers.planner.plan();
+        }
         workers.add_free_workers(&mut batch);
 
         let has_claims_or_work = batch.has_work() || !workers.claims.is_empty();
@@ -375,6 +389,8 @@ impl InboxProcessor for QueueDispatcher {
 
             match result {
                 Ok(result) => {
+                    self.state.remember_changes(&result);
+
                     // If another transaction has locked a task, the store leaves out (defers) that
                     // task's commands. Keep those commands for a later batch.
                     if !(batch.deferred.is_empty() && result.deferred.is_empty()) {

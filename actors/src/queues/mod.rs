@@ -18,6 +18,9 @@
 //! The node then switches to a new heartbeat row. The unknown claims still refer to the old row, so
 //! they are recovered like the claims of a dead node.
 //!
+//! After a database failover, the node does the same, because the store may have forgotten that a
+//! claim has ended. [`Witnesses`] finds the tasks that have lost commits.
+//!
 //! A *direct task* names its provider and has no queue options. It gets no row in the table `work`
 //! until one of the provider's workers claims it. This saves a write, and also works for tasks that
 //! older nodes have created. The cost is that every direct task sends a hint to all nodes.
@@ -42,6 +45,7 @@ mod sticky;
 mod submissions;
 mod sweeper;
 mod uptime;
+mod witnesses;
 mod worker_table;
 mod workers;
 
@@ -69,6 +73,7 @@ pub use self::stats::QueueStats;
 pub use self::sticky::sticky_topic;
 pub(crate) use self::submissions::{Submission, Submissions};
 pub use self::sweeper::Sweeper;
+pub use self::witnesses::Witnesses;
 pub use self::worker_table::WorkerEvent;
 pub use self::workers::{WorkSource, WorkerHandle, Workers};
 
@@ -78,6 +83,7 @@ pub struct Queues {
     require_base_price: bool,
     pub calls: Arc<TaskCalls>,
     pub workers: Workers,
+    pub witnesses: Witnesses,
     pub stats: QueueStats,
     pub hints: Arc<QueueHints>,
     pub(crate) groups: ConsumerGroups,
@@ -101,6 +107,12 @@ impl Queues {
 
         Arc::new(Self {
             workers: Workers::new(&state, &calls),
+            witnesses: Witnesses {
+                state: state.clone(),
+                calls: calls.clone(),
+                streams: streams.clone(),
+                require_base_price,
+            },
             stats: QueueStats::new(&state, online),
             groups: ConsumerGroups::new(&state, &hints, &quota),
             state,

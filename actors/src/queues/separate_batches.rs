@@ -42,6 +42,7 @@ impl SeparateBatches {
     ) -> StoreResult<BatchResult> {
         batch.now = self.state.now();
         batch.serving = self.state.serving();
+        batch.failovers = Some(self.state.clone());
         batch.limits = self.state.context.limits.clone();
         // Tell the store the lowest known position in the lane of each new job. A lane is a queue,
         // and a position is a sort key within that queue.
@@ -64,6 +65,7 @@ impl SeparateBatches {
         };
         let result = applied.inspect_err(|_| self.hints.may_have_changed(affected_task_ids))?;
 
+        self.state.remember_changes(&result);
         let jobs: Vec<_> = result.jobs.values().cloned().collect();
         self.notifier.notify_conversations(&result);
         self.notifier.notify(&jobs);

@@ -3,10 +3,14 @@
 //! other due work.
 
 use std::collections::HashSet;
+use std::fmt;
 use std::sync::Arc;
 
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::queues::batch::{BatchResult, FailoverSource};
+use muster_protocol::queues::recent_changes::RecentChanges;
+use muster_protocol::tasks::lifecycle::era::{DoubtfulFailover, NodeEvidence};
 use muster_protocol::tasks::lifecycle::state::ServingPeriod;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -28,6 +32,7 @@ pub(super) struct QueueState {
     pub inbox: Inbox<DispatcherCommand>,
     pub workers: Mutex<WorkerTable>,
     pub uptime: Mutex<Uptime>,
+    pub recent_changes: Mutex<RecentChanges>,
     /// Wakes the sweeper when a deadline falls before its next run.
     pub due_soon: Notify,
     /// The agents that have changed. The sweeper checks which queues they may still claim from, and
@@ -47,6 +52,7 @@ impl QueueState {
             inbox: Inbox::new(usize::MAX),
             workers: Mutex::new(WorkerTable::new(new_random_id(&context.environment))),
             uptime: Mutex::default(),
+            recent_changes: Mutex::default(),
             due_soon: Notify::new(),
             changed_agents: Mutex::default(),
             rated_agents: Mutex::default(),
@@ -86,12 +92,27 @@ impl QueueState {
     }
 
     pub fn record_store_result(&self, succeeded: bool) {
+        // Some workers' calls are refused while witnesses are awaited, so that time counts as an
+        // interruption.
+        let is_serving = succeeded && !self.is_awaiting_witnesses();
         let mut uptime = self.uptime.lock();
-        if succeeded {
+        if is_serving {
             uptime.record_store_response(self.now(), self.context.environment.clock.elapsed_ms());
         } else {
             uptime.record_store_failure();
         }
+    }
+
+    /// Returns whether some nodes may still report commits that a database failover has lost.
+    pub fn is_awaiting_witnesses(&self) -> bool {
+        self.doubtful_failover()
+            .is_some_and(|failover| failover.evidence == NodeEvidence::Awaited)
+    }
+
+    /// Remembers a committed batch, in case a database failover loses it.
+    pub fn remember_changes(&self, result: &BatchResult) {
+        let era = self.context.history.era();
+        self.recent_changes.lock().record(era, result);
     }
 
     /// Wakes the sweeper if this deadline is earlier than its next regular run.
@@ -107,6 +128,18 @@ impl QueueState {
             .work_events
             .get_or_create(&[("event", event)])
             .inc();
+    }
+}
+
+impl fmt::Debug for QueueState {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("QueueState")
+    }
+}
+
+impl FailoverSource for QueueState {
+    fn doubtful_failover(&self) -> Option<DoubtfulFailover> {
+        DoubtfulFailover::find(self.context.history.current())
     }
 }
 

@@ -84,7 +84,8 @@ impl Sweeper {
         }
     }
 
-    /// Runs the sweeps, the polls and the task offers, until the future is dropped.
+    /// Runs the sweeps, the polls, the task offers and the search for lost commits, until the
+    /// future is dropped.
     pub async fn run(&self) {
         let sweeps = async {
             let failures = FailureLog::new("due tasks");
@@ -118,7 +119,8 @@ impl Sweeper {
             }
         };
 
-        tokio::join!(sweeps, self.poll_lanes(), self.offers.run());
+        let lost_commits = Box::pin(self.queues.witnesses.run());
+        tokio::join!(sweeps, self.poll_lanes(), self.offers.run(), lost_commits);
     }
 
     /// Checks for workers that have been silent for too long. Call this once a second. It never
@@ -169,9 +171,10 @@ impl Sweeper {
         let cluster = &self.state.context.cluster;
         let members = cluster.members().borrow().clone();
         let is_ahead = |member: &&ClusterMember| {
-            !member.suspect && !member.draining && member.key < *cluster.me()
+            member.can_work && !member.suspect && !member.draining && member.key < *cluster.me()
         };
-        members.nodes.iter().filter(is_ahead).count() < SWEEPING_NODES
+        members.can_work(cluster.me())
+            && members.nodes.iter().filter(is_ahead).count() < SWEEPING_NODES
     }
 
     fn has_workers(&self) -> bool {

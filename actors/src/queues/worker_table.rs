@@ -126,6 +126,8 @@ pub(super) struct WorkerTable {
     pub renewals: HashMap<TaskId, StoredRenewal>,
     /// Whether a batch is in flight, or has ended with an unknown outcome.
     pub has_unconfirmed_batch: bool,
+    /// The era of the database in which the last batch was built. A failover begins a new era.
+    pub era: u64,
 }
 
 impl WorkerTable {
@@ -435,10 +437,8 @@ impl WorkerTable {
     }
 
     /// Adds the workers that have free slots to a batch. The batch can then assign jobs to them,
-    /// both from the store and from its own new tasks.
+    /// both from its scans and from its own new tasks.
     pub fn add_free_workers(&mut self, batch: &mut Batch) {
-        batch.scans = self.planner.plan();
-
         let mut new_task_counts: HashMap<Lane, usize> = HashMap::new();
         for job in batch.added_jobs().filter(|job| job.needs_position()) {
             *new_task_counts.entry(job.lane).or_default() += 1;
@@ -503,10 +503,20 @@ impl WorkerTable {
         grace_until: Timestamp,
     ) -> Vec<(u64, WorkerEvent)> {
         let mut events = Vec::new();
-        for (task_id, _) in &batch.events {
-            match result.jobs.get(task_id) {
-                Some(job) => events.extend(self.reconcile(job, grace_until)),
-                None => _ = self.remove_claim(*task_id),
+        for (task_id, event) in &batch.events {
+            if let Some(job) = result.jobs.get(task_id) {
+                events.extend(self.reconcile(job, grace_until));
+                continue;
+            }
+
+            // The task is gone, for example because a database failover has lost its creation. A
+            // worker that made the call learns this from the reply.
+            if let Some(claim) = self.remove_claim(*task_id)
+                && !matches!(event, JobEvent::WorkerCall(..))
+            {
+                let reason = ClaimEndReason::Released;
+                let revocation = WorkerEvent::Revoked(*task_id, claim.attempt, reason);
+                events.push((claim.worker_id, revocation));
             }
         }
 

@@ -68,11 +68,18 @@ impl TaskCompletion {
             attach_output(&self.context, worker, task, &outcome.document).await?;
         }
 
-        let is_queued = self
+        let mut is_queued = self
             .streams
             .parties(task)
             .await?
             .is_some_and(|parties| parties.is_queued);
+        if !is_queued
+            && outcome.status == TaskStatus::Completed
+            && let Some(worker) = provider
+        {
+            is_queued = Box::pin(self.queues.witnesses.queue_if_in_doubt(worker, task)).await?;
+        }
+
         if is_queued {
             let calls = &self.queues.calls;
             let applied = match provider {

@@ -35,6 +35,7 @@ use crate::limits::Limit;
 use crate::rules::admission::{RuleAdmission, RuleChanges};
 use crate::rules::rulebook::Rulebook;
 use crate::tasks::events::inbox::EventInbox;
+use crate::tasks::lifecycle::era::DoubtfulFailover;
 use crate::tasks::lifecycle::event::{JobEvent, Signal, WorkerAction, WorkerIdentity};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::JobPhase;
@@ -80,6 +81,7 @@ pub struct ScanCursor<'a> {
 
 pub struct Assigner<'a> {
     batch: &'a Batch,
+    failover: Option<DoubtfulFailover>,
     jobs: BTreeMap<TaskId, Job>,
     /// The agents that may claim jobs in this batch.
     candidates: HashMap<AgentId, CandidateAgent>,
@@ -126,6 +128,7 @@ impl<'a> Assigner<'a> {
 
         Self {
             batch,
+            failover: batch.doubtful_failover(),
             jobs: BTreeMap::new(),
             candidates,
             claim_counts: batch
@@ -173,7 +176,8 @@ impl<'a> Assigner<'a> {
 
     /// Adds jobs that the store has read. A job that is already loaded keeps its current state.
     pub fn add_jobs(&mut self, jobs: Vec<Job>) {
-        for job in jobs {
+        for mut job in jobs {
+            job.enter_era(self.failover);
             self.jobs.entry(job.id).or_insert(job);
         }
     }
@@ -383,6 +387,7 @@ impl<'a> Assigner<'a> {
         let index = rotation.workers.iter().position(is_suitable)?;
         let worker_id = rotation.workers.remove(index)?;
         let chosen_worker = batch.workers.get(&worker_id)?;
+        job.enter_era(self.failover);
         job.apply(
             &JobEvent::Claim(chosen_worker.worker, chosen_worker.lease_ms),
             batch.now,
@@ -776,9 +781,9 @@ fn check_direct_event(task: &Task, event: &JobEvent) -> Result<(), Refusal> {
         {
             task.status.after(TaskAction::Emit).map(drop)
         }
-        JobEvent::Signal(Signal::AskToRaiseRule(_)) | JobEvent::Restored { .. } => {
-            task.status.after(TaskAction::Emit).map(drop)
-        }
+        JobEvent::Signal(Signal::AskToRaiseRule(_))
+        | JobEvent::Restored { .. }
+        | JobEvent::CommitLost(_) => task.status.after(TaskAction::Emit).map(drop),
         JobEvent::WorkerCall(worker, ..) if worker.agent == task.provider => {
             let message = "this task has no claim to renew or release, because the task did not come from a queue";
             Err(Refusal::field(ErrorCode::ClaimRequired, "task_id", message))

@@ -27,6 +27,7 @@ use crate::limits::Limits;
 use crate::schedules::firing::ScheduleFiring;
 use crate::schedules::schedule::Schedule;
 use crate::tasks::events::inbox::EventDelivery;
+use crate::tasks::lifecycle::era::DoubtfulFailover;
 use crate::tasks::lifecycle::event::{JobEvent, WorkerIdentity};
 use crate::tasks::lifecycle::job::Job;
 use crate::tasks::lifecycle::state::ServingPeriod;
@@ -53,6 +54,12 @@ pub struct FreeWorker {
 pub trait StickyWorkers: std::fmt::Debug + Send + Sync {
     /// Returns whether the worker is connected to any node as a sticky worker for this capability.
     fn is_connected(&self, worker: &LastWorker, capability: &str) -> bool;
+}
+
+/// Reports, without I/O, the newest database failover that may have lost commits. A batch asks
+/// while it runs, because its own first statement may be what reveals the failover.
+pub trait FailoverSource: std::fmt::Debug + Send + Sync {
+    fn doubtful_failover(&self) -> Option<DoubtfulFailover>;
 }
 
 /// A node's periodic write to the store. It tells other nodes that this node is alive, so that the
@@ -118,6 +125,7 @@ pub struct Batch {
     /// name, and would not hide the name from other owners.
     pub may_store_last_worker: bool,
     pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
+    pub failovers: Option<Arc<dyn FailoverSource>>,
     /// Whether the store may skip the tasks that another transaction has locked, instead of waiting
     /// for their locks.
     pub may_defer: bool,
@@ -127,6 +135,11 @@ pub struct Batch {
 }
 
 impl Batch {
+    #[must_use]
+    pub fn doubtful_failover(&self) -> Option<DoubtfulFailover> {
+        self.failovers.as_ref()?.doubtful_failover()
+    }
+
     #[must_use]
     pub const fn has_work(&self) -> bool {
         self.has_due_counters

@@ -15,6 +15,7 @@
 //! * [`matching`] decides which tasks a worker may claim.
 //! * [`relations`] updates the parents, children and conversations of a batch's tasks.
 //! * [`open_limits`] rejects new tasks when their owner has too many open tasks.
+//! * [`testimony`] and [`recent_changes`] hold what workers and nodes saw before a failover.
 //! * [`firings`] builds the batch that starts scheduled tasks.
 
 pub mod assigner;
@@ -23,6 +24,8 @@ pub mod firings;
 pub mod matching;
 pub mod open_limits;
 pub mod planner;
+pub mod recent_changes;
 pub mod relations;
 pub mod request;
+pub mod testimony;
 pub mod view;

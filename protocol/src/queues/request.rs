@@ -12,6 +12,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 
 use super::matching::WorkFilter;
+use super::testimony::{HeldClaim, WorkerTestimony};
 use crate::agents::agent::check_capabilities;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -58,7 +59,7 @@ pub struct ReadyRequest {
     /// The server closes the socket when it has been silent for this long.
     pub silence_ms: Option<i64>,
     /// The claims that the worker's process is still working on, for example after a reconnect.
-    pub holding: Option<Vec<ClaimRef>>,
+    pub holding: Option<Vec<HeldClaim>>,
 }
 
 impl ReadyRequest {
@@ -224,9 +225,21 @@ pub struct RenewRequest {
     /// (`up_to`). If the total has increased, the difference is paid in the same transaction that
     /// stores the `records`.
     charged: Option<Amount>,
+    /// The last things that the server has confirmed to this attempt. If a database failover has
+    /// lost one of them, the claim ends. Otherwise, the claim is known to be intact.
+    seen: Option<WorkerTestimony>,
 }
 
 impl RenewRequest {
+    /// Removes and returns the worker's testimony about the task, if the request has one.
+    pub fn take_testimony(&mut self, task_id: TaskId) -> Option<HeldClaim> {
+        Some(HeldClaim {
+            task_id,
+            attempt: self.attempt,
+            seen: Some(self.seen.take()?),
+        })
+    }
+
     /// Validates the request. Returns the attempt and the action.
     pub fn into_action(self, limits: &Limits) -> Result<(Option<u32>, WorkerAction), Refusal> {
         let parse_percent = |percent| {

@@ -144,8 +144,13 @@ pub async fn renew_lease(
     app: &App,
     caller: &Caller,
     id: TaskId,
-    renewal: RenewRequest,
+    mut renewal: RenewRequest,
 ) -> Result<RenewedClaimResponse, ApiRejection> {
+    if let Some(claim) = renewal.take_testimony(id) {
+        let agent = caller.acting_agent()?.id;
+        Box::pin(app.core.queues.witnesses.hear_worker(agent, &claim)).await?;
+    }
+
     let (attempt, action) = renewal.into_action(&app.config.limits)?;
     let (job, _) = app
         .core

@@ -17,6 +17,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::era::TaskLoss;
 use super::suspects::WorkerLoad;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, TaskId};
@@ -294,6 +295,14 @@ pub enum JobEvent {
         /// not accepted the offer yet.
         is_unaccepted_handoff: bool,
     },
+    /// A witness reports that a database failover has lost one of the task's commits, or may have.
+    CommitLost(TaskLoss),
+    /// In this era of the database, the store has everything that this attempt's worker has seen.
+    ClaimVerified {
+        agent: AgentId,
+        attempt: u32,
+        era: u64,
+    },
     /// The provider of a direct task (one that bypasses the queues) sends its first output.
     Start(AgentId),
     /// Ends the task, whichever worker has claimed it. This happens when the client cancels the
@@ -416,6 +425,7 @@ impl JobEvent {
             | Self::SocketLost { .. }
             | Self::NodeLost { .. }
             | Self::OutputRejected(..)
+            | Self::ClaimVerified { .. }
             | Self::ExternalEvent(_) => true,
             Self::WorkerCall(_, _, WorkerAction::Renew(report)) => {
                 *report == ProgressReport::default()

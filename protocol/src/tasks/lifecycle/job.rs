@@ -25,6 +25,7 @@ use std::sync::Arc;
 use serde::Deserialize;
 use smol_str::SmolStr;
 
+use super::era::{DoubtfulFailover, EraEntry};
 use super::event::{ClaimEndReason, JobEffect, JobEvent, Signal, WaitRequest, WorkerAction};
 use super::machine::{DEADLINE_EXCEEDED, INPUT_EXPIRED, claim_lost};
 use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
@@ -132,6 +133,8 @@ pub struct Job {
     pub is_accepted_handoff: bool,
     /// Whether the job's new claim belongs to a different worker process than its previous claim.
     pub has_changed_worker: bool,
+    /// The database failover in which the task may have lost commits. See [`Self::enter_era`].
+    pub failover: Option<DoubtfulFailover>,
 }
 
 impl Job {
@@ -165,6 +168,7 @@ impl Job {
             are_rule_budgets_unspent: false,
             is_accepted_handoff: false,
             has_changed_worker: false,
+            failover: None,
         }
     }
 
@@ -457,6 +461,35 @@ impl Job {
         self.task()?.queue.as_deref()
     }
 
+    /// Notes how the task was found, if this is the first transaction to load it after a failover
+    /// that may have lost commits. Call this before changing the job.
+    pub fn enter_era(&mut self, failover: Option<DoubtfulFailover>) {
+        let Some(task) = self.task().filter(|task| !task.status.is_final()) else {
+            return;
+        };
+        let found_version = task.updated_at;
+        self.failover = failover.filter(|failover| failover.may_affect(task.created_at));
+
+        let Some(failover) = self.failover else {
+            self.state.era = None;
+            return;
+        };
+        if self.state.era.is_none_or(|entry| entry.era < failover.era) {
+            self.state.era = Some(EraEntry {
+                era: failover.era,
+                found_version,
+                found_socket: self.state.claim.and_then(|claim| claim.socket),
+                is_settled: self.as_created.is_some(),
+                has_restarted: false,
+                possible_loss_at: None,
+            });
+        }
+    }
+
+    fn possible_loss_at(&self) -> Option<Timestamp> {
+        self.state.era?.possible_loss_at
+    }
+
     /// Applies an event, and updates the task's record to match. `jitter` is a random number that
     /// varies the delay before a retry.
     ///
@@ -533,7 +566,9 @@ impl Job {
         // Mix in the job's id, so that jobs which fail in the same transaction are retried at
         // different times.
         let job_jitter = jitter ^ self.id.as_bytes()[15];
-        let (effects, result) = self.state.apply_event(event, now, job_jitter);
+        let (effects, result) = self
+            .state
+            .apply_event_after(self.failover, event, now, job_jitter);
         self.has_claim_liveness_changed |= liveness_before != claim_liveness(&self.state);
 
         if !effects.is_empty() || self.is_record_outdated() {
@@ -558,6 +593,7 @@ impl Job {
             || state
                 .restored_at
                 .is_some_and(|at| record.restored_at != Some(at))
+            || self.possible_loss_at() > record.possible_loss_at
             || !record.links.has_children && !state.open_children.is_empty()
     }
 
@@ -626,6 +662,7 @@ impl Job {
         if self.is_direct() {
             return;
         }
+        let possible_loss_at = self.possible_loss_at();
         let JobSubject::Task(task) = &mut self.subject else {
             return;
         };
@@ -636,6 +673,7 @@ impl Job {
         record.attempt = self.state.attempt;
         record.tries = self.state.tries_used();
         record.restored_at = self.state.restored_at.or(record.restored_at);
+        record.possible_loss_at = possible_loss_at.max(record.possible_loss_at);
         record.input_needed = self.state.input_needed;
         record.waits.clone_from(&self.state.waits);
         if let Some(sender) = &self.state.steered_by {

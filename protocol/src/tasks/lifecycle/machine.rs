@@ -14,8 +14,8 @@
 //!
 //! # Layout
 //! A module may use the modules that are listed below it.
-//! * `timeouts`, `incoming_signals`, `worker_calls`, `sockets` and `restore` handle one kind of
-//!   event each.
+//! * `timeouts`, `incoming_signals`, `worker_calls`, `sockets`, `failover` and `restore` handle one
+//!   kind of event each.
 //! * `failures` counts failed attempts and schedules the next try.
 //! * `budget` and `questions` ask the client questions and apply the answers.
 //! * `ending` ends a job.
@@ -26,6 +26,7 @@ mod budget_grants;
 mod claims;
 mod deadline;
 mod ending;
+mod failover;
 mod failures;
 mod incoming_signals;
 mod parking;
@@ -37,10 +38,12 @@ mod timeouts;
 mod worker_calls;
 
 pub use self::claims::claim_lost;
+pub use self::failover::COMMITS_LOST;
 pub use self::timeouts::{DEADLINE_EXCEEDED, INPUT_EXPIRED};
 pub use self::worker_calls::GRACE_MS;
 
 use self::worker_calls::IncomingCall;
+use super::era::DoubtfulFailover;
 use super::event::{ClaimEndReason, JobEffect, JobEvent, WorkerAction, WorkerIdentity};
 use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -58,6 +61,17 @@ impl JobState {
         now: Timestamp,
         jitter: u8,
     ) -> (Vec<JobEffect>, Result<(), Refusal>) {
+        self.apply_event_after(None, event, now, jitter)
+    }
+
+    /// Like [`Self::apply_event`], for a job that may have lost commits in a database failover.
+    pub(super) fn apply_event_after(
+        &mut self,
+        doubtful_failover: Option<DoubtfulFailover>,
+        event: &JobEvent,
+        now: Timestamp,
+        jitter: u8,
+    ) -> (Vec<JobEffect>, Result<(), Refusal>) {
         let attempt_before_timeouts = self.active_claim().map(|_| self.attempt);
         let mut effects = Vec::new();
 
@@ -67,14 +81,20 @@ impl JobState {
             timeouts::apply_all(self, &mut effects, now, jitter);
         }
 
-        let result = route_event(
-            self,
-            &mut effects,
-            now,
-            jitter,
-            attempt_before_timeouts,
-            event,
-        );
+        let mut result = Ok(());
+        if let Some(doubtful_failover) = doubtful_failover {
+            result = failover::check_event(self, &mut effects, now, doubtful_failover, event);
+        }
+        if result.is_ok() {
+            result = route_event(
+                self,
+                &mut effects,
+                now,
+                jitter,
+                attempt_before_timeouts,
+                event,
+            );
+        }
         deadline::update_pause(self, now);
 
         (effects, result)
@@ -115,8 +135,7 @@ fn route_event(
         _ if status.is_final() && requires_open_job(event) => return not_active(),
 
         (JobEvent::Claim(worker, lease_ms), _) => {
-            let is_claimable = matches!(state.phase, JobPhase::Queued | JobPhase::BlockedByRule(_));
-            if !is_claimable || state.excludes(*worker, now) {
+            if !state.is_claimable() || state.excludes(*worker, now) {
                 return Err(ErrorCode::TaskTaken.into());
             }
             let liveness = claims::liveness_for(state, *worker, *lease_ms);
@@ -179,6 +198,15 @@ fn route_event(
         ) => {
             restore::apply(state, effects, now, at, is_unaccepted_handoff);
         }
+        (JobEvent::CommitLost(loss), _) => failover::apply_loss(state, effects, now, *loss),
+        (
+            &JobEvent::ClaimVerified {
+                agent,
+                attempt,
+                era,
+            },
+            _,
+        ) => failover::accept_testimony(state, agent, attempt, era),
 
         (JobEvent::End(outcome, by), _) => {
             claims::announce_revocation(state, effects, ClaimEndReason::Cancelled);

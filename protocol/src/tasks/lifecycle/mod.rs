@@ -14,11 +14,15 @@
 //! * [`job`] is the entry point. It keeps a task's record consistent with its state.
 //! * [`state`], [`event`] and [`machine`] define the state machine.
 //! * [`signals`] derives the notifications for related tasks from a task's changes.
+//! * [`era`] describes what a task knows about a database failover.
 //! * [`suspects`] decides which of a lost worker's jobs uses up a try.
 //! * [`history`] derives timeline entries and workers' statistics from the effects.
 //! * [`periods`] summarises a timeline as periods of queueing, running and waiting.
 
+pub mod era;
 pub mod event;
+#[cfg(test)]
+mod failover_tests;
 pub mod history;
 pub mod job;
 pub mod machine;

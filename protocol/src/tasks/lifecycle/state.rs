@@ -12,6 +12,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::era::EraEntry;
 use super::event::{ClaimEndReason, JobEvent, WorkerAction, WorkerIdentity};
 use super::suspects::{WorkerLoad, suspect_limit_after_loss};
 use crate::base::ids::{AgentId, MessageId, TaskId};
@@ -22,7 +23,8 @@ use crate::tasks::record::policy::JobPolicy;
 use crate::tasks::record::queue_record::{Lane, SenderSettings};
 use crate::tasks::record::waits::TaskWaits;
 
-/// After a restore from a backup, attempt numbers jump by a multiple of this number.
+/// After a restore from a backup or a lossy failover, attempt numbers jump by a multiple of this
+/// number.
 pub(super) const RESTORE_ATTEMPT_GAP: u32 = 1_000;
 
 /// A job's phase. Only a `Queued` job is assigned to a worker, and only a `Claimed` job occupies
@@ -210,6 +212,9 @@ pub struct JobState {
     /// in order to skip attempt numbers that workers may still be using.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) attempt_floor: u32,
+    /// How the job was found after a database failover that may have lost commits.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) era: Option<EraEntry>,
 }
 
 impl JobState {
@@ -237,6 +242,7 @@ impl JobState {
             fair_tag: None,
             restored_at: None,
             attempt_floor: 0,
+            era: None,
         }
     }
 
@@ -275,6 +281,21 @@ impl JobState {
 
     pub(super) const fn is_unclaimed_since_restore(&self) -> bool {
         self.attempt < self.attempt_floor
+    }
+
+    pub(super) const fn is_claimable(&self) -> bool {
+        matches!(self.phase, JobPhase::Queued | JobPhase::BlockedByRule(_))
+    }
+
+    /// Returns whether a claim from before a database failover may still have lost commits.
+    pub(super) fn has_unsettled_era(&self) -> bool {
+        self.era.is_some_and(|entry| !entry.is_settled)
+    }
+
+    pub(super) const fn settle_era(&mut self) {
+        if let Some(entry) = &mut self.era {
+            entry.is_settled = true;
+        }
     }
 
     pub(super) const fn has_step_records(&self) -> bool {
@@ -331,6 +352,7 @@ impl JobState {
     #[must_use]
     pub fn may_end_attempt(&self, event: &JobEvent, now: Timestamp) -> bool {
         let may_end = match event {
+            JobEvent::WorkerCall(..) if self.has_unsettled_era() => true,
             JobEvent::WorkerCall(_, _, WorkerAction::Complete(_)) => false,
             JobEvent::WorkerCall(_, _, action) => action.ends_claim(),
             JobEvent::SocketAlive(_, last_seen_at) => {
@@ -340,6 +362,7 @@ impl JobState {
             JobEvent::End(..)
             | JobEvent::Disqualify(_)
             | JobEvent::Undelivered(_)
+            | JobEvent::CommitLost(_)
             | JobEvent::Restored { .. } => true,
             _ => false,
         };

@@ -267,10 +267,13 @@ pub struct QueueRecord {
     /// unnamed worker does not clear it. Use [`Self::last_worker`], which checks for that case.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_worker: Option<Box<LastWorker>>,
-    /// When the store was last restored from a backup while the task was open. The task's stream
-    /// may have reused sequence numbers since then.
+    /// When the open task was last reset because of a restore from a backup or a lossy failover.
+    /// The task's stream may have reused sequence numbers since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at: Option<Timestamp>,
+    /// When a database failover may have lost commits of the task, which continued nevertheless.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub possible_loss_at: Option<Timestamp>,
 }
 
 /// The progress of a handoff, in which one agent offers a task to another. The recipient's workers
@@ -319,6 +322,7 @@ impl QueueRecord {
             has_cleanups: false,
             named_worker: None,
             restored_at: None,
+            possible_loss_at: None,
         })
     }
 

@@ -59,6 +59,7 @@ impl QueueRecord {
             has_cleanups: false,
             named_worker: None,
             restored_at: None,
+            possible_loss_at: None,
             retry_of: Some(task),
             attempt: 0,
             tries: 0,

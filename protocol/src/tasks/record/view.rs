@@ -132,6 +132,10 @@ pub struct TaskView<'a> {
     /// The name of the step that caused the task to fail.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failed_step: Option<String>,
+    /// The time of a database failover that may have lost some of the task's output. Present only if the task continued
+    /// although nobody could confirm that its output is complete.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub possible_loss_at: Option<Timestamp>,
     /// True if a task with the request's `key` already existed. That task is returned unchanged.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
@@ -247,6 +251,7 @@ impl Task {
             retry_of: queue.and_then(|queue| queue.retry_of),
             version: queue.and_then(QueueRecord::version),
             failed_step: error.as_ref().and_then(failed_step),
+            possible_loss_at: queue.and_then(|queue| queue.possible_loss_at),
             existed: false,
         }
     }

@@ -94,6 +94,8 @@ export interface TaskView {
   tags?: Record<string, string>;
   /** The name of the rule that is keeping the task queued. */
   held_by?: string;
+  /** The time of a database failover that may have lost some of the task's output. */
+  possible_loss_at?: string;
   external_client?: string | null;
   parent_task_id?: string;
   conversation_id?: string;

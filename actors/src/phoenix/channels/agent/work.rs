@@ -18,7 +18,9 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::cluster::history::CommitLoss;
 use muster_protocol::queues::request::{ClaimRef, ReadyRequest, ReleaseRequest, RenewRequest};
+use muster_protocol::queues::testimony::HeldClaim;
 use muster_protocol::tasks::damage::must_end_task;
 use muster_protocol::tasks::finish_requests::{CompleteRequest, FailRequest, FinishOptions};
 use muster_protocol::tasks::lifecycle::event::{JobEvent, ProgressReport, WorkerAction};
@@ -122,6 +124,25 @@ impl ClientPush<'_> {
             .submit(task_id, JobEvent::Claim(caller.into(), None), on_claimed)
             .await;
         PushReply::Later
+    }
+
+    /// Moves the claims that a worker still holds to its socket, unless a database failover has
+    /// lost their commits. Returns the tasks that the worker has lost.
+    async fn resume_claims(
+        self,
+        worker: &WorkerHandle,
+        held_claims: &[HeldClaim],
+    ) -> Result<Vec<TaskId>, Refusal> {
+        let witnesses = &self.socket.core.queues.witnesses;
+        let mut claims = Vec::new();
+        for held in held_claims {
+            witnesses.hear_worker(worker.caller().agent, held).await?;
+            claims.push(ClaimRef {
+                task_id: held.task_id,
+                attempt: held.attempt,
+            });
+        }
+        worker.resume_claims(&claims).await
     }
 
     async fn end_claim(
@@ -237,8 +258,29 @@ impl AgentChannel {
             let timeout = Duration::from_millis(socket.core.limits.reader_stall_timeout_ms);
             let tasks = socket.core.tasks.clone();
             let calls = socket.core.queues.calls.clone();
+            let mut history = socket.core.context.history.changes();
+            history.mark_unchanged();
             span::spawn(async move {
-                while let Some(received) = events.recv().await {
+                loop {
+                    let received = tokio::select! {
+                        received = events.recv() => received,
+                        Ok(()) = history.changed() => {
+                            // Ask the worker what it has seen, because a node that did not survive
+                            // the failover may have served some of the worker's requests.
+                            let loss = history.borrow_and_update().loss;
+                            let empty = Json::empty_object();
+                            if loss >= CommitLoss::Possible
+                                && let Err(stalled) = subscriber
+                                    .push_when_ready(event::WORK_VERIFY, &empty, timeout)
+                                    .await
+                            {
+                                return subscriber.fail(stalled.reason());
+                            }
+                            continue;
+                        }
+                    };
+                    let Some(received) = received else { return };
+
                     let (event, payload) = match received {
                         WorkerEvent::Assigned(job) => {
                             match tasks.assignments.assignment_for_claim(&job).await {
@@ -288,8 +330,12 @@ impl AgentChannel {
         match event_name {
             event::TASK_CLAIM => Ok(push.claim(caller, task_id).await),
             event::TASK_RENEW => {
-                let (attempt, action) =
-                    parse_checked::<RenewRequest>(payload)?.into_action(&core.limits)?;
+                let mut renewal: RenewRequest = parse_checked(payload)?;
+                if let Some(claim) = renewal.take_testimony(task_id) {
+                    Box::pin(core.queues.witnesses.hear_worker(caller.agent, &claim)).await?;
+                }
+
+                let (attempt, action) = renewal.into_action(&core.limits)?;
                 let is_known_claim = core
                     .queues
                     .calls
@@ -396,7 +442,7 @@ impl AgentChannel {
         }
 
         let lost_task_ids = match &ready.holding {
-            Some(running_tasks) => worker.resume_claims(running_tasks).await,
+            Some(running_tasks) => Box::pin(push.resume_claims(worker, running_tasks)).await,
             None => Ok(Vec::new()),
         };
         if let Ok(lost_task_ids) = &lost_task_ids {

@@ -215,6 +215,11 @@ async fn decide(
     )
     .await?;
 
+    // Loading the step data can change a task, so first note how each task was found.
+    let failover = batch.doubtful_failover();
+    for job in &mut jobs {
+        job.enter_era(failover);
+    }
     Box::pin(steps::batch::load_step_data(sql, batch, &mut jobs)).await?;
     let inboxes = Box::pin(events::batch::read_inboxes(sql, batch, &jobs)).await?;
 

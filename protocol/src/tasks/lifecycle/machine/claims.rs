@@ -41,7 +41,7 @@ pub(super) fn begin(
     liveness: ClaimLiveness,
 ) {
     let socket_id = worker.socket.map(|socket| socket.id);
-    // `attempt_floor` is 0 unless a restore from a backup made the job skip some attempt numbers.
+    // `attempt_floor` is 0 unless a restore or a failover made the job skip some attempt numbers.
     state.attempt = state.attempt.max(state.attempt_floor) + 1;
     state.phase = JobPhase::Claimed;
     state.claim = Some(JobClaim::new(worker.agent, socket_id, liveness, now));
@@ -51,6 +51,7 @@ pub(super) fn begin(
     state.version = None;
     state.waits.was_budget_raised = false;
     state.waits.has_new_steering = false;
+    state.settle_era();
 
     effects.push(JobEffect::Claimed(worker.agent));
 }

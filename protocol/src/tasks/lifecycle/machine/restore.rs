@@ -18,8 +18,9 @@ use crate::tasks::lifecycle::state::{JobClaim, JobState, RESTORE_ATTEMPT_GAP};
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 const RESTORED: &str = "the store was restored from a backup";
-const CANNOT_RESTART_PROVIDER: &str =
+pub(super) const CANNOT_RESTART_PROVIDER: &str =
     "Muster has no way to ask the task's provider to restart the task";
+pub(super) const HAS_ONE_TRY: &str = "the task was running and allows only one try";
 
 /// Invalidates the job's claim after a restore. Every node calls this when it starts after the
 /// restore, so a second call with the same `restored_at` does nothing.
@@ -50,14 +51,28 @@ pub(super) fn apply(
         return;
     }
 
-    match active_claim {
+    take_from_worker(state, effects, now, RESTORED);
+    skip_attempt_numbers(state, restored_at);
+}
+
+/// Ends the job's claim, if there is one, without using up a try.
+pub(super) fn take_from_worker(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    cause: &str,
+) {
+    match state.active_claim() {
         Some(claim) if state.is_attempt_awaiting_answers() => {
             parking::park_after_losing_worker(state, effects, claim);
         }
-        Some(claim) => claims::release(state, effects, now, claim, Some(RESTORED.to_owned())),
+        Some(claim) => claims::release(state, effects, now, claim, Some(cause.to_owned())),
         None => state.claim = None,
     }
+}
 
+/// Separates the job's future attempts from those that the store has forgotten.
+pub(super) fn skip_attempt_numbers(state: &mut JobState, restored_at: Timestamp) {
     // Workers may still have attempt numbers that were issued after the backup. Skip a range of
     // numbers, so that those are not issued again. The size of the range depends on the time of the
     // restore, so that two restores of one backup issue different numbers.
@@ -72,11 +87,11 @@ pub(super) fn apply(
 }
 
 /// Returns why a running job cannot be started again, or `None` if it can.
-fn reason_against_rerun(state: &JobState, claim: JobClaim) -> Option<&'static str> {
+pub(super) fn reason_against_rerun(state: &JobState, claim: JobClaim) -> Option<&'static str> {
     if state.policy.has_named_provider && claim.socket.is_none() {
         Some(CANNOT_RESTART_PROVIDER)
     } else if state.policy.tries_max == 1 {
-        Some("the task was running and allows only one try")
+        Some(HAS_ONE_TRY)
     } else {
         None
     }

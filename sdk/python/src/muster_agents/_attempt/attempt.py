@@ -32,11 +32,12 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from .._replay.event_queues import EventQueues
-from .._replay.frames import Action, Assignment, Claim, FrameFields
+from .._replay.frames import Action, Assignment, Claim, FrameFields, Seen
 from .._replay.language import language_error
 from .._replay.records import Record, RecordChanges, state_of
 from .._replay.replay import Replay
 from .._replay.scope import Operation, Scope, Wait
+from .._replay.testimony import note_acknowledgement, note_request
 from .._rest.api import path_of
 from .._shared.amounts import micros_of
 from .._shared.documents import TaskRequest, TaskView, UsageReport, UsageResponse
@@ -113,6 +114,7 @@ class Attempt:
         self.conversation: str | None = claim.get("conversation")
         self.claim: Claim = {"task_id": self.task["id"], "attempt": self.number}
         self.has_earlier_output = claim["last_seq"] > 0
+        self.seen: Seen = {}
 
         self.replay = Replay([], None, self.number, server_clock(self.task))
         self.outcomes = Outcomes(self)
@@ -471,8 +473,15 @@ class Attempt:
         if self._is_lost:
             return
         self.sent_at = time.monotonic()
+        note_request(self.seen, fields)
         with self.end_if_claim_lost():
             await self.transport.send(action, {**self.claim, **fields})
+            note_acknowledgement(self.seen, fields)
+
+    async def testify(self) -> None:
+        """Lets the server check that a database failover has lost none of this attempt's commits."""
+        with suppress(MusterError):
+            await self.send("renew", seen=self.seen)
 
     async def report_usage(self, report: UsageReport) -> UsageResponse:
         path = f"{path_of('tasks', self.task['id'])}/usage"

@@ -90,6 +90,10 @@ async def request_children(attempt: "Attempt", requests: list[ChildRequest]) -> 
     responses = (
         list(await attempt.api.request("POST", path, {"children": valid_requests})) if valid_requests else []
     )
+    for response in responses:
+        if child := response.get("child"):
+            attempt.seen["child_id"] = child["id"]
+
     for index, refusal in refusals.items():
         responses.insert(index, refusal)
     return responses

@@ -60,6 +60,7 @@ class Outcomes:
         """Stores an answer. The server leaves a large answer out of its event, so a missing answer is
         fetched.
         """
+        self._attempt.seen["question_id"] = question
         if answer:
             self._store(f"question:{question}", answer, at)
         else:

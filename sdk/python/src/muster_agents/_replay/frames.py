@@ -58,6 +58,18 @@ class Claim(TypedDict):
     attempt: int
 
 
+class Seen(TypedDict, total=False):
+    """The last things that the server has confirmed to an attempt. See testimony.py."""
+
+    chunk_key: str
+    record_number: int
+    record_revision: int
+    child_id: str
+    # The question whose answer arrived last.
+    question_id: str
+    event_number: int
+
+
 class FrameFields(TypedDict, total=False):
     records: list[Record]
     logs: list[LogLine]
@@ -69,6 +81,7 @@ class FrameFields(TypedDict, total=False):
     questions: list[Question]
     expires_ms: int | None
     needs_ms: int
+    seen: Seen
     charged: str
     # For `release`. These fields say when the server should wake the task. `tasks` has the ids of the awaited
     # children, and `unanswered` has the ids of the awaited questions. `events` maps each awaited event name

@@ -87,6 +87,8 @@ class TaskView(TaskSummary, total=False):
     updated_at: str
     deadline_at: str | None
     tries: int | None
+    # The time of a database failover that may have lost some of the task's output.
+    possible_loss_at: str
     existed: bool
 
 

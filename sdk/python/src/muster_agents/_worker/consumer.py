@@ -131,7 +131,7 @@ class Consumer:
             "slots": self._slots,
             "capabilities": [registration.capability],
             "records": {"version": registration.version, "continues": registration.continues},
-            "holding": [attempt.claim for attempt in claimed],
+            "holding": [{**attempt.claim, "seen": attempt.seen} for attempt in claimed],
             **without_none(name=self._worker.name, sticky_ms=registration.sticky_ms if self._slots else None),
         }
         reply = await self.channel.push_once("work.ready", encode(ready))
@@ -171,6 +171,9 @@ class Consumer:
                 self.attempts[attempt] = asyncio.create_task(self._run_attempt(attempt))
             case "task.revoked", {"task_id": task_id, "attempt": number}:
                 self._revoke(task_id, number, to_stop_reason(payload.get("reason")))
+            case "work.verify", _:
+                for attempt in self.attempts:
+                    attempt.spawn(attempt.testify())
             case "task.answered", {"task_id": task_id, "question": question} if (
                 task_id in self._attempt_by_task_id
             ):

@@ -21,6 +21,7 @@ use crate::time::{now_ms, parse_timestamp_ms};
 use crate::worker::replay::engine::Replay;
 use crate::worker::replay::records::Record;
 use crate::worker::replay::scope::Wait;
+use crate::worker::replay::testimony::Testimony;
 
 /// The initial value of [`AttemptState::anchored_polls`]. Three polls are enough for the handler to
 /// get from one operation to the next, even if it has to acquire a semaphore in between.
@@ -38,6 +39,7 @@ struct RecordOutcomeFields {
 
 pub struct AttemptState {
     pub replay: Replay,
+    pub seen: Testimony,
     pub outcomes: Outcomes,
     pub children: ChildTracker,
     pub events: EventInboxes,
@@ -92,6 +94,7 @@ impl AttemptState {
         Self {
             replay,
             is_replay: attempt > 1,
+            seen: Testimony::default(),
             outcomes: Outcomes::default(),
             children: ChildTracker::default(),
             events: EventInboxes::default(),
@@ -232,6 +235,7 @@ impl AttemptState {
     /// Delivers an answer. If the answer was too large for its notification, `answer` is null, and
     /// this function schedules a fetch instead.
     pub fn answered(&mut self, question_id: &str, answer: Value, answered_at: &str) {
+        self.seen.question_id = Some(question_id.to_owned());
         if answer.is_null() {
             self.outcomes.refresh_soon();
         } else {

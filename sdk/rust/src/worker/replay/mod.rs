@@ -14,3 +14,4 @@ pub mod outbox;
 pub mod race_clocks;
 pub mod records;
 pub mod scope;
+pub mod testimony;

@@ -291,13 +291,35 @@ impl Consumer {
         Ok(())
     }
 
+    /// Returns the fields with which the server can check that a database failover has lost none of
+    /// the attempt's commits. A raw handler sends its own requests, so the worker cannot vouch for it.
+    fn testimony(&self, attempt: &Attempt) -> Value {
+        if self.options.is_raw {
+            return json!({});
+        }
+        json!({ "seen": attempt.state.lock().seen })
+    }
+
+    /// Sends the testimony of each attempt. The server ends the claims that have lost commits.
+    fn testify(&self) {
+        for attempt in self.attempts.borrow().iter().cloned() {
+            let fields = self.testimony(&attempt);
+            tokio::spawn(async move {
+                let renewal = attempt.send("renew", fields);
+                let _ = attempt.ended.run_until_cancelled(renewal).await;
+            });
+        }
+    }
+
     async fn offer_slots(&self, has_joined: bool) -> Result {
         if !has_joined && !self.options.is_raw {
             self.await_upgrade().await?;
         }
 
         let attempts = self.attempts.borrow().clone();
-        let holding = attempts.iter().map(|attempt| attempt.with_claim(json!({})));
+        let holding = attempts
+            .iter()
+            .map(|attempt| attempt.with_claim(self.testimony(attempt)));
 
         let reply = self
             .channel
@@ -340,6 +362,7 @@ impl Consumer {
                     StopReason::from_revocation(revoked.reason),
                 );
             }
+            "work.verify" => self.testify(),
             "task.answered" => {
                 let answered: TaskNotification<'_> = view(&payload);
                 self.announce(answered.task_id, |state| {

@@ -335,10 +335,12 @@ impl Supervisor<'_> {
                 .get("records")
                 .and_then(|records| items(records).last());
             let step = last_record.and_then(|record| view::<RecordName>(record).name);
+            let write = attempt.state.lock().seen.note_request(&fields);
             attempt
                 .send(action, fields)
                 .await
                 .map_err(|error| with_step_name(error, step))?;
+            attempt.state.lock().seen.note_acknowledgement(write);
             attempt.change(AttemptState::acknowledge);
         }
     }

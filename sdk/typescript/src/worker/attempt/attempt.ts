@@ -27,6 +27,7 @@ import { type AgentEvent, Outcomes } from "./outcomes.js";
 import type { RecordChanges, StepRecord } from "../replay/records.js";
 import { Replay } from "../replay/replay.js";
 import type { Operation, Scope, Wait } from "../replay/scope.js";
+import { noteAcknowledgement, noteRequest, type Seen } from "../replay/testimony.js";
 import { reasonOfStatus, type StopReason } from "./stop-reason.js";
 import { type Action, type Claim, withStepName, type Transport, type UsageResponse } from "./transport.js";
 
@@ -88,6 +89,8 @@ export class Attempt {
   readonly hasEarlierOutput: boolean;
   /** True if a different worker ran the task's previous attempt, or the conversation's previous turn. */
   readonly hasMoved: boolean;
+  /** The last things that the server has confirmed to this attempt. */
+  readonly seen: Seen = {};
   readonly outcomes: Outcomes;
   readonly children = new Children(this);
   // The queues of external events for `task.receive`, one for each event name.
@@ -488,7 +491,9 @@ export class Attempt {
   async send(action: Action, fields: Fields = {}): Promise<void> {
     if (this.#isLost) return;
     this.sentAt = performance.now();
+    noteRequest(this.seen, fields);
     await this.interruptIfClaimLost(this.transport.send(action, { ...this.claim, ...fields }));
+    if (!this.#isLost) noteAcknowledgement(this.seen, fields);
   }
 
   /**

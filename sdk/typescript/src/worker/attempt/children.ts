@@ -247,6 +247,7 @@ export class Children {
     const deferred: ChildCreation[] = [];
     for (const [index, creation] of batch.entries()) {
       const { child, refusal } = results[index] ?? {};
+      if (child) this.#attempt.seen.child_id = child.id;
       if (refusal?.setting === "limits.open_children_max" && refusal.limit !== 0) {
         deferred.push(creation);
       } else if (!child) {

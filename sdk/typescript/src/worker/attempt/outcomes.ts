@@ -83,7 +83,7 @@ export class Outcomes {
     } else if (agentEvent.task) {
       this.childEnded(agentEvent.task);
     } else if (agentEvent.answer) {
-      this.#addOutcome(`question:${agentEvent.question}`, agentEvent.answer, agentEvent.answered_at);
+      this.#addAnswer(String(agentEvent.question), agentEvent.answer, agentEvent.answered_at);
     } else {
       this.refreshSoon();
     }
@@ -130,7 +130,7 @@ export class Outcomes {
     for (;;) {
       for (const { outcome, answered_at, ...record } of page.records) {
         records.push(record);
-        if (outcome && record.question) this.#addOutcome(`question:${record.question}`, outcome, answered_at);
+        if (outcome && record.question) this.#addAnswer(record.question, outcome, answered_at);
         else if (outcome) this.childEnded(outcome as Child);
       }
       if (page.next === null) return records;
@@ -146,5 +146,10 @@ export class Outcomes {
     this.#listeners.get(name)?.();
     this.#listeners.delete(name);
     return true;
+  }
+
+  #addAnswer(question: string, answer: Outcome, at: string | null | undefined): void {
+    this.#attempt.seen.question_id = question;
+    this.#addOutcome(`question:${question}`, answer, at);
   }
 }

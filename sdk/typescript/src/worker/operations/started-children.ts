@@ -46,7 +46,10 @@ async function createChild(attempt: Attempt, request: ChildRequest, record: numb
     const [result] = await attempt.api.request<CreationResult[]>("POST", path, {
       children: [{ task: request, record }],
     });
-    if (result?.child) return result.child.id;
+    if (result?.child) {
+      attempt.seen.child_id = result.child.id;
+      return result.child.id;
+    }
     // If a budget (a spending limit) cannot cover the child's price yet, this is how long to wait. Otherwise it is 0.
     const ms = budgetWaitMs(attempt, result?.refusal);
     attempt.throwIfEnded();

@@ -259,7 +259,7 @@ export class Consumer implements Transport, ChannelListener {
       silence_ms: SILENCE_MS,
       capabilities: [capability],
       records: { version, continues },
-      holding: claimedAttempts.map(({ claim }) => claim),
+      holding: claimedAttempts.map(({ claim, seen }) => ({ ...claim, seen })),
     };
 
     const reply = await this.channel.pushOnce("work.ready", JSON.stringify(ready));
@@ -278,6 +278,11 @@ export class Consumer implements Transport, ChannelListener {
 
   onEvent(event: string, payload: AgentEvent & Partial<Claim> & { reason?: string }): void {
     this.#attemptsByTaskId.get(recipientTaskId(event, payload))?.onEvent(event, payload);
+
+    // A database failover may have lost commits. The server ends the claims that are affected.
+    if (event === "work.verify") {
+      void Promise.allSettled([...this.#attempts].map((attempt) => attempt.send("renew", { seen: attempt.seen })));
+    }
 
     // A new assignment of a task also ends this worker's earlier claim on that task.
     const revokes = event === "task.revoked" || event === "task.assigned";

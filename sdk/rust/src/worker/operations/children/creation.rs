@@ -131,6 +131,13 @@ pub async fn post_children(
         return Err(Error::coded("invalid_response", message));
     }
 
+    let mut children = responses
+        .iter()
+        .filter_map(|response| response.child.as_ref());
+    if let Some(child) = children.next_back() {
+        attempt.state.lock().seen.child_id = Some(child.id.clone());
+    }
+
     Ok(responses.into_iter().map(child_or_error).collect())
 }
 

@@ -1,0 +1,292 @@
+//! Finds the tasks that have lost commits in a database failover, and reports them to their state
+//! machines. An affected task then restarts or fails, and the other tasks continue.
+//!
+//! A *witness* is anybody who saw a commit, and outlived the failover. There are three kinds:
+//!
+//! * A worker says what the server has confirmed to it, when it reconnects or is asked.
+//! * A node remembers what its batches (queue transactions) have committed.
+//! * A stream knows which chunks it has acknowledged, and calls `WorkClaims::chunks_lost`.
+//!
+//! `protocol/src/tasks/lifecycle/machine/failover.rs` decides on the tasks that have no witness.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::cluster::history::CommitLoss;
+use muster_protocol::queues::batch::FailoverSource;
+use muster_protocol::queues::matching::WorkFilter;
+use muster_protocol::queues::recent_changes::SeenChanges;
+use muster_protocol::queues::testimony::{HeldClaim, WorkerTestimony};
+use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
+use muster_protocol::tasks::lifecycle::era::{LostCommit, NodeEvidence, TaskLoss};
+use muster_protocol::tasks::lifecycle::event::{
+    JobEvent, ProgressReport, WaitRequest, WorkerAction,
+};
+use muster_protocol::tasks::record::{Task, TaskStatus};
+
+use super::calls::TaskCalls;
+use super::command::BATCH_MAX;
+use super::state::QueueState;
+use crate::ports::store::{EventFilter, StoreError, StoreResult};
+use crate::runtime::failure_log::FailureLog;
+use crate::streams::StreamService;
+
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Returns the event for a commit that is known to be lost.
+pub(super) const fn loss_event(commit: LostCommit, attempt: u32) -> JobEvent {
+    JobEvent::CommitLost(TaskLoss {
+        commit,
+        attempt,
+        version: None,
+    })
+}
+
+/// Turns the error `NotFound` into `None`.
+fn optional<T>(result: StoreResult<T>) -> StoreResult<Option<T>> {
+    match result {
+        Ok(found) => Ok(Some(found)),
+        Err(StoreError::NotFound) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+pub struct Witnesses {
+    pub(super) state: Arc<QueueState>,
+    pub(super) calls: Arc<TaskCalls>,
+    pub(super) streams: StreamService,
+    pub(super) require_base_price: bool,
+}
+
+impl Witnesses {
+    /// Compares a worker's claim with the store. This costs nothing unless a failover may have lost
+    /// commits.
+    ///
+    /// # Errors
+    /// Fails if the store fails.
+    pub async fn hear_worker(&self, agent: AgentId, claim: &HeldClaim) -> Result<(), Refusal> {
+        let (Some(failover), Some(attempt)) = (self.state.doubtful_failover(), claim.attempt)
+        else {
+            return Ok(());
+        };
+        let era = self.state.context.history.era();
+        let Some(task) = self.stored_task(claim.task_id).await? else {
+            return Ok(());
+        };
+
+        let is_at_risk = failover.may_affect(task.created_at) && !task.status.is_final();
+        if !is_at_risk || !self.may_have_claimed(agent, &task).await? {
+            return Ok(());
+        }
+
+        let event = match self.find_loss(agent, attempt, claim, &task).await? {
+            Some(commit) => {
+                tracing::warn!(task = %task.id, attempt, ?commit, "a worker saw a commit that the database has lost");
+                self.state.context.history.report_loss("a worker");
+                loss_event(commit, attempt)
+            }
+            None if claim.seen.is_some() => JobEvent::ClaimVerified {
+                agent,
+                attempt,
+                era,
+            },
+            None => return Ok(()),
+        };
+        self.apply(vec![(task.id, event)]).await
+    }
+
+    /// Checks a direct task (one without a claim) before its provider completes it. A node that did
+    /// not survive a failover may have acknowledged chunks that are lost. In that case, the task
+    /// fails or gets a warning. Returns whether the task has become a queued task.
+    ///
+    /// # Errors
+    /// Fails if the task has failed for that reason, or if the store fails.
+    pub async fn queue_if_in_doubt(
+        &self,
+        provider: AgentId,
+        task_id: TaskId,
+    ) -> Result<bool, Refusal> {
+        let failover = self.state.doubtful_failover();
+        let Some(failover) = failover.filter(|found| found.evidence != NodeEvidence::Complete)
+        else {
+            return Ok(false);
+        };
+        let Some(task) = self.stored_task(task_id).await? else {
+            return Ok(false);
+        };
+
+        let is_running_directly = task.queue.is_none()
+            && task.status == TaskStatus::InProgress
+            && task.provider == provider;
+        if !is_running_directly || !failover.may_affect(task.created_at) {
+            return Ok(false);
+        }
+
+        // An empty wait turns the task into a queued task, whose state machine judges the claim.
+        let renewal = WaitRequest::new(WorkerAction::Renew(ProgressReport::default()));
+        let action = WorkerAction::Wait(Box::new(renewal));
+        self.calls
+            .call(provider.into(), task_id, None, action)
+            .await?;
+        Ok(true)
+    }
+
+    /// Compares this node's recent commits with the store after each failover that has lost
+    /// commits. Runs until the future is dropped.
+    pub(super) async fn run(&self) {
+        let failures = FailureLog::new("tasks with lost commits");
+        let mut changes = self.state.context.history.changes();
+        loop {
+            let history = *changes.borrow_and_update();
+            if history.loss == CommitLoss::Certain {
+                let seen = self.state.recent_changes.lock().take_before(history.era);
+                for page in seen.chunks(BATCH_MAX) {
+                    while failures.record(self.check_seen(page).await).is_none() {
+                        tokio::time::sleep(RETRY_DELAY).await;
+                    }
+                }
+            }
+
+            if changes.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn check_seen(&self, page: &[(TaskId, SeenChanges)]) -> StoreResult<()> {
+        let mut events = Vec::new();
+        for (task_id, seen) in page.iter().copied() {
+            if self.lacks_event(task_id, seen.last_event).await? {
+                events.push((task_id, loss_event(LostCommit::Input, seen.attempt)));
+            }
+            for loss in seen.possible_losses() {
+                events.push((task_id, JobEvent::CommitLost(loss)));
+            }
+            if self.lacks_task(seen.last_child).await? {
+                events.push((task_id, loss_event(LostCommit::Work, seen.attempt)));
+            }
+        }
+
+        self.apply(events)
+            .await
+            .map_err(|refusal| StoreError::Refused(Box::new(refusal)))
+    }
+
+    /// Applies events, and ignores the errors about tasks that have ended or do not exist.
+    async fn apply(&self, events: Vec<(TaskId, JobEvent)>) -> Result<(), Refusal> {
+        for result in self.calls.apply_all(events).await {
+            if let Err(refusal) = result
+                && refusal.code.retryable()
+            {
+                return Err(refusal);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the agent is a credible witness. The record of its claim may be lost, so it
+    /// is enough that the agent could claim the task. Such an agent could fail the task anyway.
+    async fn may_have_claimed(&self, agent: AgentId, task: &Task) -> StoreResult<bool> {
+        let Some(record) = &task.queue else {
+            return Ok(false);
+        };
+        if record.recent_workers.contains(&agent) {
+            return Ok(true);
+        }
+
+        let store = &self.state.context.store;
+        let candidates = store.candidates(vec![agent], self.state.now()).await?;
+        Ok(candidates.get(&agent).is_some_and(|candidate| {
+            candidate.may_claim(task, &WorkFilter::default(), self.require_base_price)
+        }))
+    }
+
+    async fn find_loss(
+        &self,
+        agent: AgentId,
+        attempt: u32,
+        claim: &HeldClaim,
+        task: &Task,
+    ) -> StoreResult<Option<LostCommit>> {
+        let seen = claim.seen.clone().unwrap_or_default();
+        if claim.proves_lost_input(task) || self.lacks_event(task.id, seen.event_number).await? {
+            return Ok(Some(LostCommit::Input));
+        }
+
+        let has_lost_work = claim.is_ahead_of(task)
+            || self.lacks_record(task.id, &seen).await?
+            || self.lacks_task(seen.child_id).await?
+            || self.lacks_chunk(agent, task.id, attempt, &seen).await?;
+        Ok(has_lost_work.then_some(LostCommit::Work))
+    }
+
+    async fn stored_task(&self, task_id: TaskId) -> StoreResult<Option<Task>> {
+        optional(self.state.context.store.task_without_input(task_id).await)
+    }
+
+    async fn lacks_task(&self, task_id: Option<TaskId>) -> StoreResult<bool> {
+        match task_id {
+            Some(task_id) => Ok(self.stored_task(task_id).await?.is_none()),
+            None => Ok(false),
+        }
+    }
+
+    async fn lacks_event(&self, task_id: TaskId, number: Option<u32>) -> StoreResult<bool> {
+        let Some(after) = number.and_then(|number| number.checked_sub(1)) else {
+            return Ok(false);
+        };
+
+        let filter = EventFilter {
+            after,
+            ..EventFilter::default()
+        };
+        let store = &self.state.context.store;
+        let events = store
+            .task_events(task_id, TaskStatus::InProgress, filter)
+            .await?;
+        Ok(events.is_empty())
+    }
+
+    async fn lacks_record(&self, task_id: TaskId, seen: &WorkerTestimony) -> StoreResult<bool> {
+        let (Some(number), Some(revision)) = (seen.record_number, seen.record_revision) else {
+            return Ok(false);
+        };
+
+        let stored = optional(self.state.context.store.step_record(task_id, number).await)?;
+        Ok(stored.is_none_or(|record| record.revision < revision))
+    }
+
+    async fn lacks_chunk(
+        &self,
+        agent: AgentId,
+        task_id: TaskId,
+        attempt: u32,
+        seen: &WorkerTestimony,
+    ) -> StoreResult<bool> {
+        let claim = ChunkClaim {
+            attempt,
+            resume: true,
+            is_last: true,
+        };
+        let chunk = NewChunk {
+            idempotency_key: seen.chunk_key.as_deref().map(Into::into),
+            ..NewChunk::empty()
+        };
+        let Some(stored_key) = chunk.with_claim(claim).idempotency_key else {
+            return Ok(false);
+        };
+
+        let store = &self.state.context.store;
+        let keys = [stored_key];
+        if !store.seqs_of_keys(task_id, &keys).await?.is_empty() {
+            return Ok(false);
+        }
+
+        // With `stream.ack = "memory"`, an acknowledged chunk may still be on its way to the store.
+        // If the flush fails, the chunk counts as lost.
+        let _ = Box::pin(self.streams.flush(task_id, agent, claim)).await;
+        Ok(store.seqs_of_keys(task_id, &keys).await?.is_empty())
+    }
+}

@@ -1,0 +1,186 @@
+//! A task after a database failover that may have lost commits.
+
+use super::era::{DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss};
+use super::event::{JobEvent, WorkerAction, WorkerIdentity, WorkerSocket};
+use super::job::Job;
+use super::machine::COMMITS_LOST;
+use super::state::JobPhase;
+use crate::base::error_code::ErrorCode;
+use crate::base::ids::{AgentId, TaskId};
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::cluster::history::{CommitLoss, DatabaseHistory};
+use crate::tasks::fixture::TaskBuilder;
+use crate::tasks::record::{TaskRequest, TaskStatus};
+
+const ERA: u64 = 1_000;
+const AGENT: AgentId = AgentId::from_bytes([1; 16]);
+const REST: WorkerIdentity = WorkerIdentity {
+    agent: AGENT,
+    socket: None,
+};
+
+const fn on_socket(id: u64) -> WorkerIdentity {
+    WorkerIdentity {
+        agent: AGENT,
+        socket: Some(WorkerSocket { node_id: 1, id }),
+    }
+}
+
+fn at(ms: i64) -> Timestamp {
+    Timestamp::from_unix_ms(ms)
+}
+
+fn queued(tries_max: u32) -> Job {
+    let client = AgentId::from_bytes([2; 16]);
+    let builder = TaskBuilder::new(TaskId::from_bytes([3; 16]), client);
+    let task = builder.queued(&TaskRequest::default()).unwrap();
+    let mut job = Job::from_stored_task(task, None);
+    job.state.policy.tries_max = tries_max;
+    job
+}
+
+/// Returns a task that the worker claimed at 100 ms.
+fn claimed(worker: WorkerIdentity, tries_max: u32) -> Job {
+    let mut job = queued(tries_max);
+    job.apply(&JobEvent::Claim(worker, None), at(100), 0)
+        .unwrap();
+    job
+}
+
+fn apply(job: &mut Job, evidence: NodeEvidence, event: &JobEvent) -> Result<(), ErrorCode> {
+    job.enter_era(Some(DoubtfulFailover { era: ERA, evidence }));
+    job.apply(event, at(2_000), 0)
+        .map_err(|refusal| refusal.code)
+}
+
+fn complete(worker: WorkerIdentity) -> JobEvent {
+    JobEvent::WorkerCall(worker, Some(1), WorkerAction::Complete(Json::null()))
+}
+
+fn report(job: &mut Job, commit: LostCommit, attempt: u32, version: Option<i64>) {
+    let loss = TaskLoss {
+        commit,
+        attempt,
+        version: version.map(at),
+    };
+    apply(job, NodeEvidence::Complete, &JobEvent::CommitLost(loss)).unwrap();
+}
+
+fn has_failed_clearly(job: &Job) -> bool {
+    let error = job.task().unwrap().error.as_ref();
+    error.is_some_and(|error| error.as_str().contains(COMMITS_LOST))
+}
+
+#[test]
+fn a_claim_without_testimony_is_judged_by_the_nodes_evidence() {
+    use NodeEvidence::{Awaited, Complete, LossCertain, LossPossible};
+    let (old, new) = (on_socket(7), on_socket(8));
+
+    for (claimant, caller, tries_max, evidence, expected) in [
+        (old, old, 3, LossCertain, "completed"),
+        (old, new, 3, Complete, "completed"),
+        (old, new, 3, Awaited, "refused"),
+        (old, new, 3, LossPossible, "restarted"),
+        (old, new, 1, LossPossible, "warned"),
+        (old, new, 3, LossCertain, "restarted"),
+        (old, new, 1, LossCertain, "failed"),
+        (REST, REST, 1, Complete, "completed"),
+        (REST, REST, 3, LossPossible, "warned"),
+        (REST, REST, 3, LossCertain, "restarted"),
+    ] {
+        let mut job = claimed(claimant, tries_max);
+        let result = apply(&mut job, evidence, &complete(caller));
+        let has_warning = job.task().unwrap().view().possible_loss_at.is_some();
+        let outcome = match (result, job.state.status()) {
+            (Ok(()), TaskStatus::Completed) if has_warning => "warned",
+            (Ok(()), TaskStatus::Completed) => "completed",
+            (Err(ErrorCode::StoreUnavailable), TaskStatus::InProgress) => "refused",
+            (Err(ErrorCode::ClaimLost), TaskStatus::Pending) => "restarted",
+            (Err(ErrorCode::TaskNotActive), _) if has_failed_clearly(&job) => "failed",
+            _ => "inconsistent",
+        };
+        assert_eq!(outcome, expected, "{caller:?} {tries_max} {evidence:?}");
+    }
+}
+
+#[test]
+fn testimony_keeps_a_claim_only_if_it_is_from_this_era_and_attempt() {
+    for (attempt, era, is_kept) in [(1, ERA, true), (1, ERA - 1, false), (2, ERA, false)] {
+        let mut job = claimed(on_socket(7), 1);
+        let verified = JobEvent::ClaimVerified {
+            agent: AGENT,
+            attempt,
+            era,
+        };
+        apply(&mut job, NodeEvidence::Awaited, &verified).unwrap();
+
+        let result = apply(&mut job, NodeEvidence::LossCertain, &complete(on_socket(8)));
+        assert_eq!(result.is_ok(), is_kept);
+    }
+}
+
+#[test]
+fn the_attempt_number_of_a_lost_claim_is_not_issued_again() {
+    let mut job = queued(3);
+    let claim = JobEvent::Claim(on_socket(8), None);
+    apply(&mut job, NodeEvidence::Complete, &claim).unwrap();
+    assert!(job.state.attempt > 1_000 && job.state.is_first_attempt());
+    assert_ne!(job.task().unwrap().stream_generation(), 0);
+
+    let late = apply(&mut job, NodeEvidence::Complete, &complete(on_socket(7)));
+    assert_eq!(late, Err(ErrorCode::ClaimLost));
+}
+
+#[test]
+fn a_loss_restarts_a_task_once_however_many_witnesses_report_it() {
+    let mut job = claimed(on_socket(7), 3);
+    report(&mut job, LostCommit::Work, 1, None);
+    assert_eq!(job.state.phase, JobPhase::Queued);
+
+    let claim = JobEvent::Claim(on_socket(8), None);
+    apply(&mut job, NodeEvidence::Complete, &claim).unwrap();
+    report(&mut job, LostCommit::Work, 1, Some(500));
+    assert_eq!(job.state.phase, JobPhase::Claimed);
+    assert_eq!(job.state.tries_used(), 0);
+}
+
+#[test]
+fn a_version_is_compared_with_the_task_as_the_failover_left_it() {
+    let mut job = queued(3);
+    let claim = JobEvent::Claim(on_socket(8), None);
+    apply(&mut job, NodeEvidence::Complete, &claim).unwrap();
+
+    report(&mut job, LostCommit::Cancellation, 0, Some(0));
+    assert_eq!(job.state.status(), TaskStatus::InProgress);
+    report(&mut job, LostCommit::Cancellation, 0, Some(500));
+    assert_eq!(job.state.status(), TaskStatus::Cancelled);
+}
+
+#[test]
+fn a_task_fails_if_running_it_again_cannot_repair_the_loss() {
+    for (mut job, commit) in [
+        (claimed(REST, 3), LostCommit::Input),
+        (claimed(REST, 1), LostCommit::Work),
+        (queued(1), LostCommit::Work),
+    ] {
+        report(&mut job, commit, 1, None);
+        assert!(has_failed_clearly(&job), "{commit:?}");
+    }
+}
+
+#[test]
+fn a_lossless_failover_changes_nothing_and_hides_no_earlier_loss() {
+    let mut history = DatabaseHistory {
+        era: ERA,
+        loss: CommitLoss::None,
+        has_all_witnesses: true,
+        is_awaiting_witnesses: false,
+        last_lossy_era: 0,
+    };
+    assert_eq!(DoubtfulFailover::find(history), None);
+
+    history.last_lossy_era = 500;
+    let earlier = DoubtfulFailover::find(history);
+    assert_eq!(earlier.map(|failover| failover.era), Some(500));
+}

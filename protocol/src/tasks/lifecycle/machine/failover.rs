@@ -1,0 +1,214 @@
+//! Handles a job that may have lost commits in a database failover. The module
+//! [`crate::tasks::lifecycle::era`] defines the terms.
+//!
+//! A worker whose commits were lost must not continue, because its output and its step records
+//! would have a hole. The job then *restarts*: a new attempt replays what has survived. If that is
+//! impossible, the job fails. A claim that a witness vouches for continues unchanged.
+
+use super::{claims, ending, restore};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::AgentId;
+use crate::base::json::Json;
+use crate::base::time::Timestamp;
+use crate::tasks::lifecycle::era::{DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss};
+use crate::tasks::lifecycle::event::{
+    ClaimEndReason, JobEffect, JobEvent, ProgressReport, WorkerAction, WorkerIdentity,
+};
+use crate::tasks::lifecycle::state::JobState;
+use crate::tasks::record::{TaskOutcome, TaskStatus};
+
+/// The error type of a task that cannot continue after a failover.
+pub const COMMITS_LOST: &str = "commits_lost";
+
+const WORK_LOST: &str = "a database failover lost some of the task's progress";
+const WORK_UNVERIFIED: &str = "a database failover may have lost some of the task's progress";
+const INPUT_LOST: &str = "a database failover lost an answer, an event or a message for the task";
+
+/// Checks an event from a worker against a failover, before the event is applied.
+///
+/// # Errors
+/// Fails if the caller's claim has just ended, or cannot be judged yet.
+pub(super) fn check_event(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    failover: DoubtfulFailover,
+    event: &JobEvent,
+) -> Result<(), Refusal> {
+    if state.status().is_final() {
+        return Ok(());
+    }
+
+    match event {
+        // A claim may be among the lost commits. Its worker still uses that attempt number, and
+        // readers may have seen its output.
+        JobEvent::Claim(..) if state.has_unsettled_era() && state.is_claimable() => {
+            disown_lost_attempts(state, now);
+            Ok(())
+        }
+        JobEvent::WorkerCall(worker, attempt, action) if state.has_unsettled_era() => {
+            if claims::find_for_caller(state, *worker, *attempt).is_err() {
+                return Ok(());
+            }
+            judge_unverified_claim(state, effects, now, failover, *worker, action)
+        }
+        // The task was restarted, but its provider carries on without a claim.
+        JobEvent::WorkerCall(_, None, _)
+            if state.era.is_some_and(|entry| entry.has_restarted)
+                && state.policy.has_named_provider
+                && state.is_unclaimed_since_restore() =>
+        {
+            let cause = format!("{WORK_LOST}, and {}", restore::CANNOT_RESTART_PROVIDER);
+            fail(state, effects, now, &cause);
+            Err(refusal_after_loss(state))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Decides on a claim from before the failover, whose worker has not testified.
+fn judge_unverified_claim(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    failover: DoubtfulFailover,
+    worker: WorkerIdentity,
+    action: &WorkerAction,
+) -> Result<(), Refusal> {
+    let found_socket = state.era.and_then(|entry| entry.found_socket);
+    let caller_socket = worker.socket.map(|socket| socket.id);
+
+    // The socket has survived. Its node saw the claim's commits, and reports any loss itself.
+    if caller_socket.is_some() && caller_socket == found_socket {
+        state.settle_era();
+        return Ok(());
+    }
+
+    // A library renews its claims by REST while its socket is down. It testifies when it is back.
+    let is_plain_renewal = *action == WorkerAction::Renew(ProgressReport::default());
+    if found_socket.is_some() && caller_socket.is_none() && is_plain_renewal {
+        return Ok(());
+    }
+
+    // Without a proof of a loss, a restart is chosen only if it is certain to be harmless.
+    let can_restart = state
+        .claim
+        .is_some_and(|claim| restore::reason_against_rerun(state, claim).is_none());
+    let must_stop = match failover.evidence {
+        NodeEvidence::Complete => return Ok(()),
+        NodeEvidence::Awaited => {
+            return Err(Refusal::with_message(
+                ErrorCode::StoreUnavailable,
+                "the database has failed over, and Muster is checking whether commits were lost. \
+                 Retry in a few seconds",
+            ));
+        }
+        NodeEvidence::LossPossible => can_restart && found_socket.is_some(),
+        NodeEvidence::LossCertain => true,
+    };
+
+    if must_stop {
+        restart(state, effects, now, WORK_UNVERIFIED);
+        return Err(refusal_after_loss(state));
+    }
+
+    if let Some(entry) = &mut state.era {
+        entry.is_settled = true;
+        entry.possible_loss_at = Some(failover.noticed_at());
+    }
+    Ok(())
+}
+
+/// Records that the store has everything that this attempt's worker saw before the era.
+pub(super) fn accept_testimony(state: &mut JobState, agent: AgentId, attempt: u32, era: u64) {
+    let holds_claim =
+        state.attempt == attempt && state.claim.is_some_and(|claim| claim.agent == agent);
+    if holds_claim && state.era.is_some_and(|entry| entry.era <= era) {
+        state.settle_era();
+    }
+}
+
+/// Applies a witness's report. Several witnesses may report the same loss.
+pub(super) fn apply_loss(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    loss: TaskLoss,
+) {
+    let has_survived = loss
+        .version
+        .is_some_and(|version| state.era.is_none_or(|entry| version <= entry.found_version));
+    if has_survived || state.status().is_final() {
+        return;
+    }
+
+    let has_restarted = state
+        .era
+        .map_or(loss.attempt < state.attempt_floor, |entry| {
+            entry.has_restarted
+        });
+    let has_no_worker_pool =
+        state.policy.has_named_provider && state.claim.is_none_or(|claim| claim.socket.is_none());
+
+    match loss.commit {
+        LostCommit::Cancellation => {
+            claims::announce_revocation(state, effects, ClaimEndReason::Cancelled);
+            ending::end(state, effects, now, TaskOutcome::cancelled(None), None);
+        }
+        LostCommit::Input => fail(state, effects, now, INPUT_LOST),
+        LostCommit::DirectOutput if has_no_worker_pool && !has_restarted => {
+            let cause = format!("{WORK_LOST}, and {}", restore::CANNOT_RESTART_PROVIDER);
+            fail(state, effects, now, &cause);
+        }
+        // The claim itself was lost, but the task has run.
+        LostCommit::Work if loss.attempt > state.attempt && state.policy.tries_max == 1 => {
+            let cause = format!("{WORK_LOST}, and {}", restore::HAS_ONE_TRY);
+            fail(state, effects, now, &cause);
+        }
+        // Another witness has reported the loss first.
+        LostCommit::Work | LostCommit::DirectOutput if has_restarted => {}
+        LostCommit::Work | LostCommit::DirectOutput => restart(state, effects, now, WORK_LOST),
+    }
+}
+
+/// Takes the job from its worker without using up a try, or fails the job if it cannot run again.
+fn restart(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp, cause: &str) {
+    let obstacle = state
+        .claim
+        .and_then(|claim| restore::reason_against_rerun(state, claim));
+    if let Some(obstacle) = obstacle {
+        fail(state, effects, now, &format!("{cause}, and {obstacle}"));
+        return;
+    }
+
+    claims::announce_revocation(state, effects, ClaimEndReason::Released);
+    restore::take_from_worker(state, effects, now, cause);
+    disown_lost_attempts(state, now);
+}
+
+/// Makes sure that no attempt number and no stream position from before the failover is used again.
+fn disown_lost_attempts(state: &mut JobState, now: Timestamp) {
+    restore::skip_attempt_numbers(state, now);
+    if let Some(entry) = &mut state.era {
+        entry.is_settled = true;
+        entry.has_restarted = true;
+    }
+}
+
+fn fail(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp, cause: &str) {
+    let message = format!("{cause}. Retry the task to run it again");
+    let error = serde_json::json!({ "type": COMMITS_LOST, "message": message });
+    let outcome = TaskOutcome::failed(Json::from_value(&error));
+
+    claims::announce_revocation(state, effects, ClaimEndReason::Released);
+    ending::end(state, effects, now, outcome, None);
+}
+
+/// Returns the error for a worker whose task has just been restarted or failed.
+fn refusal_after_loss(state: &JobState) -> Refusal {
+    if state.status().is_final() {
+        Refusal::wrong_status(ErrorCode::TaskNotActive, TaskStatus::Failed.as_str())
+    } else {
+        claims::claim_lost(state.attempt)
+    }
+}
