@@ -12,6 +12,7 @@
 //! * *Pages* are the blocks of the instance's own SQLite database.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use muster_protocol::base::json::Json;
 use muster_protocol::hosted::PAGE_BYTES;
@@ -42,6 +43,8 @@ const OWNER_CACHE_TTL_MS: u64 = 1_000;
 /// The limits on one page of a timer listing.
 const TIMERS_PER_PAGE: usize = 200;
 const PAYLOAD_BYTES_PER_PAGE: usize = 1024 * 1024;
+/// How often an unfinished operation checks whether this node can still work.
+const ABANDON_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) struct InstanceStoreRunner {
     relay: Arc<HostedRelay>,
@@ -68,7 +71,43 @@ impl InstanceStoreRunner {
         }
     }
 
+    /// Runs an operation, or abandons it if this node cannot work. A write is otherwise retried
+    /// forever, so a node that has lost the store would never release the instance's clients.
+    ///
+    /// An abandoned write has the same effect as a crash of the node. No client has seen the
+    /// change, and the store rejects the write once the next owner has claimed the instance.
     pub async fn run(
+        &self,
+        key: &InstanceKey,
+        operation: InstanceStoreOperation,
+    ) -> InstanceStoreResult {
+        let result_if_abandoned = match operation {
+            InstanceStoreOperation::Save(..) | InstanceStoreOperation::Command(..) => {
+                InstanceStoreResult::Fenced
+            }
+            InstanceStoreOperation::DeleteIfEmpty(_) => InstanceStoreResult::Written,
+            InstanceStoreOperation::Claim | InstanceStoreOperation::Read => {
+                InstanceStoreResult::Unavailable
+            }
+        };
+
+        tokio::select! {
+            biased;
+            result = Box::pin(self.run_to_end(key, operation)) => result,
+            () = self.wait_until_node_cannot_work() => result_if_abandoned,
+        }
+    }
+
+    async fn wait_until_node_cannot_work(&self) {
+        loop {
+            tokio::time::sleep(ABANDON_CHECK_INTERVAL).await;
+            if !self.relay.context.cluster.can_work() {
+                return;
+            }
+        }
+    }
+
+    async fn run_to_end(
         &self,
         key: &InstanceKey,
         operation: InstanceStoreOperation,
