@@ -90,6 +90,23 @@ groups:
           summary: "{{ $labels.instance }} has found damaged rows in the store"
           description: "Their streams end at the last good chunk. The node's log and muster doctor name them. Check the disk and your backups; a restart of the node clears this alert."
 
+      - alert: MusterCommitsLost
+        # Every node shows the same loss for an hour, so one alert is enough.
+        expr: max by (job) (muster_store_commits_lost{certainty="certain"}) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "A failover of the database has lost acknowledged writes"
+          description: "Affected tasks restart or fail. Recent messages, payments, revocations and erasures may be missing: repeat the last two. A synchronous standby prevents this."
+
+      - alert: MusterCommitsPossiblyLost
+        expr: max by (job) (muster_store_commits_lost{certainty="possible"}) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "A failover of the database may have lost acknowledged writes"
+          description: "Not every node that was writing could confirm its last commits. Nothing is lost if the standby was synchronous. Otherwise, repeat recent revocations and erasures."
+
       - alert: MusterDiskFull
         expr: muster_store_free_bytes < 8 * 1048576
         labels:

@@ -40,6 +40,8 @@ tests:
       - {series: 'muster_tasks_stuck{job="muster", instance="a"}', values: "0x37 1x22"}
       - {series: 'muster_store_failures_total{job="muster", instance="a"}', values: "0x37 1x22"}
       - {series: 'muster_store_damaged_rows_total{job="muster", instance="a"}', values: "0x60"}
+      - {series: 'muster_store_commits_lost{job="muster", instance="a", certainty="certain"}', values: "0x60"}
+      - {series: 'muster_store_commits_lost{job="muster", instance="a", certainty="possible"}', values: "0x60"}
       - {series: 'muster_store_lock_timeouts_total{job="muster", instance="a"}', values: "0+1x60"}
       - {series: 'muster_expiry_backlog_seconds{job="muster", instance="a", kind="streams"}', values: "60x60"}
       - {series: 'muster_store_free_bytes{job="muster", instance="a"}', values: "9000000000-1000000x60"}
@@ -131,6 +133,8 @@ tests:
       - {series: 'muster_quota_bytes{job="muster", instance="a", owner="none"}', values: "9x60"}
       - {series: 'muster_store_failures_total{job="muster", instance="a"}', values: "0+1x60"}
       - {series: 'muster_store_damaged_rows_total{job="muster", instance="a"}', values: "1x60"}
+      - {series: 'muster_store_commits_lost{job="muster", instance="a", certainty="certain"}', values: "1x60"}
+      - {series: 'muster_store_commits_lost{job="muster", instance="a", certainty="possible"}', values: "1x60"}
       - {series: 'muster_store_pool_wait_seconds_bucket{job="muster", instance="a", le="0.512"}', values: "0+900x60"}
       - {series: 'muster_store_pool_wait_seconds_bucket{job="muster", instance="a", le="1.024"}', values: "0+1000x60"}
       - {series: 'muster_store_pool_wait_seconds_bucket{job="muster", instance="a", le="+Inf"}', values: "0+1000x60"}
@@ -148,6 +152,8 @@ tests:
           - {labels: '{alertname="MusterActorCrashed"}', value: 1}
           - {labels: '{alertname="MusterAlmostFull"}', value: 1}
           - {labels: '{alertname="MusterBroadcastsDropped"}', value: 1}
+          - {labels: '{alertname="MusterCommitsLost"}', value: 1}
+          - {labels: '{alertname="MusterCommitsPossiblyLost"}', value: 1}
           - {labels: '{alertname="MusterDiskAlmostFull"}', value: 2}
           - {labels: '{alertname="MusterDiskFull"}', value: 1}
           - {labels: '{alertname="MusterExpiryBehind"}', value: 1}
