@@ -6,47 +6,21 @@ import { appendFile, writeFile } from "node:fs/promises";
 import path from "node:path";
 import { test } from "node:test";
 import { promisify } from "node:util";
-import { forget, runFolder } from "../chaos/folders.mjs";
-import { Loopback } from "../chaos/network.mjs";
-import { Postgres } from "../chaos/services.mjs";
-import { failover } from "../chaos/standby.mjs";
-import { Fleet } from "../harness/queues.mjs";
-import { Server, until } from "../harness/server.mjs";
+import { failover, switchover } from "../chaos/standby.mjs";
+import { until } from "../harness/server.mjs";
+import { CERTAIN_LOSS, NO_LOSS, POSSIBLE_LOSS, RESTORED, startWithClaimedTask } from "./lib/own-postgres.mjs";
 
 const run = promisify(execFile);
 
-const RESTORED = /the store was restored from a backup/;
-const POSSIBLE_LOSS = /cannot tell whether writes were lost.*muster store mark-restored/;
-
-/** Starts PostgreSQL and a node, on which a worker claims a task. The node's role is not a superuser. */
-async function startWithClaimedTask(t) {
-  const folder = runFolder("failover");
-  const network = new Loopback();
-  const postgres = await Postgres.start({ host: await network.host("postgres"), network, folder });
-  t.after(() => postgres.close().then(() => forget(folder)));
-  await postgres.query("ALTER SYSTEM SET fsync = off");
-  // Standbys commonly have this setting too. The archive can be empty, because a base backup has all the WAL it needs.
-  await postgres.query("ALTER SYSTEM SET restore_command = 'false'");
-  await postgres.query("CREATE ROLE app LOGIN PASSWORD 'pw'");
-  await postgres.query("CREATE DATABASE app OWNER app");
-
-  const url = `postgres://app:pw@${postgres.address}:${postgres.port}/app`;
-  const server = await Server.start({ env: { MUSTER_STORE_URL: url } });
-  t.after(() => server.end());
-
-  const fleet = await Fleet.make(server, []);
-  const worker = await fleet.agent();
-  const task = await fleet.give();
-  const { attempt } = await fleet.ok(worker, `POST /${task.id}/claim`, { lease_ms: 600_000 });
-  const renewClaim = () => fleet.ask(worker, `POST /${task.id}/renew`, { attempt });
-  return { postgres, network, server, renewClaim };
-}
+/** A standby inherits this setting from a primary that was once recovered. It never reaches the target. */
+const INHERITED_TARGET = "ALTER SYSTEM SET recovery_target_name = 'long ago'";
 
 /** Replaces the running server with one that starts from a base backup, with this signal file and these settings. */
-async function startFromBackup(postgres, signalFile, settings) {
+async function startFromBackup(postgres, signalFile, settings, afterBackup = () => {}) {
   const backup = path.join(postgres.place, "backup");
   const program = path.join(path.dirname(postgres.server), "pg_basebackup");
   await run(program, ["--pgdata", backup, "--checkpoint=fast", "--no-sync", "--dbname", postgres.url]);
+  await afterBackup();
   await postgres.kill();
 
   await appendFile(path.join(backup, "postgresql.auto.conf"), `${settings.join("\n")}\n`);
@@ -56,8 +30,8 @@ async function startFromBackup(postgres, signalFile, settings) {
   await postgres.launch();
 }
 
-async function recoverFromBackup(postgres, settings = []) {
-  await startFromBackup(postgres, "recovery.signal", settings);
+async function recoverFromBackup(postgres, settings = [], afterBackup = undefined) {
+  await startFromBackup(postgres, "recovery.signal", settings, afterBackup);
   await until("the recovery has ended", async () => {
     const [[isRecovering]] = await postgres.query("SELECT pg_is_in_recovery()");
     return isRecovering === "f";
@@ -94,6 +68,41 @@ test("a claim survives a failover to a standby that started after its primary ha
 
   assert.equal((await renewClaim()).status, 200);
   assert.doesNotMatch(server.logs, RESTORED);
+});
+
+test("a standby that has streamed is not taken for a recovery, even if it has a recovery target", async (t) => {
+  const { postgres, network, server, renewClaim } = await startWithClaimedTask(t, { hasSparePort: true });
+  await postgres.query(INHERITED_TARGET);
+  await server.kill();
+  await switchover(postgres, network);
+  await server.startAgain();
+
+  assert.equal((await renewClaim()).status, 200);
+  assert.doesNotMatch(server.logs, RESTORED);
+});
+
+test("a node that finds its commits refutes the signs of a recovery, and reports no loss", async (t) => {
+  const { postgres, network, server, renewClaim } = await startWithClaimedTask(t);
+  await postgres.query(INHERITED_TARGET);
+  await failover(postgres, network);
+  await postgres.launch();
+  await until("the node has checked the new server", () => NO_LOSS.test(server.logs));
+  await server.kill();
+  await server.startAgain();
+
+  assert.equal((await renewClaim()).status, 200);
+  for (const report of [RESTORED, CERTAIN_LOSS, POSSIBLE_LOSS]) assert.doesNotMatch(server.logs, report);
+});
+
+test("a node that runs through a recovery reports the loss, and its next start revokes claims", async (t) => {
+  const { postgres, server, renewClaim, sendMessage } = await startWithClaimedTask(t);
+  await recoverFromBackup(postgres, [], sendMessage);
+  await until("the node has checked the new server", () => CERTAIN_LOSS.test(server.logs));
+  await server.kill();
+  await server.startAgain();
+
+  assert.equal((await renewClaim()).error?.code, "CLAIM_LOST");
+  assert.match(server.logs, RESTORED);
 });
 
 test("a recovery to the end of the archive revokes claims", async (t) => {
