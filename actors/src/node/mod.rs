@@ -72,6 +72,7 @@ impl Actors {
         });
 
         actors.join_cluster();
+        actors.core.streams.watch_database_history();
         actors.realtime.listen_to_other_nodes().await;
         actors.core.queues.join_cluster().await;
         actors.admin.subscribe_to_cluster_queries().await;

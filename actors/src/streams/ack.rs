@@ -42,21 +42,35 @@ pub(super) struct StreamPeer {
     /// A node that does not own the stream subscribes to it at the node that does. This number
     /// identifies that subscription. Each new subscription gets a new number, and messages with an
     /// older number are ignored.
-    pub follow: u64,
+    pub subscription: u64,
+}
+
+/// Sends a message about a task's stream to another node. Returns whether the message was queued.
+pub(super) fn send_to_peer(
+    cluster: &dyn Cluster,
+    node: &NodeKey,
+    task: TaskId,
+    number: u64,
+    message: StreamPeerMessage,
+) -> bool {
+    let message = StreamMessage {
+        task,
+        follow_attempt: number,
+        message,
+    };
+    cluster.send(node, NodeMessage::Stream(message))
 }
 
 impl StreamPeer {
-    pub fn send(&self, content: StreamPeerMessage) -> bool {
-        let message = StreamMessage {
-            task: self.task,
-            follow_attempt: self.follow,
-            message: content,
-        };
-        self.cluster.send(&self.node, NodeMessage::Stream(message))
+    fn send(&self, message: StreamPeerMessage) -> bool {
+        let cluster = self.cluster.as_ref();
+        send_to_peer(cluster, &self.node, self.task, self.subscription, message)
     }
 
     fn is_same(&self, other: &Self) -> bool {
-        self.task == other.task && self.follow == other.follow && self.node == other.node
+        self.task == other.task
+            && self.subscription == other.subscription
+            && self.node == other.node
     }
 }
 

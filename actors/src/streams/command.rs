@@ -1,25 +1,28 @@
-//! The commands for the actor of a task's output stream. A `seq` is a chunk's sequence number. In a
-//! cluster, one node *owns* the stream and writes it, and the `epoch` increases whenever the owner
-//! changes.
+//! The commands for the actor of a task's output stream. A `seq` is a chunk's sequence number.
 //!
-//! A task's *provider* is the agent that runs it. Each time a node tries to subscribe to the owner
-//! or to become the owner, it uses a new `follow` number.
+//! A task's *provider* is the agent that runs it. An *era* is a stretch of the database's history
+//! without a failover.
 
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::stream::StreamPeerMessage;
+use muster_protocol::cluster::stream::{StreamPeerMessage, StreamRequest};
 use muster_protocol::streams::chunk::NewChunk;
+use muster_protocol::streams::ownership::StreamAccess;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 use smol_str::SmolStr;
 use tokio::sync::oneshot;
 
 use super::ack::ChunkAck;
+use super::losses::CheckedHead;
 use super::reader::PendingStreamJoin;
 use crate::egress::SubscriberId;
-use crate::ports::store::{StoreError, StreamHead};
+use crate::ports::store::StoreResult;
+
+/// Receives the task after it has been ended or reassigned.
+pub(super) type TaskReply = oneshot::Sender<Result<Task, Refusal>>;
 
 /// A command for a stream's actor. The large, rare variants are boxed to keep this enum small,
 /// because every chunk is moved several times as a command.
@@ -39,61 +42,50 @@ pub(super) enum StreamCommand {
     /// A reader's connection can take more data again.
     Drained(SubscriberId),
     /// The result of a store read for a reader.
-    Fetched(SubscriberId, Result<Vec<(u64, Json)>, StoreError>),
+    Fetched(SubscriberId, StoreResult<Vec<(u64, Json)>>),
     Read {
         after: Option<u64>,
         bytes_max: usize,
         reply: oneshot::Sender<Result<StreamReadResult, Refusal>>,
     },
-    /// The result of storing the chunks up to the seq `upto`. `epoch` is the stream's epoch at the
-    /// time of the write.
+    /// The result of the append that ended with the chunk `last_seq`.
     Stored {
-        upto: u64,
-        epoch: u64,
-        result: Result<(), StoreError>,
+        last_seq: u64,
+        result: StoreResult<()>,
     },
-    /// End the task. If `provider` is set, it must still be the task's provider.
-    Finish {
-        ending: TaskOutcome,
-        by: Option<AgentId>,
-        provider: Option<AgentId>,
-        /// Whether this is a retry that may already have been applied.
-        again: bool,
-        reply: oneshot::Sender<Result<Task, Refusal>>,
-    },
-    /// Give the task to another provider.
-    Reassign {
-        provider: AgentId,
-        by: AgentId,
-        /// Whether this is a retry that may already have been applied.
-        again: bool,
-        reply: oneshot::Sender<Result<Task, Refusal>>,
+    /// End the task, or give it to another provider.
+    ChangeTask {
+        request: StreamRequest,
+        /// Whether an earlier copy of the request may already have been applied.
+        is_retry: bool,
+        reply: TaskReply,
     },
     /// Crash on purpose, to test recovery.
     Panic,
-    /// A message from another node.
+    /// A message from another node, with the number of the subscription or takeover that it belongs
+    /// to.
     Peer {
         node: NodeKey,
-        follow: u64,
-        what: StreamPeerMessage,
+        number: u64,
+        message: StreamPeerMessage,
     },
     /// Cluster membership has changed.
     MembersChanged,
     /// A node has joined or left, or messages to or from it may have been lost.
     NodeChanged(NodeKey),
+    /// The database has entered a new era.
+    EraChanged,
     /// The result of this node's attempt to take ownership.
-    Claimed {
-        follow: u64,
-        result: Result<Box<StreamHead>, StoreError>,
+    Claimed(StoreResult<Box<CheckedHead>>),
+    /// The result of comparing the stored stream with this node's memory.
+    StoreChecked {
+        number: u64,
+        result: StoreResult<Box<CheckedHead>>,
     },
-    /// The stream's current epoch, read from the store.
-    Verified(u64),
-    /// The result of looking up which node the stream was moved to. `stored` is the node in the
-    /// store, and `known` is the node that the actor knew of when the lookup began.
-    ProducerRead {
-        known: Option<SmolStr>,
-        stored: Option<SmolStr>,
-    },
+    /// The result of storing that the stream moves to another node.
+    MoveRecorded { is_recorded: bool },
+    /// The node that the stream was last moved to, according to the store.
+    ProducerNodeRead(StoreResult<Option<SmolStr>>),
     /// When the provider went offline, or `None` if it has returned.
     Stalled(Option<Timestamp>),
     /// The work queue may have changed the task's record.
@@ -107,9 +99,9 @@ pub(super) enum StreamCommand {
         last_seq: Option<u64>,
     },
     /// The task's record, read from the store.
-    TaskRead(Result<Box<Task>, StoreError>),
+    TaskRead(StoreResult<Box<Task>>),
     /// An ended task's record and last chunks, read from the store.
-    EndedTaskRead(Box<StreamHead>),
+    EndedTaskRead(Box<CheckedHead>),
 }
 
 impl StreamCommand {
@@ -118,11 +110,64 @@ impl StreamCommand {
         matches!(self, Self::Emit { .. })
     }
 
+    /// Whether the command counts as a use of the stream, which delays its unloading.
+    pub fn is_activity(&self) -> bool {
+        !matches!(
+            self,
+            Self::MembersChanged
+                | Self::NodeChanged(_)
+                | Self::EraChanged
+                | Self::Stalled(_)
+                | Self::StoreChecked { .. }
+                | Self::ProducerNodeRead(_)
+        )
+    }
+
+    /// Returns what the command needs from the stream, or `None` if it can run at any time.
+    pub fn access(&self) -> Option<StreamAccess> {
+        match self {
+            Self::Attach { .. } | Self::Read { .. } => Some(StreamAccess::Read),
+            Self::Emit { .. } | Self::ChangeTask { .. } => Some(StreamAccess::Write),
+            Self::Peer {
+                message: StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. },
+                ..
+            } => Some(StreamAccess::Peer),
+            _ => None,
+        }
+    }
+
+    /// Merges this command into the previous one if possible, and returns whether it did. Chunks
+    /// that the owner sent in several messages then reach each local reader in one write.
+    pub fn merge_into(&mut self, previous: &mut Self) -> bool {
+        match (previous, self) {
+            (
+                Self::Peer {
+                    node,
+                    number,
+                    message: StreamPeerMessage::Chunks { chunks },
+                },
+                Self::Peer {
+                    node: next_node,
+                    number: next_number,
+                    message:
+                        StreamPeerMessage::Chunks {
+                            chunks: next_chunks,
+                        },
+                },
+            ) if node == next_node && number == next_number => {
+                chunks.append(next_chunks);
+                true
+            }
+            (Self::TaskChanged, Self::TaskChanged) => true,
+            _ => false,
+        }
+    }
+
     /// Sends `refusal` to the command's caller, if it has one.
     pub fn refuse(self, refusal: &Refusal) {
         match self {
             Self::Emit { ack, .. } => ack.refuse(refusal),
-            Self::Finish { reply, .. } | Self::Reassign { reply, .. } => {
+            Self::ChangeTask { reply, .. } => {
                 let _ = reply.send(Err(refusal.clone()));
             }
             Self::Read { reply, .. } => {
@@ -145,8 +190,8 @@ pub struct StreamReadResult {
     pub last_seq: u64,
     /// The first seq that this read could return, or 0 if there are no chunks.
     pub first_seq: u64,
-    /// The stream's generation, which changes whenever the task continues after a database restore.
-    /// It is 0 if that has never happened.
+    /// The stream's generation, which changes whenever the task continues after the store has lost
+    /// commits. It is 0 if that has never happened.
     pub generation: u64,
     /// Whether requested chunks before `first_seq` are missing.
     pub truncated: bool,

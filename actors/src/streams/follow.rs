@@ -39,8 +39,8 @@ pub enum StreamEvent {
     /// The reader has joined the stream. A reader that disconnects now should resume at `after`.
     /// The other fields are as in [`StreamReadResult`].
     ///
-    /// This is normally the first event. If a database restore forces the reader to start over, a
-    /// `Restart` comes first.
+    /// This is normally the first event. If the store has lost commits, the reader may have to start
+    /// over at any time. It then gets a `Restart`, followed by this event.
     Joined {
         after: u64,
         seq: u64,
@@ -146,14 +146,12 @@ enum CursorPhase {
 impl EventCursor {
     async fn next(&mut self) -> Option<Vec<StreamEvent>> {
         while self.phase != CursorPhase::Done {
-            if self.phase == CursorPhase::CaughtUp
-                && !matches!(
-                    timeout(RECHECK_INTERVAL, self.tail.changed()).await,
-                    Ok(Ok(()))
-                )
-            {
+            if self.phase == CursorPhase::CaughtUp {
+                let change = timeout(RECHECK_INTERVAL, self.tail.changed()).await;
                 // The stream's actor may have been evicted or have crashed, so reopen it.
-                self.tail = self.streams.tail(self.task).await.ok()?;
+                if !matches!(change, Ok(Ok(()))) && !self.is_rewound() {
+                    self.tail = self.streams.tail(self.task).await.ok()?;
+                }
             }
 
             // Mark the tail as seen before the read, so that a concurrent append is not missed.
@@ -171,13 +169,19 @@ impl EventCursor {
                 return None;
             }
 
+            // This is checked after the read, which may already have come from the reopened stream.
+            if self.is_rewound() {
+                let events = self.start_over();
+                match self.streams.tail(self.task).await {
+                    Ok(tail) => self.tail = tail,
+                    Err(_) => self.phase = CursorPhase::Done,
+                }
+                return Some(events);
+            }
+
             let events = match read_result {
                 Ok(read_result) => self.advance(read_result),
-                Err(refusal) if refusal.code == ErrorCode::StreamRestored => {
-                    self.reader.after = Some(0);
-                    self.phase = CursorPhase::Joining;
-                    vec![StreamEvent::Restart(start_over_payload())]
-                }
+                Err(refusal) if refusal.code == ErrorCode::StreamRestored => self.start_over(),
                 Err(refusal) => {
                     self.phase = CursorPhase::Done;
                     vec![StreamEvent::Interrupted(refusal)]
@@ -189,6 +193,16 @@ impl EventCursor {
         }
 
         None
+    }
+
+    fn is_rewound(&self) -> bool {
+        self.tail.borrow().is_rewound
+    }
+
+    fn start_over(&mut self) -> Vec<StreamEvent> {
+        self.reader.after = Some(0);
+        self.phase = CursorPhase::Joining;
+        vec![StreamEvent::Restart(start_over_payload())]
     }
 
     fn advance(&mut self, read_result: StreamReadResult) -> Vec<StreamEvent> {
@@ -203,14 +217,16 @@ impl EventCursor {
             outcome: ending,
         } = read_result;
 
+        // A reader that has no chunks yet is not rewound when the generation changes, but it must
+        // still learn the new generation.
+        let is_new_generation = self.reader.generation.replace(generation) != Some(generation);
         let mut events = Vec::with_capacity(chunks.len());
-        if self.phase == CursorPhase::Joining {
+        if self.phase == CursorPhase::Joining || is_new_generation {
             let after = first_seq
                 .checked_sub(1)
                 .or(self.reader.after)
                 .unwrap_or(last_seq);
             self.reader.after = Some(after);
-            self.reader.generation = None;
             events.push(StreamEvent::Joined {
                 after,
                 seq,

@@ -10,6 +10,9 @@
 //! A chunk is validated in `emitting`, gets its seq in `actor::appending`, is acknowledged in
 //! `actor::storing` and reaches readers in `actor::delivery`.
 //!
+//! `muster_protocol::streams::ownership` decides which node is the owner, and `losses` handles the
+//! chunks that a failover of the database has lost.
+//!
 //! A stream's commands are usually processed directly by the thread that submits a chunk. The actor
 //! wakes up only if a command has to wait, or if the stream has many readers (`actor::scheduling`).
 //!
@@ -35,6 +38,7 @@ mod command;
 mod emitting;
 mod folding;
 mod follow;
+mod losses;
 mod peer_messages;
 pub(crate) mod queued;
 mod reader;
@@ -49,10 +53,11 @@ use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::owner::owner_with_producer;
+use muster_protocol::cluster::stream::StreamRequest;
 use muster_protocol::limit;
 use muster_protocol::limits::rate_limiter::TokenBucket;
 use muster_protocol::streams::chunk::Chunk;
-use muster_protocol::streams::generation::must_start_over;
+use muster_protocol::streams::generation::{is_chunk_position, must_start_over};
 use muster_protocol::tasks::record::{Task, TaskOutcome, TaskParties};
 use muster_protocol::wire::phoenix::Ref;
 use parking_lot::{Mutex, RwLock};
@@ -60,6 +65,7 @@ use tokio::sync::{OnceCell, oneshot, watch};
 
 use self::actor::ParkedStream;
 use self::command::StreamCommand;
+use self::losses::StreamLosses;
 use self::reader::{PendingStreamJoin, lost_chunk_outcome};
 use self::registry::StreamRegistry;
 use self::unopened::UnopenedTask;
@@ -80,8 +86,8 @@ pub use self::reader::ReaderOptions;
 /// Inbox capacity per stream. Further chunks are rejected with `overloaded`.
 const INBOX_COMMANDS_MAX: usize = 8_192;
 
-/// The maximum number of concurrent store reads that check which node owns a stream.
-const VERIFYING_MAX: usize = 8;
+/// The maximum number of concurrent store reads that compare streams with the store.
+const CONCURRENT_CHECKS_MAX: usize = 8;
 
 /// The task streams of a node.
 #[derive(Clone)]
@@ -117,6 +123,9 @@ pub struct StreamTail {
     pub ended: bool,
     /// When the provider went offline, if readers were notified.
     pub stalled_since: Option<Timestamp>,
+    /// Whether the store has lost chunks that were readable. The stream is then closed, and its
+    /// readers must start over.
+    pub is_rewound: bool,
 }
 
 impl StreamHandle {
@@ -147,9 +156,9 @@ impl StreamService {
                 memory_bytes: AtomicUsize::new(0),
                 agent_owner_changes: AtomicU64::new(0),
                 members: context.cluster.members(),
-                releases: Mutex::default(),
+                losses: StreamLosses::new(context.limits.streams_live_max),
                 buffered_peer_messages: Mutex::default(),
-                verifying: tokio::sync::Semaphore::new(VERIFYING_MAX),
+                check_permits: tokio::sync::Semaphore::new(CONCURRENT_CHECKS_MAX),
                 number_counter: AtomicU64::new(1),
                 settings,
                 context: context.clone(),
@@ -209,12 +218,19 @@ impl StreamService {
         subscriber: &Arc<SubscriberHandle>,
         reference: &Ref,
     ) -> Result<StreamSubscription, Refusal> {
+        let mut is_ahead_of_store = false;
+        if let Some(after) = self.position_to_check(reader.after) {
+            let visible_seq = self.read(task, Some(u64::MAX), 0).await?.last_seq;
+            is_ahead_of_store = after > visible_seq && self.is_ahead_of_store(task, after).await?;
+        }
+
         let mut handle = self.open(task).await?;
-        let pending_join = Box::new(PendingStreamJoin::new(
+        let mut pending_join = Box::new(PendingStreamJoin::new(
             reader,
             subscriber.clone(),
             reference.clone(),
         ));
+        pending_join.is_ahead_of_store = is_ahead_of_store;
         let mut command = StreamCommand::Attach {
             joining: pending_join,
             after: reader.after,
@@ -233,6 +249,18 @@ impl StreamService {
             handle,
             subscriber_id: subscriber.id(),
         })
+    }
+
+    /// Returns a resuming reader's position if the reader may have chunks that the store has lost.
+    /// That is possible only if the database has ever failed over.
+    fn position_to_check(&self, after: Option<u64>) -> Option<u64> {
+        after.filter(|after| is_chunk_position(*after) && self.registry.context.history.era() != 0)
+    }
+
+    /// Only the store can tell, because this node may lag behind the node that served the reader.
+    async fn is_ahead_of_store(&self, task: TaskId, after: u64) -> Result<bool, Refusal> {
+        let head = self.registry.context.store.stream_head(task, 0, 0).await?;
+        Ok(after > head.last_seq)
     }
 
     /// Reads the chunks after the seq `after`, without subscribing. With `None`, the read starts at
@@ -259,7 +287,7 @@ impl StreamService {
     /// * A reader that does not understand typed parts discards all its text when the stream
     ///   restarts. The text that survives the restart is therefore sent to this reader again.
     /// * If the store has lost a chunk, the stream ends with an error before that chunk.
-    /// * If the reader's position may date from before a database restore, the read fails with
+    /// * If the reader's position may date from before the store lost commits, the read fails with
     ///   `stream_restored`.
     pub async fn read_for(
         &self,
@@ -268,9 +296,14 @@ impl StreamService {
         bytes_max: usize,
     ) -> Result<StreamReadResult, Refusal> {
         let mut result = self.read(task, reader.after, bytes_max).await?;
-        if reader.generation.is_some_and(|reader_generation| {
+        let mut is_position_invalid = reader.generation.is_some_and(|reader_generation| {
             must_start_over(reader.after, reader_generation, result.generation)
-        }) {
+        });
+        let unknown_position = reader.after.filter(|after| *after > result.last_seq);
+        if let Some(after) = self.position_to_check(unknown_position) {
+            is_position_invalid |= self.is_ahead_of_store(task, after).await?;
+        }
+        if is_position_invalid {
             return Err(Refusal::new(ErrorCode::StreamRestored)
                 .with_detail("generation", &result.generation));
         }
@@ -341,11 +374,9 @@ impl StreamService {
         by: Option<AgentId>,
         provider: Option<AgentId>,
     ) -> Result<Task, Refusal> {
-        self.request(task, |reply| StreamCommand::Finish {
-            ending: ending.clone(),
-            by,
-            provider,
-            again: false,
+        self.request(task, |reply| StreamCommand::ChangeTask {
+            request: StreamRequest::finish(&ending, by, provider),
+            is_retry: false,
             reply,
         })
         .await
@@ -389,10 +420,9 @@ impl StreamService {
         provider: AgentId,
         by: AgentId,
     ) -> Result<Task, Refusal> {
-        self.request(task, |reply| StreamCommand::Reassign {
-            provider,
-            by,
-            again: false,
+        self.request(task, |reply| StreamCommand::ChangeTask {
+            request: StreamRequest::Reassign { provider, by },
+            is_retry: false,
             reply,
         })
         .await
@@ -529,6 +559,7 @@ impl StreamService {
     async fn start(&self, task: TaskId) -> Result<Arc<StreamHandle>, Refusal> {
         let registry = &self.registry;
         let is_alone = registry.context.cluster.is_alone();
+        let era = registry.context.history.era();
         let mut unopened = registry.unopened.take(task);
         let producer_node = if unopened.is_some() && !is_alone {
             registry.name_as_creator(task)
@@ -551,31 +582,30 @@ impl StreamService {
                 first_seq: 1,
                 producer_node,
             };
-            return registry.start(head, true).await;
+            return registry.start(head, true, era).await;
         }
 
         let (chunks_max, bytes_max) = registry.load_limits();
-        if is_alone {
-            let head = registry
-                .context
-                .store
-                .claim_stream(task, chunks_max, bytes_max)
-                .await?;
-            return registry.start(head, true).await;
+        let store = &registry.context.store;
+        let saved_witness = registry.saved_witness(task);
+        let head = if is_alone {
+            store.claim_stream(task, chunks_max, bytes_max).await?
+        } else {
+            store.stream_head(task, chunks_max, bytes_max).await?
+        };
+        if let Some(witness) = saved_witness {
+            Box::pin(registry.report_if_lost(&head, &witness)).await?;
+            // From here on, the loaded stream is the witness.
+            registry.forget_witness(task);
         }
-
-        let head = registry
-            .context
-            .store
-            .stream_head(task, chunks_max, bytes_max)
-            .await?;
 
         // An ended stream is immutable, so every node serves it from the store.
         let has_ended = head.task.status.is_final();
         // If no node has taken ownership since this node created the stream, this node is still the
         // owner.
         let is_unclaimed = unopened.is_some() && head.epoch == CREATED_EPOCH;
-        registry.start(head, has_ended || is_unclaimed).await
+        let is_owner = is_alone || has_ended || is_unclaimed;
+        registry.start(head, is_owner, era).await
     }
 }
 

@@ -1,128 +1,112 @@
 //! Routes messages from other nodes to the actors of task streams. The messages stay in order even
 //! while a stream is being loaded or unloaded.
 //!
-//! One node owns a stream and writes it. The other nodes *follow* the owner, which means that they
-//! subscribe to its chunks. A node that wants to become the owner first asks the current owner to
-//! *release* the stream.
-//!
-//! Subscriptions and release requests are numbered. The variable `follow` holds the number of the
-//! one that a message belongs to. `unopened` caches the streams that this node has created and that
-//! nobody has used yet.
+//! `unopened` caches the streams that this node has created, and therefore owns, but that nobody has
+//! used yet.
 
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::stream::{StreamMessage, StreamPeerMessage};
+use muster_protocol::streams::ownership::{needs_loaded_stream, reply_without_stream};
 
+use super::ack::send_to_peer;
 use super::command::StreamCommand;
-use super::{INBOX_COMMANDS_MAX, StreamService};
+use super::registry::ReceivedMessage;
+use super::{INBOX_COMMANDS_MAX, StreamHandle, StreamService};
 use crate::runtime;
 use crate::runtime::inbox::PushError;
+
+impl StreamHandle {
+    /// Queues a message without waking the actor. Returns the message if the actor has stopped.
+    fn queue_message(&self, received: ReceivedMessage) -> Option<ReceivedMessage> {
+        let command = StreamCommand::Peer {
+            node: received.node,
+            number: received.number,
+            message: received.message,
+        };
+        match self.inbox.push_quietly(command) {
+            Err(PushError::Closed(StreamCommand::Peer {
+                node,
+                number,
+                message,
+            })) => Some(ReceivedMessage {
+                node,
+                number,
+                message,
+            }),
+            _ => None,
+        }
+    }
+}
 
 impl StreamService {
     /// Notifies all streams that a node has joined or left, or that messages to or from it may have
     /// been lost.
     pub fn node_changed(&self, node: &NodeKey) {
-        // Clear the cache of unused streams. A lost message may have said that one of their tasks
-        // has changed, or that another node has taken over its stream.
+        // A lost message may have said that the task of an unused stream has changed, or that
+        // another node has taken over the stream.
         self.registry.unopened.clear();
-        self.registry.gone(node);
-        self.send_to_all(|| StreamCommand::NodeChanged(node.clone()));
+        self.registry
+            .send_to_all(|| StreamCommand::NodeChanged(node.clone()));
     }
 
     /// Makes all streams re-evaluate their ownership.
     pub fn members_changed(&self) {
-        self.send_to_all(|| StreamCommand::MembersChanged);
-    }
-
-    fn send_to_all(&self, command: impl Fn() -> StreamCommand) {
-        for handle in self
-            .registry
-            .live
-            .lock()
-            .values()
-            .filter_map(|slot| slot.get())
-        {
-            let _ = handle.inbox.push_always(command());
-        }
+        self.registry.send_to_all(|| StreamCommand::MembersChanged);
     }
 
     /// Routes a peer's message to its stream, opening the stream if needed.
     pub fn on_peer_message(&self, node: NodeKey, message: StreamMessage) {
-        let StreamMessage {
-            task,
-            follow_attempt: follow,
-            message: content,
-        } = message;
-        let registry = &self.registry;
-        if content == StreamPeerMessage::Released {
-            return registry.released(&node, follow);
-        }
+        let task = message.task;
+        let mut received = ReceivedMessage {
+            node,
+            number: message.follow_attempt,
+            message: message.message,
+        };
 
+        let registry = &self.registry;
         let mut buffered_by_task = registry.buffered_peer_messages.lock();
-        // While the stream is opening, queue behind earlier messages to preserve order.
+        // While the stream is opening, the message queues behind the earlier ones.
         if let Some(buffered) = buffered_by_task.get_mut(&task) {
             if buffered.len() < INBOX_COMMANDS_MAX {
-                buffered.push((node, follow, content));
+                buffered.push(received);
             }
             return;
         }
 
-        let (node, content) = match self.live_handle(task) {
-            Some(handle) => match handle.inbox.push_quietly(StreamCommand::Peer {
-                node,
-                follow,
-                what: content,
-            }) {
-                Err(PushError::Closed(StreamCommand::Peer {
-                    node,
-                    what: content,
-                    ..
-                })) => (node, content),
-                _ => return handle.process_queued(),
-            },
-            None => (node, content),
-        };
+        let slot = registry.live.lock().get(&task).cloned();
+        let handle = slot.as_ref().and_then(|slot| slot.get());
+        if let Some(handle) = handle {
+            match handle.queue_message(received) {
+                None => return handle.process_queued(),
+                Some(rejected) => received = rejected,
+            }
+        }
 
-        // If the stream is still loading, this node may be about to become its owner. A release
-        // request must then go to the stream's actor, instead of being confirmed right away.
-        let is_opening =
-            content == StreamPeerMessage::Release && registry.live.lock().contains_key(&task);
-        let needs_stream = is_opening
-            || matches!(
-                content,
-                StreamPeerMessage::Follow { .. } | StreamPeerMessage::Request { .. }
-            );
+        // A stream that is still opening may be about to get this node as its owner, or may already
+        // have sent the request that this message answers.
+        let is_opening = slot.is_some() && handle.is_none();
+        if is_opening || needs_loaded_stream(&received.message) {
+            buffered_by_task.insert(task, vec![received]);
+            let streams = self.clone();
+            runtime::spawn(async move { streams.open_for_peers(task).await });
+        } else {
+            self.reply_without_stream(task, &received);
+        }
+    }
 
-        match content {
-            _ if needs_stream => {
-                buffered_by_task.insert(task, vec![(node, follow, content)]);
-                let streams = self.clone();
-                runtime::spawn(async move { streams.open_for_nodes(task).await });
-            }
-            StreamPeerMessage::Release => {
-                registry.unopened.take(task);
-                let _ = registry
-                    .peer(node, task, follow)
-                    .send(StreamPeerMessage::Released);
-            }
-            StreamPeerMessage::Following { .. } | StreamPeerMessage::Chunks { .. } => {
-                let _ = registry
-                    .peer(node, task, follow)
-                    .send(StreamPeerMessage::Unfollow);
-            }
-            StreamPeerMessage::Follow { .. }
-            | StreamPeerMessage::Request { .. }
-            | StreamPeerMessage::Unfollow
-            | StreamPeerMessage::Changed
-            | StreamPeerMessage::NotOwner
-            | StreamPeerMessage::Responses(_)
-            | StreamPeerMessage::Moved { .. }
-            | StreamPeerMessage::Released => {}
+    fn reply_without_stream(&self, task: TaskId, received: &ReceivedMessage) {
+        if received.message == StreamPeerMessage::Release {
+            self.registry.unopened.take(task);
+        }
+        if let Some(reply) = reply_without_stream(&received.message) {
+            let cluster = self.registry.context.cluster.as_ref();
+            send_to_peer(cluster, &received.node, task, received.number, reply);
         }
     }
 
     /// Opens a stream for other nodes, and delivers their buffered messages.
-    async fn open_for_nodes(&self, task: TaskId) {
+    async fn open_for_peers(&self, task: TaskId) {
         let registry = &self.registry;
         loop {
             let opened = self.open(task).await;
@@ -131,42 +115,29 @@ impl StreamService {
                 return;
             };
 
-            match opened {
-                Ok(handle) => {
-                    let mut buffered = buffered.into_iter();
-                    let first_undelivered = buffered.find_map(|(node, follow, content)| {
-                        let pushed = handle.inbox.push_always(StreamCommand::Peer {
-                            node,
-                            follow,
-                            what: content,
-                        });
-                        match pushed {
-                            Err(PushError::Closed(StreamCommand::Peer {
-                                node,
-                                follow,
-                                what: content,
-                            })) => Some((node, follow, content)),
-                            _ => None,
-                        }
-                    });
-
-                    let Some(first) = first_undelivered else {
-                        return;
-                    };
-                    // The stream was unloaded meanwhile: reopen it.
-                    registry.forget(&handle);
-                    buffered_by_task.insert(task, std::iter::once(first).chain(buffered).collect());
-                }
+            let handle = match opened {
+                Ok(handle) => handle,
                 Err(refusal) => {
                     tracing::warn!(%refusal, %task, "cannot open a stream for another node");
-                    for (node, follow, _) in buffered {
-                        let _ = registry
-                            .peer(node, task, follow)
-                            .send(StreamPeerMessage::NotOwner);
+                    for received in &buffered {
+                        self.reply_without_stream(task, received);
                     }
                     return;
                 }
+            };
+
+            let undelivered: Vec<ReceivedMessage> = buffered
+                .into_iter()
+                .filter_map(|received| handle.queue_message(received))
+                .collect();
+            handle.inbox.wake();
+            if undelivered.is_empty() {
+                return;
             }
+
+            // The stream was unloaded meanwhile, so it must be opened again.
+            registry.forget(&handle);
+            buffered_by_task.insert(task, undelivered);
         }
     }
 }

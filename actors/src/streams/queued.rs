@@ -41,6 +41,10 @@ pub(crate) trait WorkClaims: Send + Sync {
 
     /// Records on the claim why a chunk was rejected.
     fn chunk_refused(&self, principal: &Principal, task: TaskId, refusal: &Refusal);
+
+    /// Restarts or fails a task whose stored stream lacks chunks that were acknowledged or
+    /// delivered. `attempt` is the latest attempt known to have written, or 0 for a direct task.
+    async fn chunks_lost(&self, task: TaskId, attempt: u32) -> Result<(), Refusal>;
 }
 
 impl StreamService {
@@ -177,6 +181,10 @@ impl StreamService {
         claim: ChunkClaim,
     ) -> Result<(), Refusal> {
         let registry = &self.registry;
+        if registry.has_unreported_loss(task) {
+            return Err(ErrorCode::StoreUnavailable.into());
+        }
+
         // If the stream is not loaded on this node, another node may own it. That owner usually has
         // nothing to flush, so it is contacted in only two cases. If this attempt does not resume
         // the earlier output, the owner may have to discard what an earlier attempt left
@@ -187,6 +195,12 @@ impl StreamService {
             Some(handle) => handle,
             None if (!claim.resume || registry.settings.acknowledge == Acknowledge::Memory)
                 && !registry.context.cluster.is_alone() =>
+            {
+                self.open(task).await?
+            }
+            // Opening the stream reveals whether a failover has lost chunks that this node has seen.
+            None if registry.context.history.era() != 0
+                && registry.saved_witness(task).is_some() =>
             {
                 self.open(task).await?
             }

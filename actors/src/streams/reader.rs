@@ -81,6 +81,8 @@ pub(super) struct DrainProgress {
 pub(super) struct PendingStreamJoin {
     identity: ReaderIdentity,
     reads_parts: bool,
+    /// Whether the reader has chunks that the store has lost.
+    pub is_ahead_of_store: bool,
     subscriber: Arc<SubscriberHandle>,
     reply: ReplyTo<JoinRequester>,
 }
@@ -116,6 +118,7 @@ impl PendingStreamJoin {
         Self {
             identity,
             reads_parts,
+            is_ahead_of_store: false,
             reply: ReplyTo::to(JoinRequester(subscriber.clone(), reference)),
             subscriber,
         }
@@ -151,8 +154,7 @@ pub(super) struct StreamReader {
     pub mode: ReaderMode,
     /// Whether the task's outcome has been sent.
     pub has_sent_outcome: bool,
-    /// Whether the reader must still be notified that a database restore has invalidated its
-    /// position.
+    /// Whether the reader must still be notified that its position has become invalid.
     pub must_start_over: bool,
     /// Whether the reader is being removed on purpose. If a reader is dropped without this flag,
     /// its client is told that the stream crashed.
@@ -176,7 +178,7 @@ impl StreamReader {
         }
     }
 
-    /// Tells the reader to discard all that it has read before this join.
+    /// Tells the reader to discard all that it has read.
     pub fn send_start_over(&mut self) -> WriteOutcome {
         let outcome =
             self.subscriber

@@ -1,18 +1,9 @@
-//! The task streams that are loaded on this node, and the store calls that their actors run in the
-//! background.
-//!
-//! In a cluster, one node owns a stream and writes it. A node takes ownership by *claiming* the
-//! stream in the store, which increments the stream's *epoch*. The store then rejects writes from
-//! the former owner. Before it claims a stream, a node asks the other nodes to *release* it.
-//!
-//! A stream's *head* is its stored state and newest chunks. A node numbers its requests to
-//! subscribe to the owner or to become the owner, and `follow` holds such a number. A task is
-//! *stalled* if the agent that should run it has been offline for a long time.
+//! The task streams that are loaded on this node, and what they share. A stream's *head* is its
+//! stored state and newest chunks.
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
-use std::time::Duration;
 
 use foldhash::fast::RandomState;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -22,25 +13,24 @@ use muster_protocol::cluster::ClusterMembers;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::cluster::owner::owner_with_producer;
 use muster_protocol::cluster::stream::StreamPeerMessage;
-use muster_protocol::tasks::record::Task;
+use muster_protocol::streams::log::LogMemoryLimits;
 use parking_lot::{Mutex, RwLock};
 use ractor::Actor;
 use smol_str::{SmolStr, ToSmolStr};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::watch;
 
-use super::ack::StreamPeer;
-use super::actor::{Arguments, StreamActor};
-use super::command::{StreamCommand, StreamReadResult};
+use super::actor::{StreamActor, StreamArguments};
+use super::command::StreamCommand;
+use super::losses::{CheckedHead, StreamLosses};
 use super::queued::WorkClaims;
 use super::unopened::UnopenedStreams;
 use super::{INBOX_COMMANDS_MAX, StreamHandle, StreamSlot, StreamTail};
 use crate::context::Context;
 use crate::context::settings::{StreamOwner, StreamSettings};
-use crate::ports::store::{StoreError, StreamHead};
+use crate::ports::store::StreamHead;
 use crate::reports::analytics::Analytics;
 use crate::runtime::inbox::Inbox;
 use crate::runtime::rate_limits::RateLimitBuckets;
-use crate::runtime::span;
 use crate::runtime::supervisor::DynamicSupervisor;
 
 /// The live streams and their shared dependencies.
@@ -61,30 +51,23 @@ pub(super) struct StreamRegistry {
     /// read again.
     pub agent_owner_changes: AtomicU64,
     pub members: watch::Receiver<Arc<ClusterMembers>>,
-    /// Pending release requests for streams that this node is about to claim.
-    pub releases: Mutex<HashMap<u64, PendingRelease>>,
+    pub losses: StreamLosses,
     /// Peer messages buffered while their stream opens.
     pub buffered_peer_messages: Mutex<HashMap<TaskId, Vec<ReceivedMessage>>>,
-    /// Limits concurrent epoch reads.
-    pub verifying: tokio::sync::Semaphore,
+    /// Limits the store reads that compare streams with the store, which all streams may start at
+    /// once.
+    pub check_permits: tokio::sync::Semaphore,
     pub number_counter: AtomicU64,
     pub settings: StreamSettings,
     pub analytics: Arc<Analytics>,
 }
 
-/// A message from another node, with its sender and the number of the subscription that it belongs
-/// to.
-pub(super) type ReceivedMessage = (NodeKey, u64, StreamPeerMessage);
-
-/// A pending request that other nodes release a stream.
-pub(super) struct PendingRelease {
-    /// Nodes that have not replied.
-    pub waiting_for: Vec<NodeKey>,
-    pub done: oneshot::Sender<()>,
+/// A message from another node, with the number of the subscription or takeover that it belongs to.
+pub(super) struct ReceivedMessage {
+    pub node: NodeKey,
+    pub number: u64,
+    pub message: StreamPeerMessage,
 }
-
-/// How long to wait for other nodes to release a stream before claiming it anyway.
-const RELEASE_MS: u64 = 1_000;
 
 impl StreamRegistry {
     pub fn queues(&self) -> Option<Arc<dyn WorkClaims>> {
@@ -109,98 +92,10 @@ impl StreamRegistry {
         self.number_counter.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A handle for sending a stream's messages to `node`.
-    pub fn peer(&self, node: NodeKey, task: TaskId, follow: u64) -> StreamPeer {
-        StreamPeer {
-            cluster: self.context.cluster.clone(),
-            node,
-            task,
-            follow,
-        }
-    }
-
-    /// Claims a stream in the background, and sends the result to its actor.
-    pub fn claim(self: Arc<Self>, handle: Arc<StreamHandle>, follow: u64, is_released: bool) {
-        span::spawn(async move {
-            if !is_released {
-                self.release_elsewhere(handle.task).await;
-            }
-
-            let (chunks_max, bytes_max) = self.load_limits();
-            let result = self
-                .context
-                .store
-                .claim_stream(handle.task, chunks_max, bytes_max)
-                .await;
-
-            let _ = handle.inbox.push_always(StreamCommand::Claimed {
-                follow,
-                result: result.map(Box::new),
-            });
-        });
-    }
-
-    /// Asks the other nodes to release a stream, so that its owner can commit its pending chunks
-    /// before it loses ownership.
-    async fn release_elsewhere(&self, task: TaskId) {
-        let me = self.context.cluster.me();
-        let members = self.members.borrow().clone();
-        let others: Vec<NodeKey> = members
-            .nodes
-            .iter()
-            .filter(|member| member.key != *me && !member.suspect)
-            .map(|member| member.key.clone())
-            .collect();
-        if others.is_empty() {
-            return;
-        }
-
-        let number = self.next_number();
-        let (done, released) = oneshot::channel();
-        self.releases.lock().insert(
-            number,
-            PendingRelease {
-                waiting_for: others.clone(),
-                done,
-            },
-        );
-
-        for node in others {
-            if !self
-                .peer(node.clone(), task, number)
-                .send(StreamPeerMessage::Release)
-            {
-                self.released(&node, number);
-            }
-        }
-
-        if tokio::time::timeout(Duration::from_millis(RELEASE_MS), released)
-            .await
-            .is_err()
-        {
-            self.releases.lock().remove(&number);
-        }
-    }
-
-    /// Records a node's reply to a release request.
-    pub fn released(&self, node: &NodeKey, number: u64) {
-        let mut releases = self.releases.lock();
-        let Some(release) = releases.get_mut(&number) else {
-            return;
-        };
-        release.waiting_for.retain(|waiting| waiting != node);
-        if release.waiting_for.is_empty()
-            && let Some(release) = releases.remove(&number)
-        {
-            let _ = release.done.send(());
-        }
-    }
-
-    /// Stops waiting for `node` to reply to any request to release a stream.
-    pub fn gone(&self, node: &NodeKey) {
-        let numbers: Vec<u64> = self.releases.lock().keys().copied().collect();
-        for number in numbers {
-            self.released(node, number);
+    /// Sends a command to every loaded stream.
+    pub fn send_to_all(&self, command: impl Fn() -> StreamCommand) {
+        for handle in self.live.lock().values().filter_map(|slot| slot.get()) {
+            let _stream_gone = handle.inbox.push_always(command());
         }
     }
 
@@ -216,86 +111,22 @@ impl StreamRegistry {
         (chunks_max, self.context.limits.stream_buffer_bytes_max)
     }
 
-    /// Reads the stored epoch, and sends it to the stream's actor.
-    pub fn read_epoch(self: Arc<Self>, handle: Arc<StreamHandle>) {
-        span::spawn(async move {
-            let Ok(_permit) = self.verifying.acquire().await else {
-                return;
+    /// Returns how much of a stream may stay in memory, which is nothing if memory is short.
+    pub fn memory_limits(&self) -> LogMemoryLimits {
+        if self.memory_is_short() {
+            return LogMemoryLimits {
+                chunks_max: 0,
+                bytes_max: 0,
             };
+        }
 
-            match self.context.store.stream_head(handle.task, 0, 0).await {
-                Ok(head) => {
-                    let _ = handle
-                        .inbox
-                        .push_always(StreamCommand::Verified(head.epoch));
-                    if head.task.queue.is_some() {
-                        // Also reload the task. Another node may have changed it, and then failed
-                        // before announcing the change.
-                        let _ = handle.inbox.push_always(StreamCommand::TaskChanged);
-                    }
-                }
-                Err(error) => tracing::warn!(%error, "cannot look up which node owns a stream"),
-            }
-        });
+        LogMemoryLimits {
+            chunks_max: self.context.limits.stream_buffer_chunks_max,
+            bytes_max: self.context.limits.stream_buffer_bytes_max,
+        }
     }
 
-    /// Reads a task's record, and sends it to the stream's actor.
-    pub fn read_task(self: Arc<Self>, handle: Arc<StreamHandle>) {
-        span::spawn(async move {
-            let mut read = self.context.store.task_without_input(handle.task).await;
-            if read.is_err() {
-                tokio::time::sleep(Duration::from_millis(READ_RETRY_DELAY_MS)).await;
-                read = self.context.store.task_without_input(handle.task).await;
-            }
-
-            let command = match read {
-                // Readers must get the task's outcome after the last chunk, which the owner may not
-                // have sent yet. So read the last chunks from the store too.
-                Ok(task) if task.status.is_final() => {
-                    let (chunks_max, bytes_max) = self.load_limits();
-                    match self
-                        .context
-                        .store
-                        .stream_head(task.id, chunks_max, bytes_max)
-                        .await
-                    {
-                        Ok(head) => StreamCommand::EndedTaskRead(Box::new(head)),
-                        Err(error) => StreamCommand::TaskRead(Err(error)),
-                    }
-                }
-                read => StreamCommand::TaskRead(read.map(Box::new)),
-            };
-            let _ = handle.inbox.push_always(command);
-        });
-    }
-
-    /// Notifies the stream's actor if the store has its task marked as stalled.
-    pub fn read_stall(self: Arc<Self>, handle: Arc<StreamHandle>) {
-        span::spawn(async move {
-            match self.context.store.stalled_since(handle.task).await {
-                Ok(Some(since)) => {
-                    let _ = handle
-                        .inbox
-                        .push_always(StreamCommand::Stalled(Some(since)));
-                }
-                Ok(None) => {}
-                Err(error) => tracing::warn!(%error, "cannot check whether a task is stalled"),
-            }
-        });
-    }
-
-    /// Replies with the task's stored record.
-    pub fn reply_with_task(
-        self: Arc<Self>,
-        task: TaskId,
-        reply: oneshot::Sender<Result<Task, Refusal>>,
-    ) {
-        span::spawn(async move {
-            let _ = reply.send(self.context.store.task(task).await.map_err(Refusal::from));
-        });
-    }
-
-    pub fn memory_is_short(&self) -> bool {
+    fn memory_is_short(&self) -> bool {
         self.memory_bytes.load(Ordering::Relaxed) > self.context.limits.stream_memory_bytes_max
     }
 
@@ -324,108 +155,18 @@ impl StreamRegistry {
         }
     }
 
-    /// Notifies an ended stream if its task or the task's conversation has been erased.
-    pub fn check_erasure(self: Arc<Self>, handle: Arc<StreamHandle>, had_conversation: bool) {
-        span::spawn(async move {
-            let Ok(_permit) = self.verifying.acquire().await else {
-                return;
-            };
-
-            // The task may still be stored although its conversation was erased. Erasing a
-            // conversation unlinks its tasks, so a task that has lost this link counts as erased.
-            let is_erased = match self.context.store.task_without_input(handle.task).await {
-                Ok(task) => {
-                    had_conversation
-                        && task
-                            .queue
-                            .is_some_and(|record| record.links.conversation.is_none())
-                }
-                Err(error) => error == StoreError::NotFound,
-            };
-            if is_erased {
-                let _ = handle.inbox.push_always(StreamCommand::Erased);
-            }
-        });
-    }
-
-    /// Reads chunks for a reader from the store, and sends them to the stream's actor.
-    pub fn fetch(
-        self: Arc<Self>,
-        handle: Arc<StreamHandle>,
-        reader: u64,
-        after: u64,
-        upto: u64,
-        reads_parts: bool,
-    ) {
-        span::spawn(async move {
-            let read = async {
-                let bytes_max = self.context.limits.stream_read_bytes_max;
-                let chunks = self
-                    .context
-                    .store
-                    .read_chunks(handle.task, after, upto, bytes_max)
-                    .await?;
-                let mut chunks = chunks
-                    .into_iter()
-                    .map(|chunk| (chunk.seq, chunk.body))
-                    .collect();
-
-                // When a new attempt restarts the stream, part of the earlier text may be kept. A
-                // reader without `reads_parts` discards all of its text at a restart, so send it
-                // the kept text again.
-                if !reads_parts {
-                    self.insert_surviving_text(handle.task, &mut chunks).await?;
-                }
-                Ok(chunks)
-            };
-            let _ = handle
-                .inbox
-                .push_always(StreamCommand::Fetched(reader, read.await));
-        });
-    }
-
-    /// Fills `read_result` with chunks from the store, and replies with it.
-    pub fn read_stored(
-        self: Arc<Self>,
-        task: TaskId,
-        after: u64,
-        upto: u64,
-        bytes_max: usize,
-        mut read_result: StreamReadResult,
-        reply: oneshot::Sender<Result<StreamReadResult, Refusal>>,
-    ) {
-        span::spawn(async move {
-            let result = self
-                .context
-                .store
-                .read_chunks(task, after, upto, bytes_max)
-                .await;
-            let result = result.map_err(Refusal::from).map(|chunks| {
-                read_result.chunks = chunks
-                    .into_iter()
-                    .map(|chunk| (chunk.seq, chunk.body))
-                    .collect();
-                let last = read_result.chunks.last().map(|(seq, _)| *seq);
-                if last.is_some_and(|last| last < read_result.seq) {
-                    read_result.outcome = None;
-                }
-                read_result
-            });
-            let _ = reply.send(result);
-        });
-    }
-
     /// Starts a stream's actor from the stream's stored state. If `is_owner` is false, the actor
-    /// first has to find the owner.
+    /// first has to find the owner. `era` is the database's era before `head` was read.
     pub async fn start(
         self: &Arc<Self>,
         head: StreamHead,
         is_owner: bool,
+        era: u64,
     ) -> Result<Arc<StreamHandle>, Refusal> {
         let tail = StreamTail {
             seq: head.last_seq,
             ended: head.task.status.is_final(),
-            stalled_since: None,
+            ..StreamTail::default()
         };
         let handle = Arc::new(StreamHandle {
             task: head.task.id,
@@ -441,11 +182,12 @@ impl StreamRegistry {
         });
 
         let supervisor = self.supervisor.supervisor().ok_or(ErrorCode::Draining)?;
-        let arguments = Arguments {
+        let arguments = StreamArguments {
             handle: handle.clone(),
             registry: self.clone(),
-            head,
+            head: CheckedHead::new(head, false),
             is_owner,
+            era,
         };
         Actor::spawn_linked(None, StreamActor, arguments, supervisor)
             .await
@@ -453,6 +195,3 @@ impl StreamRegistry {
         Ok(handle)
     }
 }
-
-/// Delay before retrying a failed task read.
-const READ_RETRY_DELAY_MS: u64 = 500;

@@ -30,6 +30,7 @@ use muster_protocol::protocol_endpoints::follower::{
 };
 use muster_protocol::protocol_endpoints::history::Turn;
 use muster_protocol::streams::chunk::Chunk;
+use muster_protocol::streams::generation::start_over_payload;
 use muster_protocol::streams::part::StreamPart;
 use muster_protocol::streams::replaced::are_replaced;
 use muster_protocol::tasks::record::Task;
@@ -207,6 +208,19 @@ impl<E: Encoder + Send + 'static> TaskStreamReader<E> {
                     },
                     &|part| Self::prepare_part(&self.client, part),
                 ),
+                // The whole stream is about to be repeated, and these protocols cannot take back
+                // what their client already has.
+                StreamEvent::Restart(payload)
+                    if payload == start_over_payload()
+                        && self
+                            .follower
+                            .next_read_after_seq()
+                            .is_some_and(|seq| seq > 0) =>
+                {
+                    return Err(interruption_error(
+                        "the database has lost part of the task's output. Read the task again from the start",
+                    ));
+                }
                 // A new attempt has discarded earlier output. This protocol corrects its client by
                 // sending the whole conversation again, so the encoder needs the history.
                 StreamEvent::Restart(_) if E::NEEDS_HISTORY => {

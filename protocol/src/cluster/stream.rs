@@ -79,6 +79,17 @@ pub enum StreamPeerMessage {
         /// When the task last changed. If the follower's copy of the task is older than this, the
         /// follower reads the task from the store again.
         updated_at: Timestamp,
+        /// The checksum of the chunk `from`, which shows a follower that the owner continues the
+        /// follower's own chunks. Older versions omit this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        from_checksum: Option<u32>,
+        /// The checksum of the chunk `last_seq`. Older versions omit this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        last_checksum: Option<u32>,
+        /// The era of the database in which the owner knows its chunks to be stored. Older versions
+        /// omit this field.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        era: Option<u64>,
     },
     /// To a follower: new chunks, in order, all of them durable.
     Chunks { chunks: Vec<WireChunk> },
@@ -222,6 +233,12 @@ impl WireNewChunk {
             claim,
             part,
         }
+    }
+
+    /// Returns whether this only asks the owner to commit the earlier chunks.
+    #[must_use]
+    pub fn is_flush(&self) -> bool {
+        self.claim.is_some_and(|claim| claim.is_last)
     }
 
     #[must_use]

@@ -1,7 +1,8 @@
 //! Protects readers from a database restore. After a restore, a stream may assign the same sequence
 //! numbers to different chunks, so a sequence number no longer identifies what a reader has seen. A
 //! restored stream therefore gets a new *generation* number. A reader can resume only if it
-//! presents the current generation.
+//! presents the current generation. The same applies to a task that has lost commits in a failover
+//! of the database.
 
 use crate::base::json::Json;
 
@@ -20,7 +21,13 @@ pub fn must_start_over(
 ) -> bool {
     current_generation != 0
         && reader_generation != current_generation
-        && after.is_some_and(|seq| (1..BEYOND_ALL_CHUNKS).contains(&seq))
+        && after.is_some_and(is_chunk_position)
+}
+
+/// Returns whether a reader that resumes after this sequence number has received a chunk.
+#[must_use]
+pub fn is_chunk_position(after: u64) -> bool {
+    (1..BEYOND_ALL_CHUNKS).contains(&after)
 }
 
 /// Returns the payload of a `stream.restart` event that tells a reader to start over. After this

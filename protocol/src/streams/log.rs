@@ -18,6 +18,7 @@ use super::chunk::{Chunk, ChunkHeader, NewChunk};
 use super::generation::split_event_id;
 use super::piece::HighSurrogate;
 use super::summary::StreamSummary;
+use super::witness::body_checksum;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json;
 use crate::base::json::Json;
@@ -61,6 +62,9 @@ pub struct StreamLog {
     /// A summary of the chunks. It is incomplete if some earlier chunks were never loaded into
     /// memory. See [`Self::is_summarised`].
     summary: StreamSummary,
+    /// The seq and checksum of the newest durable chunk, from the last time that such a chunk was
+    /// evicted.
+    evicted_checksum: Option<(u64, u32)>,
 }
 
 impl StreamLog {
@@ -179,6 +183,17 @@ impl StreamLog {
         self.seqs_by_key.get(key).copied()
     }
 
+    /// Returns the checksum of a chunk that is in memory. The checksum of the newest durable chunk
+    /// is known even after that chunk was evicted.
+    #[must_use]
+    pub fn checksum(&self, seq: u64) -> Option<u32> {
+        let Some(index) = seq.checked_sub(self.first_in_memory()) else {
+            let (evicted_seq, checksum) = self.evicted_checksum?;
+            return (evicted_seq == seq).then_some(checksum);
+        };
+        body_checksum(self.chunks.get(usize::try_from(index).ok()?)?)
+    }
+
     /// Returns whether some older chunks are no longer in memory. Their idempotency keys must then
     /// be looked up in the store.
     #[must_use]
@@ -204,6 +219,10 @@ impl StreamLog {
                 self.bytes -= dropped.memory_bytes();
                 if let Some(key) = &dropped.idempotency_key {
                     self.seqs_by_key.remove(key);
+                }
+                if dropped.seq == self.durable_seq {
+                    self.evicted_checksum =
+                        body_checksum(&dropped).map(|checksum| (dropped.seq, checksum));
                 }
             }
         }

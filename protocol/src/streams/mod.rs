@@ -5,6 +5,9 @@
 //! * [`piece`] handles a chunk's text, which may end in the middle of a character.
 //! * [`part`] defines typed output, such as reasoning and tool calls.
 //! * [`log`] assigns sequence numbers, and caches the newest chunks.
+//! * [`replica`] is one node's copy of a stream.
+//! * [`ownership`] decides which node writes a stream, and keeps the other nodes' copies up to date.
+//! * [`witness`] proves that a failover of the database has lost chunks.
 //! * [`summary`] has the facts about earlier chunks that are needed to append the next one.
 //! * [`fold`] combines chunks into complete parts.
 //! * [`replaced`] removes the parts that later parts have replaced.
@@ -16,7 +19,10 @@ pub mod fold;
 pub mod generation;
 pub mod lines;
 pub mod log;
+pub mod ownership;
 pub mod part;
 pub mod piece;
 pub mod replaced;
+pub mod replica;
 pub mod summary;
+pub mod witness;

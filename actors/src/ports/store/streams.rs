@@ -19,9 +19,7 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
-/// The epoch that a stream gets when a cluster node creates it together with its task. The stream
-/// keeps this epoch until it is claimed again.
-pub const CREATED_EPOCH: u64 = 1;
+pub use muster_protocol::streams::ownership::CREATED_EPOCH;
 
 /// How soon a write needs to be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

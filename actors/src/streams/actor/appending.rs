@@ -1,30 +1,35 @@
-//! Appends new chunks to a stream, on the node that owns the stream. Each chunk gets the next
-//! sequence number (`seq`) and is submitted to the store. A chunk with a known idempotency key is
-//! acknowledged with its original seq instead.
+//! Appends new chunks to a stream's log, on the node that owns the stream. Each chunk gets the next
+//! sequence number (`seq`). A chunk with a known idempotency key is acknowledged with its original
+//! seq instead.
 //!
 //! Terms used here:
 //!
-//! * `log` holds the stream's newest chunks in memory, and `fresh` those that were not yet
-//!   submitted to the store.
-//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
-//! * In a cluster, one node *owns* a stream and writes it, and the other nodes that use the stream
-//!   are *followers*. The stream's *epoch* increases whenever its owner changes. The store rejects
-//!   a write with an old epoch as `Fenced`.
+//! * The `log` holds the stream's newest chunks in memory.
 //! * A task's *provider* is the agent that runs it. Only the provider may write chunks.
+//! * An *attempt* is one run of a queued task, and a `ChunkClaim` says which attempt sent a chunk.
+//!   Its `is_last` flag marks a flush request, which has no content. Its `resume` flag means that the
+//!   attempt continues the output of the earlier attempt instead of discarding it.
+//! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
+//! * A *turn* is the task that answers one message of a conversation.
 
 use std::collections::HashMap;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
-use muster_protocol::reports::analytics::AnalyticsEvent;
-use muster_protocol::streams::chunk::NewChunk;
+use muster_protocol::base::json::Json;
+use muster_protocol::limit;
+use muster_protocol::streams::chunk::{Chunk, ChunkClaim, ChunkPart, NewChunk, ServerPart};
+use muster_protocol::streams::log::StreamLog;
+use muster_protocol::streams::part::{PartKind, StreamPart};
 use muster_protocol::tasks::record::TaskAction;
 use smol_str::SmolStr;
 
-use super::State;
+use super::LoadedStream;
+use super::cached_task::CachedTask;
+use super::io::StreamIo;
 use crate::context::settings::Acknowledge;
-use crate::ports::store::{CommitUrgency, StreamAppend, TaskSteps};
-use crate::streams::ack::ChunkAck;
+use crate::ports::store::{CommitUrgency, StepData, TaskSteps};
+use crate::streams::ack::{AckBatch, ChunkAck};
 use crate::streams::command::StreamCommand;
 
 /// The placeholder seq for an idempotency key whose lookup in the store failed.
@@ -34,13 +39,134 @@ const LOOKUP_FAILED: u64 = u64::MAX;
 /// urgency.
 const PACED_GAP_MS: u64 = 8;
 
-impl State {
+/// What the next append will write.
+#[derive(Default)]
+pub(super) struct UnsubmittedWrites {
+    pub chunks: Vec<Chunk>,
+    /// Whether the append also moves the task from pending to in progress.
+    pub begins_task: bool,
+    /// The checkpoint and the step records to commit together with the chunks.
+    pub step_data: Option<Box<StepData>>,
+}
+
+/// The chunks that are on their way to the store, and the producers that wait for them.
+#[derive(Default)]
+pub(super) struct ChunkWriter {
+    unsubmitted: UnsubmittedWrites,
+    /// The acknowledgements that are waiting for a commit, each with its chunk's seq.
+    acks: Vec<(u64, ChunkAck)>,
+    /// The latest attempt that asked to continue the earlier output, or 0 if none has.
+    resuming_attempt: u32,
+    appended_at_ms: Option<u64>,
+    /// Whether a loss of chunks was still being reported when this was last checked.
+    has_unreported_loss: bool,
+}
+
+impl ChunkWriter {
+    pub fn new(has_unreported_loss: bool) -> Self {
+        Self {
+            has_unreported_loss,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether the store has lost chunks, and the worker that wrote them may still have its
+    /// claim. That worker's next chunks would follow a hole, so they must be rejected.
+    pub fn awaits_loss_report(&mut self, io: &StreamIo) -> bool {
+        if self.has_unreported_loss {
+            self.has_unreported_loss = io.registry.has_unreported_loss(io.handle.task);
+        }
+        self.has_unreported_loss
+    }
+
+    /// Returns whether the stream can move to another node. A new attempt's request to continue the
+    /// earlier output exists only in this node's memory until that attempt has written a chunk.
+    pub fn can_move(&self, log: &StreamLog) -> bool {
+        self.resuming_attempt <= log.attempt()
+    }
+
+    pub fn take_unsubmitted(&mut self) -> Option<UnsubmittedWrites> {
+        let has_chunks = !self.unsubmitted.chunks.is_empty();
+        has_chunks.then(|| std::mem::take(&mut self.unsubmitted))
+    }
+
+    /// Returns how urgent it is to commit the chunks up to `last_seq`.
+    pub fn urgency(&self, last_seq: u64, do_readers_wait: bool, now_ms: u64) -> CommitUrgency {
+        let is_paced = self
+            .appended_at_ms
+            .is_some_and(|at_ms| now_ms >= at_ms + PACED_GAP_MS);
+        if !do_readers_wait && !self.has_acks_upto(last_seq) {
+            CommitUrgency::Unawaited
+        } else if is_paced {
+            CommitUrgency::Paced
+        } else {
+            CommitUrgency::Urgent
+        }
+    }
+
+    /// Records an append that starts at `first_seq`. Returns the append's acknowledgements for local
+    /// workers, which the commit's callback sends. Those for other nodes stay here, because the
+    /// actor must send the chunks to those nodes first.
+    pub fn record_append(&mut self, first_seq: u64, now_ms: u64) -> Vec<(u64, ChunkAck)> {
+        self.appended_at_ms = Some(now_ms);
+        self.acks
+            .extract_if(.., |(seq, ack)| *seq >= first_seq && !ack.is_for_peer())
+            .collect()
+    }
+
+    pub fn has_waiting_acks(&self) -> bool {
+        !self.acks.is_empty()
+    }
+
+    pub fn has_acks_upto(&self, last_seq: u64) -> bool {
+        self.acks.iter().any(|(seq, _)| *seq <= last_seq)
+    }
+
+    pub fn acknowledge_upto(&mut self, last_seq: u64) {
+        let mut batch = AckBatch::default();
+        for (seq, ack) in self.acks.extract_if(.., |(seq, _)| *seq <= last_seq) {
+            batch.ok(ack, seq);
+        }
+    }
+
+    pub fn refuse_acks(&mut self, last_seq: u64, refusal: &Refusal) {
+        for (_, ack) in self.acks.extract_if(.., |(seq, _)| *seq <= last_seq) {
+            ack.refuse(refusal);
+        }
+    }
+
+    /// Rejects the uncommitted chunks, because this node no longer owns the stream.
+    pub fn reject_as_former_owner(&mut self) {
+        self.unsubmitted = UnsubmittedWrites::default();
+        for (_, ack) in self.acks.drain(..) {
+            ack.reject_as_former_owner(&ErrorCode::OwnerUnreachable.into());
+        }
+    }
+}
+
+/// The parts of a stream that appending needs.
+pub(super) struct ChunkAppender<'a> {
+    writer: &'a mut ChunkWriter,
+    log: &'a mut StreamLog,
+    task: &'a mut CachedTask,
+    io: &'a StreamIo,
+}
+
+impl LoadedStream {
+    pub(super) fn appender(&mut self) -> ChunkAppender<'_> {
+        ChunkAppender {
+            writer: &mut self.writer,
+            log: &mut self.ownership.replica_mut().log,
+            task: &mut self.task,
+            io: &self.io,
+        }
+    }
+}
+
+impl ChunkAppender<'_> {
     /// Looks up the idempotency keys of these commands' chunks in the store, and returns the seq of
     /// each key that is found. This is needed only if older chunks have been evicted from memory.
-    pub(super) async fn look_up_idempotency_keys(
-        &self,
-        commands: &[StreamCommand],
-    ) -> HashMap<SmolStr, u64> {
+    pub async fn look_up_keys(self, commands: &[StreamCommand]) -> HashMap<SmolStr, u64> {
         if !self.log.has_chunks_only_in_store() {
             return HashMap::new();
         }
@@ -57,65 +183,38 @@ impl State {
             return HashMap::new();
         }
 
-        match self
-            .registry
-            .context
-            .store
-            .seqs_of_keys(self.task.id, &keys)
-            .await
-        {
+        let store = &self.io.context().store;
+        match store.seqs_of_keys(self.task.record.id, &keys).await {
             Ok(found) => found.into_iter().collect(),
             Err(error) => {
-                // Without the lookup, accepting these chunks could create duplicates. Mark their
-                // keys, so that the chunks are rejected and the producer retries.
+                // Without the lookup, accepting these chunks could create duplicates. Their keys are
+                // marked, so that the chunks are rejected and the producer retries.
                 tracing::error!(%error, "cannot look up idempotency keys");
                 keys.into_iter().map(|key| (key, LOOKUP_FAILED)).collect()
             }
         }
     }
 
-    /// Appends one chunk to the log. This checks that the sender may write, detects a duplicate by
-    /// its idempotency key, and assigns the next seq. [`Self::submit_new_chunks`] later passes the
-    /// chunk to the store.
-    pub(super) fn emit(
+    /// Appends one chunk to the log, or handles a flush request. `stored_seqs` is the result of
+    /// [`Self::look_up_keys`].
+    pub fn emit(
         &mut self,
         by: AgentId,
         mut chunk: NewChunk,
         ack: ChunkAck,
         stored_seqs: &HashMap<SmolStr, u64>,
     ) {
-        // Some chunks need data from the store, which the actor loads before it calls this method.
-        // If the data is still missing, the read has failed, so reject the chunk.
-        if self.needs_preparation_for(&chunk) {
+        if self.writer.awaits_loss_report(self.io) {
             return ack.refuse(&ErrorCode::StoreUnavailable.into());
         }
-
-        // If the task comes from a queue, `claim` says which attempt (run of the task) sent the
-        // chunk. A chunk with `is_last` has no content, and only asks to flush the stream. `resume`
-        // means that this attempt continues the earlier attempt's output instead of discarding it.
-        if let Some(claim) = &mut chunk.claim {
-            if claim.is_last {
-                return self.flush(by, *claim, ack);
-            }
-            if let Err(refusal) = self.check_claim(by, *claim) {
-                return ack.refuse(&refusal);
-            }
-            claim.resume |= self.resuming == claim.attempt;
-            self.resuming = if claim.resume { claim.attempt } else { 0 };
-        } else if self.task.is_blocked() {
-            return ack.refuse(&Refusal::wrong_status(
-                ErrorCode::TaskNotActive,
-                self.task.status.as_str(),
-            ));
+        if let Some(claim) = chunk.claim.filter(|claim| claim.is_last) {
+            return self.flush(by, claim, ack);
+        }
+        if let Err(refusal) = self.admit_sender(by, &mut chunk) {
+            return ack.refuse(&refusal);
         }
 
-        let metrics = &self.registry.context.metrics;
-        // The sender was authorised earlier, but the task may have been reassigned since.
-        if by != self.task.provider {
-            ack.refuse(&ErrorCode::Unauthorized.into());
-            return;
-        }
-
+        let metrics = &self.io.context().metrics;
         let original_seq = |key: &SmolStr| {
             self.log
                 .seq_of_key(key)
@@ -123,51 +222,65 @@ impl State {
         };
         match chunk.idempotency_key.as_ref().and_then(original_seq) {
             None => {}
-            Some(LOOKUP_FAILED) => {
-                ack.refuse(&ErrorCode::StoreUnavailable.into());
-                return;
-            }
+            Some(LOOKUP_FAILED) => return ack.refuse(&ErrorCode::StoreUnavailable.into()),
             Some(seq) => {
                 metrics.chunks_deduplicated.inc();
-                self.acknowledge(ack, seq);
-                return;
+                return self.acknowledge(ack, seq);
             }
         }
 
-        // Check the limit on the output of a conversation turn, and that the task's status allows
-        // output.
-        match self
+        let next_status = self
             .check_turn_size(&chunk)
-            .and_then(|()| self.task.status.after(TaskAction::Emit))
-        {
-            // Models often begin and end a stream with empty content. Acknowledge an empty chunk
-            // without appending it.
-            Ok(_) if chunk.is_empty() => {
-                self.acknowledge(ack, self.log.last_seq());
-                return;
-            }
+            .and_then(|()| self.task.record.status.after(TaskAction::Emit));
+        match next_status {
+            // Models often begin and end a stream with empty content, which is not appended.
+            Ok(_) if chunk.is_empty() => return self.acknowledge(ack, self.log.last_seq()),
             Ok(status) => {
-                self.begins_task |= status != self.task.status;
-                self.task.status = status;
+                self.writer.unsubmitted.begins_task |= status != self.task.record.status;
+                self.task.record.status = status;
             }
             Err(refusal) => {
-                metrics
-                    .chunks_refused
-                    .get_or_create(&[("reason", refusal.code.reason())])
-                    .inc();
-                ack.refuse(&refusal);
-                return;
+                let reason = [("reason", refusal.code.reason())];
+                metrics.chunks_refused.get_or_create(&reason).inc();
+                return ack.refuse(&refusal);
             }
         }
 
         metrics.chunks.inc();
         self.collect_step_writes(by, &mut chunk);
-        let chunk = self
-            .log
-            .append(chunk, self.registry.context.environment.now());
-        let seq = chunk.seq;
-        self.fresh.push(chunk);
-        self.acknowledge(ack, seq);
+        self.append(chunk);
+        self.acknowledge(ack, self.log.last_seq());
+    }
+
+    /// Checks that the sender may write, and settles whether its attempt continues earlier output.
+    fn admit_sender(&mut self, by: AgentId, chunk: &mut NewChunk) -> Result<(), Refusal> {
+        let task = &self.task.record;
+        if let Some(claim) = &mut chunk.claim {
+            self.task.check_claim(by, *claim)?;
+            claim.resume |= self.writer.resuming_attempt == claim.attempt;
+            self.writer.resuming_attempt = if claim.resume { claim.attempt } else { 0 };
+        } else if task.is_blocked() {
+            let status = task.status.as_str();
+            return Err(Refusal::wrong_status(ErrorCode::TaskNotActive, status));
+        }
+
+        // The sender was authorised earlier, but the task may have been reassigned since.
+        if by != task.provider {
+            return Err(ErrorCode::Unauthorized.into());
+        }
+        Ok(())
+    }
+
+    fn check_turn_size(&self, chunk: &NewChunk) -> Result<(), Refusal> {
+        let limit = limit!(self.io.registry.context.limits, turn_output_bytes_max);
+        if self.task.record.conversation_if_turn().is_none()
+            || self.log.summary().output_bytes + chunk.output_bytes() <= limit.value
+        {
+            return Ok(());
+        }
+        Err(limit
+            .refusal(ErrorCode::StreamTooLarge)
+            .with_detail("max_bytes", &limit.value))
     }
 
     /// Moves a chunk's checkpoint and step records into the writes for the next commit.
@@ -180,22 +293,39 @@ impl State {
             return;
         };
 
-        let saved = self.saved.get_or_insert_default();
-        // The writes in `saved` may come from several attempts of the task. Keep the earliest
-        // attempt number, so that the store rejects the writes if any of those attempts is
-        // outdated.
-        saved.attempt = saved.attempt.or(chunk.claim.map(|claim| claim.attempt));
-        saved.checkpoint = part.checkpoint.take().or(saved.checkpoint.take());
-        let task = self.task.id;
-        let log_lines_max = self.registry.context.limits.log_lines_per_task_max;
-        saved
-            .steps
-            .extend(part.steps.take().map(|writes| TaskSteps {
-                task,
+        let step_data = self.writer.unsubmitted.step_data.get_or_insert_default();
+        // The writes may come from several attempts of the task. The earliest attempt number is
+        // kept, so that the store rejects the writes if any of those attempts is outdated.
+        step_data.attempt = step_data.attempt.or(chunk.claim.map(|claim| claim.attempt));
+        step_data.checkpoint = part.checkpoint.take().or(step_data.checkpoint.take());
+        if let Some(writes) = part.steps.take() {
+            step_data.steps.push(TaskSteps {
+                task: self.task.record.id,
                 agent,
                 writes: writes.into(),
-                log_lines_max,
-            }));
+                log_lines_max: self.io.context().limits.log_lines_per_task_max,
+            });
+        }
+    }
+
+    fn append(&mut self, chunk: NewChunk) {
+        let chunk = self.log.append(chunk, self.io.context().environment.now());
+        self.writer.unsubmitted.chunks.push(chunk);
+    }
+
+    /// Appends entries that the server itself has written. `ack` is answered after their commit.
+    pub fn append_server_parts(&mut self, parts: Vec<ServerPart>, ack: ChunkAck) {
+        for part in parts {
+            self.append(part.into_chunk(self.writer.resuming_attempt));
+        }
+        self.writer.acks.push((self.log.last_seq(), ack));
+    }
+
+    /// If the output ends with half of a UTF-16 surrogate pair, appends U+FFFD in its place.
+    pub fn complete_last_character(&mut self) {
+        let now = self.io.context().environment.now();
+        let final_chunk = self.log.flush_surrogate(now);
+        self.writer.unsubmitted.chunks.extend(final_chunk);
     }
 
     /// Acknowledges a chunk. This happens immediately if the chunk is already committed, or if the
@@ -203,84 +333,47 @@ impl State {
     /// commit.
     fn acknowledge(&mut self, ack: ChunkAck, seq: u64) {
         if seq <= self.log.durable_seq()
-            || self.registry.settings.acknowledge == Acknowledge::Memory
+            || self.io.registry.settings.acknowledge == Acknowledge::Memory
         {
             ack.ok(seq);
         } else {
-            self.acks.push((seq, ack));
+            self.writer.acks.push((seq, ack));
         }
     }
 
-    /// Returns how urgent it is to commit the chunks up to the seq `upto`. The result is
-    /// `Unawaited` if nobody waits for the commit. It is `Paced` if the producer sends chunks
-    /// slowly, so that a faster commit would not speed it up.
-    fn urgency(&self, upto: u64) -> CommitUrgency {
-        if !self.delivers_only_committed() && self.acks.iter().all(|(seq, _)| *seq > upto) {
-            CommitUrgency::Unawaited
-        } else if self
-            .appended_at_ms
-            .is_some_and(|at_ms| self.active_at_ms >= at_ms + PACED_GAP_MS)
-        {
-            CommitUrgency::Paced
-        } else {
-            CommitUrgency::Urgent
+    /// Handles a flush request, which is acknowledged once all earlier chunks are durable.
+    fn flush(&mut self, by: AgentId, claim: ChunkClaim, ack: ChunkAck) {
+        if self.task.check_claim(by, claim).is_ok() {
+            self.discard_unfinished_output(claim);
+            self.complete_last_character();
+        }
+
+        match self.log.last_seq() {
+            seq if seq <= self.log.durable_seq() => ack.ok(seq),
+            seq => self.writer.acks.push((seq, ack)),
         }
     }
 
-    /// Submits the new chunks to the store. If readers may see uncommitted chunks, the chunks are
-    /// delivered to the readers first.
-    pub(super) async fn submit_new_chunks(&mut self) {
-        if self.fresh.is_empty() {
+    /// Restarts the stream if this attempt has written nothing and does not continue the earlier
+    /// output. The restart discards the unfinished output of the earlier attempt.
+    fn discard_unfinished_output(&mut self, claim: ChunkClaim) {
+        // If this actor started after the last chunk was written, it cannot know whether the worker
+        // had set `resume`. It then keeps the output to be safe.
+        let may_resume = claim.resume
+            || self.writer.resuming_attempt >= self.log.attempt()
+            || self.writer.appended_at_ms.is_none();
+        let has_written_nothing = claim.attempt > self.log.attempt();
+        let summary = self.log.summary();
+        let has_unfinished_output = summary.keep_seq < summary.last_seq;
+        if may_resume || !has_written_nothing || !has_unfinished_output {
             return;
         }
 
-        let new_chunks = std::mem::take(&mut self.fresh);
-        if !self.delivers_only_committed() {
-            self.deliver_chunks(&new_chunks);
-        }
-
-        self.registry
-            .analytics
-            .record(AnalyticsEvent::Chunks(&self.task, new_chunks.len() as u64));
-        let now = self.registry.context.environment.now();
-        if new_chunks[0].seq == 1 {
-            self.registry
-                .analytics
-                .record(AnalyticsEvent::FirstChunk(&self.task, now));
-        }
-
-        let upto = new_chunks.last().map_or(0, |chunk| chunk.seq);
-        let append = StreamAppend {
-            task: self.task.id,
-            epoch: self.epoch,
-            chunks: new_chunks,
-            begins_task: std::mem::take(&mut self.begins_task),
-            step_data: self.saved.take(),
-            urgency: self.urgency(upto),
-            now,
-        };
-
-        self.registry
-            .context
-            .quotas
-            .add(self.task.client_owner, append.weight());
-        self.appends_pending += 1;
-        self.appended_at_ms = Some(self.active_at_ms);
-
-        let first_seq = append.chunks.first().map_or(0, |chunk| chunk.seq);
-        // Split off the acknowledgements for workers that are connected to this node. The commit's
-        // callback sends those directly. Acknowledgements for other nodes stay with the actor,
-        // because the actor must send the chunks to those nodes first.
-        let local_acks = self
-            .acks
-            .extract_if(.., |(seq, ack)| *seq >= first_seq && !ack.is_for_peer())
-            .collect();
-        let on_stored = self.commit_callback(upto, self.epoch, local_acks);
-        self.registry
-            .context
-            .store
-            .append_chunks(append, on_stored)
-            .await;
-        self.count_bytes();
+        // The first chunk of a new attempt restarts the stream, so an empty `Step` chunk is enough.
+        let step = Json::from_value(&StreamPart::new(PartKind::Step));
+        self.append(NewChunk {
+            part: Some(ChunkPart::plain(step)),
+            ..NewChunk::empty().with_claim(claim)
+        });
     }
 }

@@ -4,183 +4,209 @@
 //! After a reassignment, the former provider loses access to the stream. Its subscriptions are
 //! closed (`phx_close`), and its chunks that are still in flight are rejected.
 //!
-//! A task's *provider* is the agent that runs it, and its *parties* are the agents and the user
-//! that are involved in it. `by` is the agent that made the request. In a cluster, one node *owns*
-//! a stream and writes it, and the other nodes that use the stream are *followers*. The stream's
-//! *epoch* increases whenever its owner changes. The store rejects a write with an old epoch as
-//! `Fenced`.
+//! A task's *provider* is the agent that runs it, and `by` is the agent that made the request. A
+//! request is a *retry* if an earlier copy of it may already have been applied.
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::cluster::stream::{
+    StreamPeerMessage, StreamRequest, StreamResponse, WireRefusal,
+};
+use muster_protocol::streams::ownership::{OwnershipEvent, WriteFailure};
 use muster_protocol::tasks::channel::TaskSide;
 use muster_protocol::tasks::channel::task_view::task_payload;
-use muster_protocol::tasks::record::{Task, TaskAction, TaskOutcome};
+use muster_protocol::tasks::record::{Task, TaskAction, TaskOutcome, TaskStatus};
 use muster_protocol::wire::topic::{agent_topic, event};
-use ractor::ActorRef;
-use tokio::sync::oneshot;
 
-use super::{Role, State};
+use super::LoadedStream;
+use super::effects::ReplyRecipient;
 use crate::ports::store::{FinishTask, ReassignTask, StoreError};
-use crate::runtime::inbox::Wake;
+use crate::streams::command::{StreamCommand, TaskReply};
 
-impl State {
-    pub(super) async fn finish_or_forward(
+impl LoadedStream {
+    /// Handles a local client's request to end or reassign the task.
+    pub(super) async fn change_task_or_forward(
         &mut self,
-        myself: &ActorRef<Wake>,
-        ending: TaskOutcome,
+        request: StreamRequest,
         is_retry: bool,
-        by: Option<AgentId>,
-        provider: Option<AgentId>,
-        reply: oneshot::Sender<Result<Task, Refusal>>,
+        reply: TaskReply,
     ) {
-        if matches!(self.role, Role::Owner(_)) {
-            let result = self
-                .finish(myself, ending.clone(), is_retry, by, provider)
-                .await;
-            // Check the role again, because `finish` may have found that this node is no longer the
-            // owner. In that case, forward the request to the new owner.
-            if matches!(self.role, Role::Owner(_)) {
-                let _ = reply.send(result);
-                return;
+        // The task must not complete with the chunks that remain after a loss.
+        let is_completion = matches!(
+            request,
+            StreamRequest::Finish {
+                status: TaskStatus::Completed,
+                ..
             }
+        );
+        if is_completion && self.writer.awaits_loss_report(&self.io) {
+            let _caller_gone = reply.send(Err(ErrorCode::StoreUnavailable.into()));
+            return;
         }
 
-        self.forward_finish(&ending, by, provider, reply);
-    }
-
-    pub(super) async fn reassign_or_forward(
-        &mut self,
-        myself: &ActorRef<Wake>,
-        provider: AgentId,
-        by: AgentId,
-        is_retry: bool,
-        reply: oneshot::Sender<Result<Task, Refusal>>,
-    ) {
-        if matches!(self.role, Role::Owner(_)) {
-            let result = self.reassign(myself, provider, by, is_retry).await;
-            if matches!(self.role, Role::Owner(_)) {
-                let _ = reply.send(result);
-                return;
-            }
+        if !self.ownership.is_owner() {
+            let recipient = ReplyRecipient::Caller(reply);
+            return self.apply(OwnershipEvent::Forward { request, recipient });
         }
-        self.forward_reassign(provider, by, reply);
+
+        match self.change_task(request.clone(), is_retry).await {
+            Some(result) => {
+                let _caller_gone = reply.send(result);
+            }
+            None => self.deferred.push(StreamCommand::ChangeTask {
+                request,
+                is_retry,
+                reply,
+            }),
+        }
     }
 
-    /// Ends the task. `is_retry` means that another node has resent its request. If the original
-    /// request has already ended the task, the retry succeeds too.
-    pub(super) async fn finish(
+    /// Handles another node's message to the owner. Forwarded chunks were converted earlier.
+    pub(super) async fn serve_peer(
         &mut self,
-        myself: &ActorRef<Wake>,
-        ending: TaskOutcome,
+        node: NodeKey,
+        subscription: u64,
+        message: StreamPeerMessage,
+    ) {
+        match message {
+            StreamPeerMessage::Request {
+                number,
+                again,
+                request: request @ (StreamRequest::Finish { .. } | StreamRequest::Reassign { .. }),
+            } if self.ownership.accepts_requests_from(&node, subscription) => {
+                let response = match self.change_task(request, again).await {
+                    Some(Ok(_)) => StreamResponse::Done,
+                    Some(Err(refusal)) => StreamResponse::Refused(WireRefusal::from(&refusal)),
+                    // The other node resends its request to the next owner.
+                    None => return,
+                };
+                let responses = StreamPeerMessage::Responses(vec![(number, response)]);
+                self.io.send(&node, subscription, responses);
+            }
+            other => self.receive(node, subscription, other),
+        }
+    }
+
+    /// Returns `None` if the request must go to the next owner, because this node was replaced.
+    async fn change_task(
+        &mut self,
+        request: StreamRequest,
+        is_retry: bool,
+    ) -> Option<Result<Task, Refusal>> {
+        let result = match request {
+            StreamRequest::Emit { .. } => Err(ErrorCode::Internal.into()),
+            StreamRequest::Finish {
+                status,
+                document,
+                by,
+                provider,
+            } => {
+                let outcome = TaskOutcome { status, document };
+                self.finish(outcome, is_retry, by, provider).await
+            }
+            StreamRequest::Reassign { provider, by } => self.reassign(provider, by, is_retry).await,
+        };
+
+        let was_replaced = result.is_err() && !self.is_closed && !self.ownership.may_write();
+        (!was_replaced).then_some(result)
+    }
+
+    async fn finish(
+        &mut self,
+        outcome: TaskOutcome,
         is_retry: bool,
         by: Option<AgentId>,
         provider: Option<AgentId>,
     ) -> Result<Task, Refusal> {
-        if is_retry && self.ending.as_ref() == Some(&ending) {
-            return Ok(self.registry.context.store.task(self.task.id).await?);
+        let task = self.task.record.id;
+        if is_retry && self.task.outcome.as_ref() == Some(&outcome) {
+            return Ok(self.io.context().store.task(task).await?);
+        }
+        if outcome.status == TaskStatus::Completed && self.writer.awaits_loss_report(&self.io) {
+            return Err(ErrorCode::StoreUnavailable.into());
         }
 
         // The provider was authorised earlier, but the task may have been reassigned since.
-        if provider.is_some_and(|provider| provider != self.task.provider) {
+        if provider.is_some_and(|provider| provider != self.task.record.provider) {
             return Err(ErrorCode::NotFound.into());
         }
+        self.task.record.status.after(outcome.action())?;
 
-        self.task.status.after(ending.action())?;
-        // If the output ends with half of a UTF-16 surrogate pair, append U+FFFD in its place.
-        if let Some(final_chunk) = self
-            .log
-            .flush_surrogate(self.registry.context.environment.now())
-        {
-            self.fresh.push(final_chunk);
-            self.submit_new_chunks().await;
-        }
-
+        self.appender().complete_last_character();
+        self.submit_new_chunks().await;
+        let last_seq = self.ownership.replica().log.last_seq();
         let finish = FinishTask {
-            task: self.task.id,
-            epoch: self.epoch,
-            outcome: ending,
+            task,
+            epoch: self.ownership.epoch(),
+            outcome,
             by,
-            last_seq: self.log.last_seq(),
-            now: self.registry.context.environment.now(),
+            last_seq,
+            now: self.io.context().environment.now(),
         };
-        let finished = self.registry.context.store.finish_task(finish).await;
-        self.task = finished.map_err(|error| self.on_task_update_failed(myself, error))?;
+        let finished = self.io.context().store.finish_task(finish).await;
+        let ended_task = finished.map_err(|error| self.on_task_write_failed(error))?;
 
-        // The store ends a task only once every chunk is committed.
-        self.log.confirm(self.log.last_seq());
-        self.deliver_committed();
-        self.ending = TaskOutcome::from_task(&self.task);
-        // Tell the followers to reload the task.
-        self.tell_changed();
-        self.catch_up_all_readers();
-        Ok(self.task.clone())
+        // The store ends a task only once every chunk is committed. Readers get those chunks before
+        // the outcome.
+        self.ownership.replica_mut().log.confirm(last_seq);
+        self.apply(OwnershipEvent::RevealCommitted);
+        self.task.replace(ended_task.clone());
+        self.apply(OwnershipEvent::TaskChanged);
+        self.delivery().catch_up_all();
+        Ok(ended_task)
     }
 
-    /// Changes the task's provider. `is_retry` means that another node has resent its request. If
-    /// the original request has already made the change, the retry succeeds too.
-    pub(super) async fn reassign(
+    async fn reassign(
         &mut self,
-        myself: &ActorRef<Wake>,
         provider: AgentId,
         by: AgentId,
         is_retry: bool,
     ) -> Result<Task, Refusal> {
-        if is_retry && self.task.provider == provider {
-            return Ok(self.registry.context.store.task(self.task.id).await?);
+        let task = self.task.record.id;
+        let former_provider = self.task.record.provider;
+        if is_retry && former_provider == provider {
+            return Ok(self.io.context().store.task(task).await?);
         }
+        self.task.record.status.after(TaskAction::Reassign)?;
 
-        self.task.status.after(TaskAction::Reassign)?;
-        let now = self.registry.context.environment.now();
         let reassign = ReassignTask {
-            task: self.task.id,
-            epoch: self.epoch,
+            task,
+            epoch: self.ownership.epoch(),
             provider,
             by,
-            now,
+            now: self.io.context().environment.now(),
         };
-        let reassigned = self.registry.context.store.reassign_task(reassign).await;
-        let former_provider = self.task.provider;
-        self.task = reassigned.map_err(|error| self.on_task_update_failed(myself, error))?;
+        let reassigned = self.io.context().store.reassign_task(reassign).await;
+        let reassigned_task = reassigned.map_err(|error| self.on_task_write_failed(error))?;
+        self.task.replace(reassigned_task.clone());
 
-        // Notify the former provider from here. Concurrent reassignments are serialized by this
-        // actor, so only the actor knows for certain who the former provider was.
-        if former_provider != self.task.provider {
-            let payload = task_payload(&self.task, TaskSide::Provider);
-            self.registry.context.pubsub.publish(
-                &agent_topic(former_provider),
-                event::TASK_CANCELLED,
-                payload,
-            );
+        // This actor serializes concurrent reassignments, so only the actor knows for certain who
+        // the former provider was.
+        if former_provider != reassigned_task.provider {
+            let payload = task_payload(&reassigned_task, TaskSide::Provider);
+            let topic = agent_topic(former_provider);
+            let pubsub = &self.io.context().pubsub;
+            pubsub.publish(&topic, event::TASK_CANCELLED, payload);
         }
 
-        self.tell_changed();
-        self.parties_changed();
-        // Wake the readers that watch for changes to the end of the stream.
-        self.tell_tail();
-        Ok(self.task.clone())
+        self.announce_task(true);
+        // The readers that poll the stream must check their access too.
+        self.delivery().publish_tail();
+        Ok(reassigned_task)
     }
 
-    /// Updates the cached parties, and closes readers that are no longer authorised.
-    pub(super) fn parties_changed(&mut self) {
-        let parties = self.task.parties();
-        *self.handle.parties.write() = parties;
-        self.readers.retain_mut(|reader| {
-            let is_authorised = reader.identity.may_read_stream(&parties);
-            if !is_authorised {
-                reader.released = true;
-                reader.subscriber.close();
+    /// Converts a failed task update to an API error. `Fenced` and `WrongStatus` show that this
+    /// node's view of the stream is outdated.
+    fn on_task_write_failed(&mut self, error: StoreError) -> Refusal {
+        match error {
+            StoreError::Fenced => self.apply(OwnershipEvent::TaskWriteFailed(WriteFailure::Fenced)),
+            StoreError::WrongStatus(_) => {
+                self.apply(OwnershipEvent::TaskWriteFailed(WriteFailure::Uncertain));
             }
-            is_authorised
-        });
-    }
-
-    /// Converts a failed task update to an API error. The errors `Fenced` and `WrongStatus` show
-    /// that this node's view of the stream is outdated, and are taken to mean that another node has
-    /// taken over.
-    fn on_task_update_failed(&mut self, myself: &ActorRef<Wake>, error: StoreError) -> Refusal {
-        if matches!(error, StoreError::Fenced | StoreError::WrongStatus(_)) {
-            self.fenced(myself, &error);
+            _ => {}
         }
+        self.log_if_closed_by(&error);
         error.into()
     }
 }

@@ -7,7 +7,8 @@
 //! recent batch. Once that many chunks are queued, the stream stops waiting, because no more are
 //! expected.
 
-use super::State;
+use super::delivery::StreamReaders;
+use super::io::StreamIo;
 use crate::streams::command::StreamCommand;
 
 /// A stream lingers only if it has at least this many readers.
@@ -66,32 +67,26 @@ impl ChunkLinger {
     }
 }
 
-impl State {
-    /// Runs a fan-out. If the stream has enough readers to linger, also records how long the
-    /// fan-out took.
-    pub(super) fn time_fan_out(&mut self, fan_out: impl FnOnce(&mut Self)) {
-        let now_us = |state: &Self| state.registry.context.environment.monotonic_us();
-        let begun_us = (self.readers.len() >= READERS_MIN).then(|| now_us(self));
-        fan_out(self);
-        if let Some(begun_us) = begun_us {
-            self.gathering.record_fan_out(now_us(self) - begun_us);
-        }
+impl StreamReaders {
+    /// Returns whether the duration of a fan-out is worth measuring.
+    pub fn are_many(&self) -> bool {
+        self.len() >= READERS_MIN
     }
 
     /// Waits briefly for more chunks, so that they can be sent together. The wait ends early if no
     /// chunk arrives for half of the maximum wait time.
-    pub(super) async fn linger(&self) {
-        if !self.gathering.is_worthwhile(self.readers.len()) {
+    pub async fn linger(&self, io: &StreamIo) {
+        if !self.linger.is_worthwhile(self.len()) {
             return;
         }
 
-        let count_queued_chunks = || self.handle.inbox.count(StreamCommand::is_emit);
-        let environment = &self.registry.context.environment;
+        let count_queued_chunks = || io.handle.inbox.count(StreamCommand::is_emit);
+        let environment = &io.context().environment;
         let begun_us = environment.monotonic_us();
-        let wait_us = self.gathering.wait_us();
+        let wait_us = self.linger.wait_us();
         let mut queued = count_queued_chunks();
         let mut changed_us = begun_us;
-        while self.gathering.expects_more(queued) {
+        while self.linger.expects_more(queued) {
             tokio::task::yield_now().await;
             let now_us = environment.monotonic_us();
             let now_queued = count_queued_chunks();
@@ -112,44 +107,44 @@ mod tests {
 
     #[test]
     fn only_many_readers_of_a_pipelining_producer_are_lingered_for() {
-        let mut gathering = ChunkLinger::default();
-        gathering.record_batch(1);
-        assert!(!gathering.is_worthwhile(READERS_MIN));
-        gathering.record_batch(2);
+        let mut linger = ChunkLinger::default();
+        linger.record_batch(1);
+        assert!(!linger.is_worthwhile(READERS_MIN));
+        linger.record_batch(2);
         assert_eq!(
-            [READERS_MIN - 1, READERS_MIN].map(|readers| gathering.is_worthwhile(readers)),
+            [READERS_MIN - 1, READERS_MIN].map(|readers| linger.is_worthwhile(readers)),
             [false, true]
         );
     }
 
     #[test]
     fn a_producer_is_waited_for_until_its_window_is_full() {
-        let mut gathering = ChunkLinger::default();
-        gathering.record_batch(1);
-        assert!(!gathering.expects_more(1));
-        gathering.record_batch(16);
-        let expected = [0, 1, 15, 16, 17].map(|waiting| gathering.expects_more(waiting));
+        let mut linger = ChunkLinger::default();
+        linger.record_batch(1);
+        assert!(!linger.expects_more(1));
+        linger.record_batch(16);
+        let expected = [0, 1, 15, 16, 17].map(|waiting| linger.expects_more(waiting));
         assert_eq!(expected, [false, true, true, false, false]);
     }
 
     #[test]
     fn a_producer_that_stops_pipelining_is_soon_no_longer_waited_for() {
-        let mut gathering = ChunkLinger::default();
-        gathering.record_batch(16);
+        let mut linger = ChunkLinger::default();
+        linger.record_batch(16);
         for _ in 0..WINDOW_SHRINK_BATCHES {
-            assert!(gathering.expects_more(1));
-            gathering.record_batch(0);
-            gathering.record_batch(1);
+            assert!(linger.expects_more(1));
+            linger.record_batch(0);
+            linger.record_batch(1);
         }
-        assert!(!gathering.expects_more(1));
+        assert!(!linger.expects_more(1));
     }
 
     #[test]
     fn the_linger_is_half_a_fan_out_within_a_bound() {
-        let mut gathering = ChunkLinger::default();
-        gathering.record_fan_out(1_200);
-        assert_eq!(gathering.wait_us(), 600);
-        gathering.record_fan_out(10_000_000);
-        assert_eq!(gathering.wait_us(), WAIT_US_MAX);
+        let mut linger = ChunkLinger::default();
+        linger.record_fan_out(1_200);
+        assert_eq!(linger.wait_us(), 600);
+        linger.record_fan_out(10_000_000);
+        assert_eq!(linger.wait_us(), WAIT_US_MAX);
     }
 }

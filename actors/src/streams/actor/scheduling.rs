@@ -15,9 +15,10 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
+use muster_protocol::streams::ownership::OwnershipEvent;
 use ractor::{Actor, ActorRef};
 
-use super::{Arguments, State};
+use super::{LoadedStream, StreamArguments};
 use crate::runtime::inbox::{PushError, Wake};
 use crate::runtime::inline::{self, DeferredActor};
 use crate::runtime::span::Span;
@@ -36,16 +37,11 @@ pub(in crate::streams) enum ParkedStream {
     /// The actor has taken the state, or has stopped.
     #[default]
     Taken,
-    Idle(Box<RunnableStream>),
+    Idle(Box<LoadedStream>),
     /// An inline pass that could not complete without waiting. The actor will finish it.
-    Waiting(Pin<Box<dyn Future<Output = Box<RunnableStream>> + Send>>),
+    Waiting(Pin<Box<dyn Future<Output = Box<LoadedStream>> + Send>>),
     /// The panic payload of an inline pass.
     Crashed(Box<dyn Any + Send>),
-}
-
-pub(in crate::streams) struct RunnableStream {
-    state: State,
-    actor: ActorRef<Wake>,
 }
 
 impl StreamHandle {
@@ -71,7 +67,7 @@ impl StreamHandle {
 
     /// Queues a command even if the queue is full. Reads and task updates are processed inline, on
     /// the caller's thread, so the caller must not hold any lock.
-    #[allow(clippy::result_large_err, reason = "as for `feed`")]
+    #[allow(clippy::result_large_err, reason = "as for `queue_chunk`")]
     pub(in crate::streams) fn send(
         self: &Arc<Self>,
         command: StreamCommand,
@@ -92,7 +88,7 @@ impl StreamHandle {
         let Some(parked) = self.parked.try_lock() else {
             return false;
         };
-        matches!(&*parked, ParkedStream::Idle(stream) if stream.state.is_flushed())
+        matches!(&*parked, ParkedStream::Idle(stream) if stream.is_flushed())
             && self.inbox.is_empty()
     }
 
@@ -115,9 +111,7 @@ impl DeferredActor for StreamHandle {
         };
 
         let mut stream = match std::mem::take(&mut *parked) {
-            ParkedStream::Idle(stream) if stream.state.readers.len() <= INLINE_READERS_MAX => {
-                stream
-            }
+            ParkedStream::Idle(stream) if stream.readers.len() <= INLINE_READERS_MAX => stream,
             other => {
                 *parked = other;
                 return self.inbox.hand_over();
@@ -126,7 +120,7 @@ impl DeferredActor for StreamHandle {
 
         let span = Span::Task(self.task);
         let mut pass = Box::pin(async move {
-            span.instrument(stream.state.work(&stream.actor)).await;
+            span.instrument(stream.run_pass()).await;
             stream
         });
         *parked = match catch_unwind(AssertUnwindSafe(|| {
@@ -153,13 +147,13 @@ pub(in crate::streams) struct StreamGuard {
     registry: Arc<StreamRegistry>,
     /// Holds the stream's state while the actor starts. The state then moves to the stream's
     /// handle.
-    starting: Option<Box<RunnableStream>>,
+    starting: Option<Box<LoadedStream>>,
 }
 
 impl StreamGuard {
     /// Takes the stream's state out of its handle. If an inline pass was left unfinished, finishes
     /// it first. Blocks while another thread is running a pass.
-    async fn take(&self) -> Option<Box<RunnableStream>> {
+    async fn take(&self) -> Option<Box<LoadedStream>> {
         let parked = std::mem::take(&mut *self.handle.parked.lock());
         match parked {
             ParkedStream::Taken => None,
@@ -169,7 +163,7 @@ impl StreamGuard {
         }
     }
 
-    fn park(&self, stream: Box<RunnableStream>) {
+    fn park(&self, stream: Box<LoadedStream>) {
         *self.handle.parked.lock() = ParkedStream::Idle(stream);
     }
 }
@@ -186,19 +180,16 @@ impl Drop for StreamGuard {
 impl Actor for StreamActor {
     type Msg = Wake;
     type State = StreamGuard;
-    type Arguments = Arguments;
+    type Arguments = StreamArguments;
 
     async fn pre_start(
         &self,
         actor: ActorRef<Wake>,
-        arguments: Arguments,
+        arguments: StreamArguments,
     ) -> ActorResult<StreamGuard> {
         let handle = arguments.handle.clone();
         let registry = arguments.registry.clone();
-        let starting = Some(Box::new(RunnableStream {
-            state: State::new(arguments),
-            actor,
-        }));
+        let starting = Some(Box::new(LoadedStream::new(actor, arguments)));
 
         Ok(StreamGuard {
             handle,
@@ -211,19 +202,19 @@ impl Actor for StreamActor {
         let Some(mut stream) = guard.starting.take() else {
             return Ok(());
         };
-        guard.handle.inbox.attach(myself.clone());
-        stream.state.schedule_tick(&myself);
-        // Check whether the task's worker has been offline for long. Then find out which node owns
-        // the stream.
-        Span::Task(guard.handle.task).in_scope(|| stream.state.read_stall());
-        stream.state.settle(&myself);
+        guard.handle.inbox.attach(myself);
+        stream.schedule_tick();
+        Span::Task(guard.handle.task).in_scope(|| {
+            stream.delivery().read_stall();
+            stream.apply(OwnershipEvent::Opened);
+        });
         guard.park(stream);
         Ok(())
     }
 
     async fn handle(
         &self,
-        myself: ActorRef<Wake>,
+        _myself: ActorRef<Wake>,
         wake: Wake,
         guard: &mut StreamGuard,
     ) -> ActorResult {
@@ -234,20 +225,13 @@ impl Actor for StreamActor {
         // A tick also processes the queue, because some commands are queued without waking the
         // actor.
         Span::Task(guard.handle.task)
-            .instrument(stream.state.work(&myself))
+            .instrument(stream.run_pass())
             .await;
         match wake {
             Wake::Work => {
-                stream
-                    .state
-                    .registry
-                    .context
-                    .metrics
-                    .wakeups
-                    .stream_by_task
-                    .inc();
+                guard.registry.context.metrics.wakeups.stream_by_task.inc();
             }
-            Wake::Tick => Span::Task(guard.handle.task).in_scope(|| stream.state.tick(&myself)),
+            Wake::Tick => Span::Task(guard.handle.task).in_scope(|| stream.tick()),
         }
 
         guard.park(stream);

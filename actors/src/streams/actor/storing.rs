@@ -1,128 +1,186 @@
-//! Acknowledges a stream's chunks directly from the callback of the store's commit, without waking
-//! the stream's actor. The actor learns of the commit the next time that it runs.
+//! Submits a stream's new chunks to the store, and handles the results. A `seq` is the sequence
+//! number of a chunk.
 //!
-//! A `seq` is the sequence number of a chunk of the task's output. In a cluster, one node *owns* a
-//! stream and writes it, and the other nodes that use the stream are *followers*. The stream's
-//! *epoch* increases whenever its owner changes. The store rejects a write with an old epoch as
-//! `Fenced`.
+//! The chunks of local workers are acknowledged directly from the callback of the store's commit,
+//! without waking the stream's actor. The actor learns of the commit the next time that it runs.
 
 use std::sync::atomic::Ordering;
 
-use muster_protocol::base::error_code::ErrorCode;
-use ractor::ActorRef;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::reports::analytics::AnalyticsEvent;
+use muster_protocol::streams::ownership::{OwnershipEvent, WriteFailure};
 
-use super::{Role, State};
-use crate::ports::store::{AppendDone, StoreError};
+use super::LoadedStream;
+use super::io::StreamIo;
+use crate::ports::store::{AppendDone, StoreError, StreamAppend};
 use crate::runtime::inbox::Wake;
 use crate::streams::ack::{AckBatch, ChunkAck};
 use crate::streams::command::StreamCommand;
 
-impl State {
-    /// Builds an append's completion callback, which acknowledges or rejects its chunks.
-    pub(super) fn commit_callback(
-        &self,
-        upto: u64,
-        epoch: u64,
-        acks: Vec<(u64, ChunkAck)>,
-    ) -> AppendDone {
-        let handle = self.handle.clone();
-        let registry = self.registry.clone();
-        Box::new(move |result| {
-            let has_failed = result.is_err();
-            let stored = StreamCommand::Stored {
-                upto,
-                epoch,
-                result: result.clone(),
-            };
+impl LoadedStream {
+    /// Returns whether chunks must be committed to the store before readers may see them.
+    ///
+    /// This is required in a cluster, because another node can take over the stream at any time. It
+    /// is also required for a queued task, which the queue may end before its chunks are committed.
+    fn delivers_only_committed(&self) -> bool {
+        !self.io.context().cluster.is_alone() || self.task.record.queue.is_some()
+    }
 
-            // This callback wakes the actor if the `awaits_store` flag is set. But the actor may
-            // set the flag just after the callback has read it, and would then wait forever. So
-            // queue the commit's result before reading the flag. An actor that sets the flag too
-            // late then finds the result in its inbox.
-            let queued = if has_failed {
-                handle.inbox.push_always(stored)
-            } else {
-                handle.inbox.push_quietly(stored)
-            };
+    /// Returns whether this node owns the stream and the store has all of its chunks.
+    pub(super) fn is_flushed(&self) -> bool {
+        self.ownership.is_owner()
+            && self.ownership.replica().log.is_flushed()
+            && self
+                .ownership
+                .is_checked_in(self.io.context().history.era())
+            && self.deferred.is_empty()
+            && !self.writer.has_waiting_acks()
+    }
 
-            // Acknowledge the chunks only after queueing the result, so that any read that follows
-            // an acknowledgement finds the chunk.
-            let now_ms = registry.context.environment.monotonic_ms();
-            let mut batch = AckBatch::default();
-            for (seq, ack) in acks {
-                match &result {
-                    Ok(()) => {}
-                    Err(StoreError::Fenced) => {
-                        ack.reject_as_former_owner(&ErrorCode::OwnerUnreachable.into());
-                        continue;
-                    }
-                    Err(_) => {
-                        ack.refuse(&ErrorCode::StoreUnavailable.into());
-                        continue;
-                    }
-                }
+    /// Submits the new chunks to the store. If readers may see uncommitted chunks, the chunks are
+    /// delivered to the readers first.
+    pub(super) async fn submit_new_chunks(&mut self) {
+        let Some(unsubmitted) = self.writer.take_unsubmitted() else {
+            return;
+        };
+        let chunks = unsubmitted.chunks;
+        let first_seq = chunks.first().map_or(0, |chunk| chunk.seq);
+        let last_seq = chunks.last().map_or(0, |chunk| chunk.seq);
 
-                #[allow(
-                    clippy::cast_precision_loss,
-                    reason = "milliseconds of one acknowledgement"
-                )]
-                let seconds = now_ms.saturating_sub(ack.received_at_ms) as f64 / 1_000.0;
-                registry.context.metrics.chunk_ack_seconds.observe(seconds);
-                batch.ok(ack, seq);
-            }
+        let do_readers_wait = self.delivers_only_committed();
+        if !do_readers_wait {
+            self.ownership.replica_mut().visible_seq = last_seq;
+            self.delivery().deliver(&chunks);
+        }
 
-            drop(batch);
-            if queued.is_ok() && handle.awaits_store.load(Ordering::Acquire) {
-                handle.process_queued();
-            }
-        })
+        let task = &self.task.record;
+        let registry = &self.io.registry;
+        let now = registry.context.environment.now();
+        let analytics = &registry.analytics;
+        analytics.record(AnalyticsEvent::Chunks(task, chunks.len() as u64));
+        if first_seq == 1 {
+            analytics.record(AnalyticsEvent::FirstChunk(task, now));
+        }
+
+        let append = StreamAppend {
+            task: task.id,
+            epoch: self.ownership.epoch(),
+            chunks,
+            begins_task: unsubmitted.begins_task,
+            step_data: unsubmitted.step_data,
+            urgency: self
+                .writer
+                .urgency(last_seq, do_readers_wait, self.active_at_ms),
+            now,
+        };
+        let context = &registry.context;
+        context.quotas.add(task.client_owner, append.weight());
+
+        self.ownership.record_append();
+        let local_acks = self.writer.record_append(first_seq, self.active_at_ms);
+        let on_stored = commit_callback(self.io.clone(), last_seq, local_acks);
+        context.store.append_chunks(append, on_stored).await;
     }
 
     /// Decides whether the next commit must wake the actor, and records that in `awaits_store`. The
-    /// actor must be woken if a reader, an acknowledgement or a change of owner is waiting for the
-    /// commit, or if the chunks in memory exceed their limit. This runs after each batch of
-    /// commands.
-    pub(super) fn update_awaits_store(&self, myself: &ActorRef<Wake>) {
-        let awaits_commit = !self.acks.is_empty()
-            || self.appends_pending > 0
+    /// actor must be woken if a reader, an acknowledgement or the state machine is waiting for the
+    /// commit, or if the chunks in memory exceed their limit.
+    pub(super) fn update_awaits_store(&self) {
+        let log = &self.ownership.replica().log;
+        let awaits_commit = self.writer.has_waiting_acks()
+            || self.ownership.pending_appends() > 0
                 && (self.delivers_only_committed()
-                    || self.is_leaving()
-                    || self.log.needs_trim(self.retain()));
-        self.handle
-            .awaits_store
-            .store(awaits_commit, Ordering::Release);
-        if awaits_commit && !self.handle.inbox.is_empty() {
-            // A commit's result may have been queued before the flag was set, so wake the actor to
-            // be safe. Sending fails only if the actor is stopping.
-            let _ = myself.send_message(Wake::Work);
+                    || !self.ownership.may_write()
+                    || log.needs_trim(self.io.registry.memory_limits()));
+
+        let handle = &self.io.handle;
+        handle.awaits_store.store(awaits_commit, Ordering::Release);
+        if awaits_commit && !handle.inbox.is_empty() {
+            // A commit's result may have been queued before the flag was set, so the actor is woken
+            // to be safe. Sending fails only if the actor is stopping.
+            let _ = self.actor.send_message(Wake::Work);
         }
     }
 
-    pub(super) fn on_stored(
-        &mut self,
-        myself: &ActorRef<Wake>,
-        upto: u64,
-        epoch: u64,
-        result: Result<(), StoreError>,
-    ) {
-        self.appends_pending -= 1;
-        if let Err(error) = result {
-            // Ignore the failure if the write had an older epoch. This node made that write when it
-            // owned the stream earlier, and has already handled losing that ownership.
-            if epoch == self.epoch && self.ending.is_none() && matches!(self.role, Role::Owner(_)) {
-                self.fenced(myself, &error);
-            }
-            return;
+    pub(super) fn on_committed(&mut self, last_seq: u64) {
+        let result = Ok(());
+        self.apply(OwnershipEvent::AppendFinished { last_seq, result });
+        if self.writer.has_acks_upto(last_seq) {
+            // A follower must get the chunks before their acknowledgements.
+            self.apply(OwnershipEvent::RevealCommitted);
+            self.writer.acknowledge_upto(last_seq);
+        }
+    }
+
+    pub(super) async fn on_append_failed(&mut self, last_seq: u64, error: &StoreError) {
+        let failure = match error {
+            StoreError::Fenced => WriteFailure::Fenced,
+            _ => WriteFailure::Uncertain,
+        };
+        // The store also fences the chunks of a task that the work queue has ended.
+        if failure == WriteFailure::Fenced && self.task.record.queue.is_some() {
+            self.reload_task().await;
         }
 
-        self.log.confirm(upto);
-        if self.acks.iter().any(|(seq, _)| *seq <= upto) {
-            self.deliver_committed();
+        if self.task.has_ended() {
+            let status = self.task.record.status.as_str();
+            let refusal = Refusal::wrong_status(ErrorCode::TaskNotActive, status);
+            self.writer.refuse_acks(last_seq, &refusal);
         }
+        let result = Err(failure);
+        self.apply(OwnershipEvent::AppendFinished { last_seq, result });
+        self.log_if_closed_by(error);
+    }
 
+    pub(super) fn log_if_closed_by(&self, error: &StoreError) {
+        if self.is_closed {
+            tracing::error!(%error, task = %self.task.record.id, "stream cannot be written; closing it");
+        }
+    }
+}
+
+/// Builds an append's completion callback, which acknowledges or rejects the append's chunks.
+fn commit_callback(io: StreamIo, last_seq: u64, acks: Vec<(u64, ChunkAck)>) -> AppendDone {
+    Box::new(move |result| {
+        let handle = &io.handle;
+        let stored = StreamCommand::Stored {
+            last_seq,
+            result: result.clone(),
+        };
+
+        // This callback wakes the actor if the `awaits_store` flag is set. But the actor may set
+        // the flag just after the callback has read it, and would then wait forever. So the
+        // commit's result is queued before the flag is read. An actor that sets the flag too late
+        // then finds the result in its inbox.
+        let queued = if result.is_err() {
+            handle.inbox.push_always(stored)
+        } else {
+            handle.inbox.push_quietly(stored)
+        };
+
+        // The chunks are acknowledged only after the result is queued, so that any read that
+        // follows an acknowledgement finds the chunk.
+        let now_ms = io.now_ms();
         let mut batch = AckBatch::default();
-        for (seq, ack) in self.acks.extract_if(.., |(seq, _)| *seq <= upto) {
-            batch.ok(ack, seq);
+        for (seq, ack) in acks {
+            match &result {
+                Ok(()) => {
+                    #[allow(
+                        clippy::cast_precision_loss,
+                        reason = "milliseconds of one acknowledgement"
+                    )]
+                    let seconds = now_ms.saturating_sub(ack.received_at_ms) as f64 / 1_000.0;
+                    io.context().metrics.chunk_ack_seconds.observe(seconds);
+                    batch.ok(ack, seq);
+                }
+                Err(StoreError::Fenced) => ack.refuse(&ErrorCode::OwnerUnreachable.into()),
+                Err(_) => ack.refuse(&ErrorCode::StoreUnavailable.into()),
+            }
         }
-    }
+
+        drop(batch);
+        if queued.is_ok() && handle.awaits_store.load(Ordering::Acquire) {
+            handle.process_queued();
+        }
+    })
 }
