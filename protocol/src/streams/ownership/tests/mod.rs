@@ -20,7 +20,7 @@ fn simulate(seed: u64) -> usize {
     let mut dice = Dice(seed);
     let node_count = 2 + dice.roll(3);
     let mut world = World::new(node_count);
-    world.has_old_messages = dice.roll(4) == 0;
+    world.omits_proofs = dice.roll(4) == 0;
 
     let mut producer = 0;
     for step in 0..STEPS {

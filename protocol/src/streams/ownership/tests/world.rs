@@ -23,8 +23,8 @@ impl Dice {
 pub struct World {
     pub nodes: Vec<Node>,
     pub around: Surroundings,
-    /// Whether messages lose their checksums, which older releases do not send.
-    pub has_old_messages: bool,
+    /// Whether owners never prove that they continue a follower's chunks, as in older releases.
+    pub omits_proofs: bool,
 }
 
 impl World {
@@ -38,7 +38,7 @@ impl World {
         let mut world = Self {
             nodes: (0..node_count).map(new_node).collect(),
             around: Surroundings::default(),
-            has_old_messages: false,
+            omits_proofs: false,
         };
         world.tell_all_members();
         world
@@ -112,14 +112,10 @@ impl World {
     }
 
     fn deliver(&mut self, mut packet: Packet) {
-        if self.has_old_messages
-            && let StreamPeerMessage::Following {
-                from_checksum,
-                last_checksum,
-                ..
-            } = &mut packet.message
+        if self.omits_proofs
+            && let StreamPeerMessage::Following { from_checksum, .. } = &mut packet.message
         {
-            (*from_checksum, *last_checksum) = (None, None);
+            *from_checksum = None;
         }
 
         let index_of = |key: &NodeKey| self.nodes.iter().position(|node| node.key == *key);
