@@ -30,7 +30,7 @@ pub struct History {
 impl History {
     pub(super) fn new(store: Arc<dyn Store>) -> Self {
         Self {
-            current: store.history(),
+            current: store.database_history(),
             store,
             unreported_witness: Mutex::new(None),
             repaired_era: AtomicU64::new(0),
@@ -50,7 +50,7 @@ impl History {
     /// Returns a receiver that is notified of every later change.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<DatabaseHistory> {
-        self.store.history()
+        self.store.database_history()
     }
 
     /// Reports that `witness`, such as "a worker", has seen a commit that the store lacks. The next

@@ -26,7 +26,7 @@ pub trait RestoreStore: Send + Sync {
     /// cannot detect by itself.
     async fn mark_restored(&self, now: Timestamp) -> StoreResult<()>;
     /// Looks for signs of a restore. Returns the time of the restore, unless a node has already
-    /// finished recovering from it. From this call on, the store keeps [`Self::history`] current.
+    /// finished recovering from it. From this call on, the store keeps [`Self::database_history`] current.
     async fn pending_restore(&self, now: Timestamp) -> StoreResult<Option<Timestamp>>;
     /// Raises the version of each conversation in one page to at least `version`. Restoring a
     /// backup sets the versions back. Without this step, new changes would get version numbers that
@@ -46,8 +46,8 @@ pub trait RestoreStore: Send + Sync {
 
     /// Returns what the node knows about failovers. The value changes before any call runs on a
     /// server that has taken over.
-    fn history(&self) -> watch::Receiver<DatabaseHistory>;
-    /// Updates [`Self::history`] with what the other nodes have found. Returns the possible or
+    fn database_history(&self) -> watch::Receiver<DatabaseHistory>;
+    /// Updates [`Self::database_history`] with what the other nodes have found. Returns the possible or
     /// certain loss about which the operator must currently be alerted.
     async fn check_history(&self, has_evidence_of_loss: bool) -> StoreResult<CommitLoss>;
     /// Returns the era that began with a loss of commits, unless a node has called

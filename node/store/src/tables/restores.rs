@@ -217,7 +217,7 @@ impl RestoreStore for SqlStore {
             .await
     }
 
-    fn history(&self) -> watch::Receiver<DatabaseHistory> {
+    fn database_history(&self) -> watch::Receiver<DatabaseHistory> {
         match &self.database {
             Backend::Embedded(_) => UNCHANGING_HISTORY.subscribe(),
             Backend::Postgres(database) => database.history.subscribe(),
