@@ -5,7 +5,7 @@ import path from "node:path";
 import { parseArgs } from "node:util";
 import { forget, runFolder } from "./folders.mjs";
 import { Run } from "./run.mjs";
-import { CLIENTS_MAX, generate, KINDS, NODES_MAX, parse, RATE_MAX } from "./scenario.mjs";
+import { CLIENTS_MAX, generate, KINDS, LIGHT_LOAD, NODES_MAX, parse, RATE_MAX } from "./scenario.mjs";
 
 const USAGE = `usage: scripts/chaos SCENARIO… [options]           scenarios by name (tests/chaos/scenarios) or by file
        scripts/chaos --seed N --minutes M [options]  a random one; the same seed gives the same again
@@ -13,8 +13,8 @@ const USAGE = `usage: scripts/chaos SCENARIO… [options]           scenarios by
 
   --kinds A,B     kinds of trouble of a random one: ${KINDS.join(", ")}
   --nodes N       nodes (3)
-  --clients C     clients (600)
-  --rate R        chunks a second, over all (500)
+  --clients C     clients (600; ${LIGHT_LOAD.clients} in a random scenario)
+  --rate R        chunks a second, over all (500; ${LIGHT_LOAD.rate} in a random scenario)
   --network       auto (namespaces where they can be), or loopback
   --store         postgres, embedded (one node), or citus (at TEST_CITUS_URL, on loopback)
   --no-redis      without the way around a broken link; what is done to Redis is left out
@@ -75,7 +75,7 @@ if (values.help) {
 if (values.list) {
   for (const file of readdirSync(scenarios).filter((one) => one.endsWith(".chaos"))) {
     process.stdout.write(
-      `${file.replace(".chaos", "").padEnd(14)}${readFileSync(path.join(scenarios, file), "utf8").split("\n")[0]}\n`,
+      `${file.replace(".chaos", "").padEnd(18)}${readFileSync(path.join(scenarios, file), "utf8").split("\n")[0]}\n`,
     );
   }
   process.exit(0);
@@ -104,15 +104,14 @@ function wanted() {
   }
   if (seed === undefined) return refuse("which scenario, or which seed?");
   const minutes = number(values.minutes ?? "5", "minutes", 600);
-  const kinds = values.kinds?.split(",") ?? KINDS;
+  const usual = KINDS.filter((kind) => kind !== "redis-switchover" || !values["no-redis"]);
+  const kinds = values.kinds?.split(",") ?? usual;
   for (const kind of kinds) if (!KINDS.includes(kind)) refuse(`there is no kind ${kind}: ${KINDS.join(", ")}`);
   const wish = {
     seed,
     minutes,
     kinds,
-    nodes: given.nodes ?? 3,
-    clients: given.clients ?? 600,
-    rate: given.rate ?? 500,
+    ...given,
   };
   return [{ title: `seed-${seed}`, text: generate(wish) }];
 }

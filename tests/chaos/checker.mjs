@@ -2,6 +2,7 @@
 // A pure function over events, each { t: ms, e: what, … }, in any order:
 //
 //   plan     streams: [{ s, window, readers: [c], local: node or absent }], nodes: [name], direct: [c]
+//   renewed  s window readers local     a further stream, in place of one whose task has failed
 //   up, down          client c is connected and joined, or is not; `a` is the agent that is online by it
 //   sent     c s n h  chunk n of stream s was made, with a content of hash h
 //   again    s n      it had to be sent again (refused, unanswered, or the connection was lost)
@@ -24,10 +25,16 @@
 //   crash    text                       something ended by itself
 //   quiet                               no new chunks are made from here on
 //
-// What agents agree on and tell each other has events of its own (deals.mjs), and so have short tasks (short-tasks.mjs).
+// Each module that is imported here describes the further events that it checks.
 
+import { checkChannels } from "./channels.mjs";
 import { checkDeals } from "./deals.mjs";
+import { checkJobs } from "./jobs.mjs";
+import { checkBrokenStreams, checkLossReports, lossesOf } from "./losses.mjs";
+import { checkMessages } from "./messages.mjs";
+import { checkReadiness } from "./readiness.mjs";
 import { checkShortTasks } from "./short-tasks.mjs";
+import { covered, faultSpans } from "./spans.mjs";
 
 /** Texts kept of each kind of problem; all are counted. */
 const TEXTS_MAX = 10;
@@ -37,7 +44,7 @@ const NOTICED_MS = 8_000;
 const RETURN_MS = 12_000;
 
 /** What holds unless a scenario says otherwise. */
-const BOUNDS = { presence: 5_000, silence: 10_000, memory: Infinity };
+const BOUNDS = { presence: 5_000, silence: 10_000, readiness: 20_000, memory: Infinity };
 
 class Problems {
   #kinds = new Map();
@@ -62,7 +69,8 @@ export function check(events, bounds = {}) {
   const begun = sorted[0]?.t ?? 0;
   const at = (t) => `${((t - begun) / 1_000).toFixed(1)} s`;
   const plan = sorted.find((event) => event.e === "plan") ?? { streams: [], nodes: [], direct: [] };
-  const context = { sorted, problems, plan, limits, at };
+  const planned = [...plan.streams, ...sorted.filter((event) => event.e === "renewed")];
+  const context = { sorted, problems, plan, planned, losses: lossesOf(sorted), limits, at };
   for (const event of sorted) {
     if (event.e === "failed") problems.add("what no client should meet", `${at(event.t)} ${event.c}: ${event.text}`);
     if (event.e === "crash") problems.add("an end that nobody wanted", event.text);
@@ -71,15 +79,20 @@ export function check(events, bounds = {}) {
     if (event.e === "streams" && !event.ok) problems.add("readers behind", `${at(event.t)} ${event.text}`);
     if (event.e === "late") problems.add("not ready in time", `${at(event.t)} ${event.text}`);
   }
+  checkReadiness(context);
   const figures = {
     seconds: Math.round(((sorted.at(-1)?.t ?? 0) - begun) / 1_000),
     faults: sorted.filter((event) => event.e === "fault").length,
-    ...checkStreams(context),
+    ...checkStreams(context, checkBrokenStreams(context)),
     ...checkPresence(context),
     ...checkReturns(context),
     ...checkSilence(context),
     ...checkMemory(context),
     ...checkEpochs(context),
+    ...checkLossReports(context),
+    ...checkMessages(context),
+    ...checkChannels(context),
+    ...checkJobs(context),
     ...checkDeals(context),
     ...checkShortTasks(context),
   };
@@ -91,9 +104,9 @@ export function check(events, bounds = {}) {
  *
  * On a node alone a chunk goes out before it is stored. When the node loses it, another may come to stand under its seq;
  * readers who saw the first are then sent from there on again. That is counted, and right only for what was never
- * acknowledged.
+ * acknowledged. The `broken` streams have rules of their own (losses.mjs).
  */
-function checkStreams({ sorted, problems, plan, at }) {
+function checkStreams({ sorted, problems, plan, planned, at }, broken) {
   const streams = new Map();
   const newReader = () => ({ seen: [], last: 0, done: false });
   const of = (s) => {
@@ -109,13 +122,14 @@ function checkStreams({ sorted, problems, plan, at }) {
       });
     return streams.get(s);
   };
-  for (const { s, window, readers } of plan.streams) {
+  for (const { s, window, readers } of planned) {
     const stream = of(s);
     stream.window = window;
     for (const c of readers) stream.readers.set(c, newReader());
   }
   const figures = {
-    streams: plan.streams.length,
+    streams: planned.length,
+    broken: broken.size,
     sent: 0,
     acknowledged: 0,
     read: 0,
@@ -124,7 +138,7 @@ function checkStreams({ sorted, problems, plan, at }) {
     replaced: 0,
     ackMsWorst: 0,
   };
-  const locals = new Set(plan.streams.filter((stream) => stream.local).map((stream) => stream.s));
+  const locals = new Set(planned.filter((stream) => stream.local).map((stream) => stream.s));
   const hasStore = sorted.some((event) => event.e === "stored");
   const read = ({ t, c, s, q, h }) => {
     const stream = of(s);
@@ -170,12 +184,14 @@ function checkStreams({ sorted, problems, plan, at }) {
         figures.acknowledged++;
         // Who is at one node alone waits until that is back.
         if (!locals.has(s)) figures.ackMsWorst = Math.max(figures.ackMsWorst, t - (sent.get(n)?.t ?? t));
-      } else if (before !== q) {
+      } else if (before !== q && !broken.has(s)) {
         problems.add("one chunk under two seqs", `${at(t)} ${s}: chunk ${n} was acknowledged as ${before} and as ${q}`);
       }
     } else if (event.e === "read") {
       figures.read++;
-      read(event);
+      if (!broken.has(s)) read(event);
+    } else if (event.e === "restart") {
+      of(s).readers.set(c, newReader());
     } else if (event.e === "done") {
       const reader = of(s).readers.get(c);
       if (reader?.done) problems.add("an end told twice", `${at(t)} ${c} of ${s}`);
@@ -186,7 +202,7 @@ function checkStreams({ sorted, problems, plan, at }) {
     }
   }
   const ends = sorted.some((event) => event.e === "done");
-  for (const [s, stream] of streams) checkStream(s, stream, { problems, hasStore, ends });
+  for (const [s, stream] of streams) if (!broken.has(s)) checkStream(s, stream, { problems, hasStore, ends });
   return figures;
 }
 
@@ -400,27 +416,26 @@ function checkReturns({ sorted, problems, plan, at }) {
 }
 
 /** The longest time that a pair of clients on one node heard nothing of each other, while their node was well. */
-function checkSilence({ sorted, problems, plan, limits, at }) {
-  const quiet = sorted.find((event) => event.e === "quiet")?.t ?? Infinity;
+function checkSilence({ sorted, problems, plan, planned, limits, at }) {
   const figures = { silenceMsWorst: 0, pairs: 0 };
-  for (const { s, local, readers } of plan.streams.filter((stream) => stream.local)) {
+  for (const { s, local, readers } of planned.filter((stream) => stream.local)) {
     figures.pairs++;
+    const quiet =
+      sorted.find((event) => event.e === "quiet" || (event.e === "aborted" && event.s === s))?.t ?? Infinity;
     const heard = sorted
       .filter((event) => event.e === "read" && event.s === s && readers.includes(event.c) && event.t <= quiet)
       .map((event) => event.t);
     if (heard.length === 0) {
-      problems.add("a pair that never spoke", `${s} on ${local}`);
+      // A stream that replaces an aborted one may begin just before the end, or while its node is down.
+      if (plan.streams.some((stream) => stream.s === s)) problems.add("a pair that never spoke", `${s} on ${local}`);
       continue;
     }
     // What its own node or the store suffers is no matter of the other nodes.
-    const concerns = ({ kind, nodes }) =>
+    const concerns = ({ kind, nodes, unfit }) =>
       kind === "postgres" ||
+      unfit === local ||
       (nodes.includes(local) && (["kill", "stop", "pause"].includes(kind) || nodes.includes("postgres")));
-    const own = sorted.filter((event) => event.e === "fault" && concerns(event));
-    const excused = own.map((fault) => [
-      fault.t,
-      (sorted.find((event) => event.e === "over" && event.id === fault.id)?.t ?? Infinity) + RETURN_MS,
-    ]);
+    const excused = faultSpans(sorted, concerns).map(([begin, end]) => [begin, end + RETURN_MS]);
     const times = [...heard, ...(quiet < Infinity ? [quiet] : [])];
     for (let i = 1; i < times.length; i++) {
       const gap = times[i] - times[i - 1] - covered(times[i - 1], times[i], excused);
@@ -433,21 +448,6 @@ function checkSilence({ sorted, problems, plan, limits, at }) {
     }
   }
   return figures;
-}
-
-/** How much of a span lies in any of the others. */
-function covered(from, to, spans) {
-  const cut = spans
-    .map(([begin, end]) => [Math.max(from, begin), Math.min(to, end)])
-    .filter(([begin, end]) => begin < end);
-  cut.sort((one, other) => one[0] - other[0]);
-  let [sum, reached] = [0, from];
-  for (const [begin, end] of cut) {
-    if (end <= reached) continue;
-    sum += end - Math.max(begin, reached);
-    reached = end;
-  }
-  return sum;
 }
 
 function checkMemory({ sorted, problems, limits }) {
@@ -473,7 +473,7 @@ function checkEpochs({ sorted, problems, at }) {
   return figures;
 }
 
-const KEEP_LINES = 100;
+const KEEP_LINES = 200;
 
 /** The verdict as text: a table, and what was wrong. */
 export function report({ ok, problems, figures }, title) {
@@ -503,13 +503,17 @@ export function report({ ok, problems, figures }, title) {
     ],
   ];
   if (figures.shortTasks) rows.push(["short tasks", `${figures.shortTasks}`]);
+  if (figures.losses) rows.push(["lossy failovers", `${figures.losses}; streams that they broke: ${figures.broken}`]);
+  if (figures.jobs) rows.push(["jobs", `${figures.jobs}`]);
+  if (figures.endings) rows.push(["endings after much progress", `${figures.endings}`]);
+  if (figures.published) rows.push(["published with history", `${figures.published}`]);
+  if (figures.messages) {
+    const repeated = `came more than once before their acknowledgement: ${figures.messagesRepeated}`;
+    rows.push(["messages acknowledged", `${figures.messages}; ${repeated}`]);
+  }
   const { deals } = figures;
   if (deals) {
     rows.push(
-      [
-        "messages acknowledged",
-        `${deals.messages}; came more than once before their acknowledgement: ${deals.messagesRepeated}`,
-      ],
       ["negotiations, agreements", `${deals.sessions}, ${deals.agreements}`],
       ["transfers", `${deals.transfers} in ${deals.channels} payment channels`],
       ["asked again", `${deals.retried}`],
@@ -521,5 +525,8 @@ export function report({ ok, problems, figures }, title) {
     lines.push(`  PROBLEM ${kind}: ${count}`, ...texts.map((text) => `    ${text}`));
   const shown = lines.slice(0, KEEP_LINES);
   if (lines.length > KEEP_LINES) shown.push(`  … ${lines.length - KEEP_LINES} lines more`);
-  return [...shown, `  ${ok ? "All that was acknowledged is there, once and in order." : "FAILED"}`].join("\n");
+  const except = figures.losses ? ", except for the losses that were reported" : "";
+  return [...shown, `  ${ok ? `All that was acknowledged is there, once and in order${except}.` : "FAILED"}`].join(
+    "\n",
+  );
 }

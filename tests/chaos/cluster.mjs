@@ -12,6 +12,7 @@ import { bestNetwork, Loopback, sweep } from "./network.mjs";
 import { Citus } from "./citus.mjs";
 import { startPooler } from "./pooler.mjs";
 import { Balancer, Postgres, Redis, secret } from "./services.mjs";
+import { STANDBY_PORT } from "./standby.mjs";
 
 const run = promisify(execFile);
 
@@ -44,6 +45,8 @@ export class Node extends Server {
     this.#shape = shape;
     Object.assign(this, {
       name,
+      /** Its name in the cluster, which differs from `name` once another node has taken its place. */
+      memberName: name,
       host: shape.host,
       address: shape.host.address,
       port: shape.port,
@@ -85,6 +88,15 @@ export class Node extends Server {
     this.restartedAt = Date.now();
     this.paused = false;
     this.child.exited.then(() => this.onEnd?.(this));
+  }
+
+  /** Makes the next launch a new node at the same address, with a name that the cluster has never seen. */
+  async rename() {
+    this.memberName = `${this.name}-${this.launches}`;
+    const certificate = await certificates(this.#shape.folder, [this.memberName], [this.address]);
+    const settings = [`cluster.node=${this.memberName}`, ...certificate(this.memberName)];
+    const isKept = (setting) => !settings.some((other) => other.split("=")[0] === setting.split("=")[0]);
+    this.#shape = { ...this.#shape, set: [...this.#shape.set.filter(isKept), ...settings] };
   }
 
   /** Another process by the same name, reached over Redis alone: a mistake that cannot be made on purpose otherwise. */
@@ -190,6 +202,7 @@ export class Cluster {
    * `folder` takes logs and data. `network`: "auto" (namespaces where they can be) or "loopback". `store`: "postgres", "citus", or
    * "embedded" for one node alone. `transport`: "auto" or "redis".
    * `before`: the binary that nodes start as; what is started again is ours. `environment`: more variables for the nodes.
+   * `sparePort`: the nodes also know the port of a PostgreSQL standby.
    */
   static async start({
     count = 3,
@@ -202,6 +215,7 @@ export class Cluster {
     set = [],
     environment = {},
     before,
+    sparePort = false,
   }) {
     if (store === "embedded" && count !== 1) throw new Error("nodes share a store only on PostgreSQL");
     if (transport === "redis" && !redis) throw new Error("the transport is Redis, and there is to be none");
@@ -215,7 +229,7 @@ export class Cluster {
         : { network: new Loopback(), without: "this run is on loopback" };
     Object.assign(cluster, best, { transport, adminToken: `op_${secret()}` });
     try {
-      await cluster.#start({ count, redis, store, balancer, set, environment, before });
+      await cluster.#start({ count, redis, store, balancer, set, environment, before, sparePort });
     } catch (error) {
       await cluster.close();
       throw error;
@@ -223,12 +237,13 @@ export class Cluster {
     return cluster;
   }
 
-  async #start({ count, redis, store, balancer, set, environment, before }) {
+  async #start({ count, redis, store, balancer, set, environment, before, sparePort }) {
     const { network, folder } = this;
     const common = { network, folder };
     if (store === "postgres") this.postgres = await Postgres.start({ host: await network.host("postgres"), ...common });
     if (store === "citus") this.postgres = await Citus.start();
     if (this.postgres && process.env.TEST_POOLED) this.pooler = await startPooler(this.postgres.url);
+    if (sparePort && store === "postgres" && !this.pooler) this.postgres.sparePort = await network.port(STANDBY_PORT);
     // One node has nobody to speak to.
     const isClustered = count > 1;
     if (isClustered && redis) this.redis = await Redis.start({ host: await network.host("redis"), ...common });
@@ -337,7 +352,7 @@ export class Cluster {
   /** Waits until all that run see each other. */
   async seen(ms = 60_000) {
     const expected = this.running()
-      .map((node) => node.name)
+      .map((node) => node.memberName)
       .sort();
     if (expected.length < 2) return;
     for (const node of this.running()) {

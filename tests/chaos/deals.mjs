@@ -1,13 +1,7 @@
-// Says whether a message was lost or came again after its acknowledgement, whether a session has more or less than its one
-// agreement, whether a transfer happened twice or on one side only, and whether any money appeared or vanished. A pure
-// function over events, in the order in which each client noted them:
+// Says whether a session has more or less than its one agreement, whether a transfer happened twice or on one side only, and
+// whether any money appeared or vanished. A pure function over events, in the order in which each client noted them:
 //
 //   dealers  channels: { ch: { deposits: [a, b], amount } }     who pays each other, in millionths as text
-//   mail     c m to once    a message was made; once: delivered exactly once
-//   taken    m id           its sender was told that it is durable, under this id
-//   got      c m id once    it reached a client of its recipient
-//   fenced   c id           that client was told that its acknowledgement stands
-//   kept     id status      what the store says of it at the end
 //   opened   x              a negotiation was begun
 //   agreed   x amount       both of its parties were told of the agreement
 //   session  x status agreements amount     what the store says of it at the end
@@ -28,54 +22,11 @@ export function checkDeals({ sorted, problems }) {
   const retried = sorted.filter((event) => event.e === "retried").length;
   return {
     deals: {
-      ...checkMessages(sorted, problems),
       ...checkSessions(sorted, problems),
       ...checkChannels(plan, sorted, problems),
       retried,
     },
   };
-}
-
-function checkMessages(sorted, problems) {
-  const taken = new Map();
-  const got = new Map();
-  const fenced = new Set();
-  const once = new Set();
-  const kept = new Map();
-  let repeated = 0;
-  for (const event of sorted) {
-    if (event.e === "taken") {
-      const before = taken.get(event.m);
-      if (before !== undefined && before !== event.id)
-        problems.add("a message taken twice", `${event.m} is ${before} and ${event.id}`);
-      taken.set(event.m, event.id);
-    } else if (event.e === "got") {
-      if (got.has(event.id)) repeated++;
-      if (event.once && fenced.has(event.id))
-        problems.add("a message that came after its acknowledgement", `${event.m} (${event.id})`);
-      const other = [...(got.get(event.id) ?? [])].find((m) => m !== event.m);
-      if (other !== undefined) problems.add("a message that changed", `${event.id} was ${other} and ${event.m}`);
-      // What is delivered at least once may come as two when a node dies between doing and answering.
-      if (event.once) once.add(event.m);
-      got.set(event.id, (got.get(event.id) ?? new Set()).add(event.m));
-    } else if (event.e === "fenced") fenced.add(event.id);
-    else if (event.e === "kept") kept.set(event.id, event.status);
-  }
-  const ids = new Map();
-  for (const [id, names] of got) {
-    for (const m of names) {
-      if (once.has(m) && ids.has(m) && ids.get(m) !== id)
-        problems.add("a message that came under two ids", `${m} as ${ids.get(m)} and ${id}`);
-      ids.set(m, id);
-    }
-  }
-  for (const [m, id] of taken) {
-    if (!got.has(id))
-      problems.add("an acknowledged message lost", `${m} (${id}): ${kept.get(id) ?? "not in the store"}`);
-    else if (kept.get(id) !== "acknowledged")
-      problems.add("a message that did not come to its end", `${m} (${id}): ${kept.get(id) ?? "not in the store"}`);
-  }
-  return { messages: taken.size, messagesRepeated: repeated };
 }
 
 function checkSessions(sorted, problems) {

@@ -45,9 +45,8 @@ const behind = (fields, event) =>
 test("a right history has nothing wrong", () => {
   const { problems, figures } = check(RIGHT);
   assert.deepEqual(problems, []);
+  assert.deepEqual([figures.messages, figures.messagesRepeated], [2, 2]);
   assert.deepEqual(figures.deals, {
-    messages: 2,
-    messagesRepeated: 2,
     sessions: 2,
     agreements: 1,
     transfers: 3,

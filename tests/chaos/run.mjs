@@ -13,21 +13,29 @@ import { Cluster } from "./cluster.mjs";
 import { History, readHistories } from "./history.mjs";
 import { hash } from "./load/clients.mjs";
 import { DEAL_LIMITS } from "./load/dealers.mjs";
+import { extraLimits } from "./load/extras.mjs";
 import { Load } from "./load/load.mjs";
 import { shortTasks } from "./load/short-tasks.mjs";
+import { LossReports } from "./loss-reports.mjs";
+import { Monitor } from "./monitor.mjs";
 import { random } from "./scenario.mjs";
-import { failover } from "./standby.mjs";
+import { failover, lossyFailover, switchover } from "./standby.mjs";
 
 /** How often memory and the store are looked at, ms. */
 const LOOK_MS = 1_000;
 /** How long is waited once all nodes have been seen to show who is online, ms. */
 const SETTLED_MS = 500;
-/** At the end: until all that was made is acknowledged, until readers have it, until watchers see who is online, ms. */
-const END_MS = { acknowledged: 60_000, told: 60_000, watched: 20_000 };
+/**
+ * At the end: until all that was made is acknowledged, until readers have it, until watchers see who is online, and
+ * until messages have arrived and jobs have ended, ms.
+ */
+const END_MS = { acknowledged: 60_000, told: 60_000, watched: 20_000, audited: 90_000 };
 
 export class Run {
   #faults = new Map();
   #number = 0;
+  /** The nodes that never return. */
+  #removed = new Set();
   skipped = [];
 
   /** `wish`: { scenario, folder, clients, rate, nodes, seed, network, store, set, bounds, say }. */
@@ -51,6 +59,7 @@ export class Run {
           if (this.stopped) break;
           this.say(`  ${step.text}`);
           await this.#step(step);
+          if (this.#faults.size === 0) await this.load.renewAborted();
         }
         stored = await this.#finish();
       } finally {
@@ -80,18 +89,27 @@ export class Run {
       transport: scenario.transport ?? "auto",
       redis: scenario.redis ?? true,
       before: this.before,
-      set: [...(scenario.deals ? DEAL_LIMITS : []), ...this.#drills(), ...(this.set ?? [])],
+      sparePort: scenario.steps.some((step) => step.do === "switchover" || step.lostMs),
+      set: [
+        ...(scenario.deals ? DEAL_LIMITS : extraLimits(scenario, this.clients)),
+        ...this.#drills(),
+        ...(this.set ?? []),
+      ],
     });
     this.cluster.onProblem = (problem) => this.note({ e: "crash", text: problem.text });
     for (const problem of this.cluster.problems) this.note({ e: "crash", text: problem.text });
     if (this.cluster.without) this.say(`Nothing can be cut: ${this.cluster.without}`);
     if (this.cluster.postgres) await this.#auditEpochs();
+    this.monitor = new Monitor({ cluster: this.cluster, note: this.note });
+    this.lossReports = new LossReports({ cluster: this.cluster, note: this.note });
     this.load = new Load({
       cluster: this.cluster,
       folder: this.folder,
       clients: this.clients,
       rate: this.rate,
       deals: scenario.deals,
+      extras: scenario.extras,
+      roaming: scenario.steps.some((step) => step.do === "vanish"),
       note: this.note,
     });
     await this.load.start();
@@ -117,10 +135,11 @@ export class Run {
 
   // Faults, as the checker is told of them.
 
-  #fault(kind, nodes, divides) {
+  /** `more` may name a node that cannot work during the fault (see readiness.mjs). */
+  #fault(kind, nodes, divides, more = {}) {
     const id = ++this.#number;
-    this.#faults.set(id, { id, kind, nodes });
-    this.note({ e: "fault", id, kind, nodes, divides });
+    this.#faults.set(id, { id, kind, nodes, ...more });
+    this.note({ e: "fault", id, kind, nodes, divides, ...more });
     return id;
   }
 
@@ -149,8 +168,13 @@ export class Run {
     return chosen;
   }
 
+  #skip(step, why) {
+    this.skipped.push(step.text);
+    this.say(`    skipped: ${why}`);
+  }
+
   #step(step) {
-    const name = step.do === "rolling-restart" ? "rollingRestart" : step.do;
+    const name = step.do.replace(/-(.)/g, (_, letter) => letter.toUpperCase());
     return this[`_${name}`](step);
   }
 
@@ -171,6 +195,12 @@ export class Run {
       this.note({ e: "late", text: `${node.name} had to be killed: it did not end after SIGTERM` });
   }
 
+  async _remove({ node: name }) {
+    const node = this.cluster.node(this.#resolve(name));
+    this.#removed.add(node.memberName);
+    await this._kill({ node: node.name });
+  }
+
   async _restart({ node: name }) {
     const down = this.cluster.nodes.filter((node) => !node.alive).map((node) => node.name);
     for (const one of name === "all" ? down : [this.#resolve(name)]) {
@@ -182,7 +212,8 @@ export class Run {
 
   /** A process is up again, and ready; where something it needs is away, it gets ready later (`expect ready`). */
   async #again(node) {
-    node.launch();
+    if (this.#removed.has(node.memberName)) await node.rename();
+    if (!node.alive) node.launch();
     await node.ready(60_000).catch((error) => {
       if (!node.alive) throw error;
       this.note({ e: "late", text: error.message });
@@ -209,26 +240,30 @@ export class Run {
   }
 
   /** Does something between hosts, for as long as is said; where nothing can be cut, says that it was left out. */
-  async #between(step, kind, pairs, begin) {
+  async #between(step, kind, pairs, begin, more = {}) {
     if (!this.cluster.network.canCut) {
-      this.skipped.push(step.text);
-      this.say("    skipped: nothing can be cut here");
+      this.#skip(step, "nothing can be cut here");
       return;
     }
     const hosts = [...new Set(pairs.flat())];
     const absent = ["redis", "postgres"].find((name) => hosts.includes(name) && !this.cluster[name]);
     if (absent) {
-      this.skipped.push(step.text);
-      this.say(`    skipped: there is no ${absent} in this run`);
+      this.#skip(step, `there is no ${absent} in this run`);
       return;
     }
-    const id = this.#fault(kind, hosts, true);
+    const id = this.#fault(kind, hosts, true, more);
     this.#faults.get(id).pairs = pairs;
     for (const [from, to] of pairs) await begin(this.cluster.network, from, to);
     if (step.ms === null || step.ms === undefined) return;
     await sleep(step.ms);
+    await this.#mend((fault) => fault.id === id);
+  }
+
+  /** Ends faults between hosts. The checker is told first, so that it never sees a node at work that it takes for cut off. */
+  async #mend(fits) {
+    const pairs = [...this.#faults.values()].filter(fits).flatMap((fault) => fault.pairs);
+    this.#over(fits);
     for (const [from, to] of pairs) await this.cluster.network.clear(from, to);
-    this.#over((fault) => fault.id === id);
   }
 
   #pair(step) {
@@ -249,12 +284,50 @@ export class Run {
 
   _isolate(step) {
     const name = this.#resolve(step.node);
-    const others = this.cluster.nodes.map((node) => node.name).filter((one) => one !== name);
+    if (!this.cluster.redis) return this._loseLinks({ ...step, node: name });
+    return this.#cutOff(step, name, this.#otherNodes(name));
+  }
+
+  #otherNodes(name) {
+    return this.cluster.nodes.map((node) => node.name).filter((one) => one !== name);
+  }
+
+  #cutOff(step, name, others, more) {
     const pairs = others.flatMap((other) => [
       [name, other],
       [other, name],
     ]);
-    return this.#between(step, "isolate", pairs, (network, one, other) => network.cut(one, other));
+    return this.#between(step, step.do, pairs, (network, one, other) => network.cut(one, other), more);
+  }
+
+  _loseLinks(step, isNew = false) {
+    const name = this.#resolve(step.node);
+    const others = this.#otherNodes(name);
+    // Of two running nodes, neither is the one that is cut off.
+    const more = isNew || others.length > 1 ? { unfit: name, isNew } : {};
+    return this.#cutOff(step, name, this.cluster.redis ? [...others, "redis"] : others, more);
+  }
+
+  _loseDatabase(step) {
+    const name = this.#resolve(step.node);
+    return this.#cutOff(step, name, ["postgres"], this.cluster.nodes.length > 1 ? { unfit: name } : {});
+  }
+
+  async _startUnlinked(step) {
+    const node = this.cluster.node(this.#resolve(step.node));
+    await this._stop({ node: node.name });
+    this.monitor.noteProbe(node, null);
+    await this._loseLinks({ ...step, node: node.name, ms: null }, true);
+    node.launch();
+    await sleep(step.ms);
+    await this.#mend((fault) => fault.isNew);
+    await this.#again(node);
+  }
+
+  async _vanish({ ms }) {
+    const id = this.#fault("vanish", [], false);
+    await this.load.vanish(ms);
+    this.#over((fault) => fault.id === id);
   }
 
   _lossy(step) {
@@ -337,8 +410,14 @@ export class Run {
     }
   }
 
-  _redis(step) {
-    return this.#service("redis", step);
+  async _redis(step) {
+    const { redis, network, transport } = this.cluster;
+    if (step.what !== "switchover") return this.#service("redis", step);
+    if (!redis?.child.alive) return this.#skip(step, "no Redis runs");
+    this.#fault("redis", ["redis"], transport === "redis");
+    await redis.switchover(network);
+    this.cluster.watch(redis.child);
+    return this.#over((fault) => fault.kind === "redis");
   }
 
   _postgres(step) {
@@ -358,20 +437,45 @@ export class Run {
     if (by !== 0 && node.alive) await node.moveClock(by);
   }
 
-  _tasks({ count }) {
-    return shortTasks({ nodes: this.cluster.running(), count, dice: this.dice, note: this.note });
+  async _tasks({ count, line }) {
+    const unfit = [...this.#faults.values()].map((fault) => fault.unfit);
+    const nodes = this.cluster.running().filter((node) => !unfit.includes(node.name));
+    await shortTasks({ nodes, count, dice: this.dice, note: this.note }).catch((error) =>
+      this.note({ e: "failed", c: `the short tasks of line ${line}`, text: error.message }),
+    );
   }
 
-  async _failover() {
+  /** Has a standby take the primary's place in the way of `replace`; false if there is no primary. */
+  async #replacePrimary(step, replace) {
     const { postgres, network } = this.cluster;
     if (!postgres?.child?.alive) {
-      this.skipped.push("failover");
-      this.say("    skipped: no PostgreSQL runs");
-      return;
+      this.#skip(step, "no PostgreSQL runs");
+      return false;
     }
     this.#fault("postgres", ["postgres"], false);
-    await failover(postgres, network);
+    await replace(postgres, network);
+    if (postgres.child.alive) this.cluster.watch(postgres.child);
     await this.#service("postgres", { what: "start" });
+    return true;
+  }
+
+  async _failover(step) {
+    if (!step.lostMs) {
+      await this.#replacePrimary(step, failover);
+      return;
+    }
+    const crashed = step.node && this.#resolve(step.node);
+    const crash = () => crashed && this._kill({ node: crashed });
+    // Reports of earlier failovers must not count for this one.
+    await this.lossReports.look();
+    const hasFailedOver = await this.#replacePrimary(step, async (postgres, network) => {
+      this.note({ e: "loss", crashed, ...(await lossyFailover(postgres, network, step.lostMs, crash)) });
+    });
+    if (hasFailedOver) await this.lossReports.untilReported();
+  }
+
+  _switchover(step) {
+    return this.#replacePrimary(step, switchover);
   }
 
   async _rollingRestart() {
@@ -406,6 +510,10 @@ export class Run {
         .seen(Math.max(1, end - Date.now()))
         .catch((error) => this.note({ e: "late", text: `line ${line}: ${error.message}` }));
     }
+    if (what === "members") {
+      const listing = await this.#listingRemoved(more.within);
+      if (listing.length > 0) this.note({ e: "remembered", text: `line ${line}: by ${listing.join(", ")}` });
+    }
     if (what === "clocks") {
       const apart = await this.cluster.clocksAgree(more.within);
       if (apart !== null) this.note({ e: "late", text: `line ${line}: nodes go by times that are ${apart} ms apart` });
@@ -416,8 +524,21 @@ export class Run {
     }
   }
 
+  /** Waits until no running node lists a removed node; gives those that still do. */
+  async #listingRemoved(ms) {
+    for (const end = Date.now() + ms; ; await sleep(LOOK_MS)) {
+      const listing = [];
+      for (const node of this.cluster.running()) {
+        const view = await node.view();
+        if (!view || view.nodes.some(({ name }) => this.#removed.has(name))) listing.push(node.name);
+      }
+      if (listing.length === 0 || Date.now() > end) return listing;
+    }
+  }
+
   /** What is looked at all the time. */
   #look() {
+    this.monitor.probe();
     for (const node of this.cluster.nodes.filter((one) => one.alive)) {
       node.noteMemory();
       this.note({ e: "memory", node: node.name, bytes: node.memoryMost * 1024 });
@@ -487,6 +608,8 @@ export class Run {
     const isQuiet = await this.load.quiet(END_MS.acknowledged);
     for (const text of await this.load.watchersAgree(END_MS.watched))
       this.note({ e: "failed", c: text.split(" ")[0], text });
+    await this.load.audit(END_MS.audited);
+    await this.lossReports.look();
     const stored = await this.#stored();
     await this.load.dealers?.outcome();
     // A task is not ended before all of its output is in.

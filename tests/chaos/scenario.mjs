@@ -3,28 +3,38 @@
 //   # a comment                        behind a step too
 //   nodes 3   clients 60   rate 100    what the run has, each on a line of its own; a command line may say otherwise
 //   deals 200 50 50                    messages, negotiations and transfers a second besides
+//   with mail channels progress jobs   further loads, any of these (see load/extras.mjs)
 //   transport redis   without redis    how nodes speak
 //   kill n2                            SIGKILL; `any` instead of a name is one of those that run
 //   restart n2                         a new process, after SIGTERM if the old one runs; `restart all`: all that are down
 //   stop n2                            SIGTERM, and its orderly end
+//   remove n2                          SIGKILL for good; a later `restart` starts a node of a new name in its place
 //   pause n1 [15s]   resume n1         SIGSTOP and SIGCONT; with a time it is resumed after that
 //   partition n1 n2 [10s]              nothing goes either way; also with redis, postgres
 //   partition n1 -> n3 [10s]           nothing goes from n1 to n3
 //   isolate n1 [10s]                   nothing goes to or from the other nodes
+//   lose-links n1 [10s]                the same, and nothing goes to or from Redis
+//   lose-database n1 [30s]             nothing goes to or from PostgreSQL
+//   start-unlinked n1 15s              it is restarted, and has neither links nor Redis for so long
+//   vanish 10s                         roaming clients have no network, and their nodes never see a close
 //   flap n1 n2 200ms 10s               cut and whole by turns, for so long
 //   slow n1 n2 64KiB/s [10s]           so much a second each way
 //   lossy n1 n2 20% [10s]              so many packets get lost each way
 //   heal   heal n1 n2                  all that lies between hosts is as it was; also resumes nodes (without names)
 //   redis kill|start   postgres kill|start|restart   balancer kill|start
+//   redis switchover                   a replica takes over, and open connections stay with the demoted primary
 //   clock n2 +30s   clock n2 0         its clock shows so much more (or less) than before; as it was
 //   tasks 100                          so many short tasks, each step of them at any node, with readers at any others
 //   failover                           a standby that has confirmed every commit takes PostgreSQL's place
+//   failover lossy 2s [n2]             the standby lacks the commits of so long; the node crashes with the primary
+//   switchover                         the standby is restarted, and PostgreSQL hands over to it in good order
 //   rolling-restart                    each node in turn: stopped, started, ready, before the next
 //   wait 5s
 //   expect ready within 60s            every node that runs is ready and sees the others
 //   expect presence within 5s          every node shows who is online
 //   expect streams exact [within 30s]  every reader has what is acknowledged
 //   expect clients 95% within 10s      so many clients are back
+//   expect members within 60s          no node lists a node that was removed
 //   expect clocks within 10s           every node goes by the same time
 //   expect memory below 400MiB         of each node, all through the run
 //   expect silence below 5s            between two messages of a pair on one node
@@ -50,6 +60,10 @@ const TASKS_MAX = 10_000;
 
 const UNITS = { ms: 1, s: 1_000, min: 60_000 };
 const SIZES = { KiB: 1024, MiB: 1024 ** 2, GiB: 1024 ** 3 };
+/** What `with` may name. */
+export const EXTRAS = ["mail", "channels", "progress", "jobs"];
+/** The load of a random scenario, which a debug build carries on two cores. */
+export const LIGHT_LOAD = { clients: 24, rate: 24 };
 const SERVICES = ["redis", "postgres", "balancer"];
 
 class Words {
@@ -160,11 +174,18 @@ const deals = (words) => {
   return { messages, negotiations, transfers };
 };
 
+function extras(words) {
+  const names = [words.word(...EXTRAS)];
+  while (!words.isDone) names.push(words.word(...EXTRAS));
+  return names;
+}
+
 const HEADERS = {
   nodes: (words) => ({ nodes: words.count("nodes", 1, NODES_MAX) }),
   clients: (words) => ({ clients: words.count("clients", 1, CLIENTS_MAX) }),
   rate: (words) => ({ rate: words.count("rate", 1, RATE_MAX) }),
   deals: (words) => ({ deals: deals(words) }),
+  with: (words) => ({ extras: extras(words) }),
   transport: (words) => ({ transport: words.word("auto", "redis") }),
   without: (words) => ({ redis: words.word("redis") !== "redis" }),
 };
@@ -172,6 +193,7 @@ const HEADERS = {
 const EXPECTATIONS = {
   ready: (words) => ({ within: within(words) }),
   presence: (words) => ({ within: within(words) }),
+  members: (words) => ({ within: within(words) }),
   clocks: (words) => ({ within: within(words) }),
   streams: (words) => {
     words.word("exact");
@@ -193,12 +215,17 @@ function within(words) {
   return words.time();
 }
 
-const control = (words) => ({ what: words.word("kill", "start") });
+function failover(words) {
+  if (words.isDone) return {};
+  words.word("lossy");
+  return { lostMs: words.time(), node: words.isDone ? null : words.node() };
+}
 
 const STEPS = {
   kill: (words) => ({ node: words.node() }),
   restart: (words) => (words.peek() === "all" ? { node: words.next() } : { node: words.node() }),
   stop: (words) => ({ node: words.node() }),
+  remove: (words) => ({ node: words.node() }),
   pause: (words) => ({ node: words.node(), ms: words.optionalTime() }),
   resume: (words) => ({ node: words.node() }),
   partition: (words) => {
@@ -207,16 +234,21 @@ const STEPS = {
     return { ...words.pair(), oneWay: true, ms: words.optionalTime() };
   },
   isolate: (words) => ({ node: words.node(), ms: words.optionalTime() }),
+  "lose-links": (words) => ({ node: words.node(), ms: words.optionalTime() }),
+  "lose-database": (words) => ({ node: words.node(), ms: words.optionalTime() }),
+  "start-unlinked": (words) => ({ node: words.node(), ms: words.time() }),
+  vanish: (words) => ({ ms: words.time() }),
   flap: (words) => ({ ...words.pair(), period: words.time("period"), ms: words.time() }),
   slow: (words) => ({ ...words.pair(), bytes: words.speed(), ms: words.optionalTime() }),
   lossy: (words) => ({ ...words.pair(), percent: words.percent(), ms: words.optionalTime() }),
   heal: (words) => (words.isDone ? { from: null, to: null } : words.pair()),
-  redis: control,
-  balancer: control,
+  redis: (words) => ({ what: words.word("kill", "start", "switchover") }),
+  balancer: (words) => ({ what: words.word("kill", "start") }),
   postgres: (words) => ({ what: words.word("kill", "start", "restart") }),
   clock: (words) => ({ node: words.node(), shift: words.shift() }),
   tasks: (words) => ({ count: words.count("tasks", 1, TASKS_MAX) }),
-  failover: () => ({}),
+  failover,
+  switchover: () => ({}),
   "rolling-restart": () => ({}),
   wait: (words) => ({ ms: words.time() }),
   expect: (words) => {
@@ -227,7 +259,7 @@ const STEPS = {
   },
 };
 
-/** Reads a scenario: { nodes, clients, rate, transport, redis, steps: [{ line, text, do, … }] }. */
+/** Reads a scenario: { nodes, clients, rate, extras, transport, redis, steps: [{ line, text, do, … }] }. */
 export function parse(text) {
   const scenario = { steps: [] };
   let block = null;
@@ -270,6 +302,8 @@ function check(scenario) {
     }
     const usesRedis = step.do === "redis" || [step.from, step.to].includes("redis");
     if (usesRedis && scenario.redis === false) throw new ScenarioError(step.line, "this run is without redis");
+    if (step.lostMs && scenario.deals)
+      throw new ScenarioError(step.line, "the checker cannot follow deals through a lossy failover");
   }
 }
 
@@ -346,6 +380,56 @@ const TROUBLES = {
     ];
   },
   failover: () => ["failover"],
+  "lossy-failover": (dice, nodes) => {
+    const crashed = nodes.length > 2 && dice.below(3) === 0 ? dice.pick(nodes) : null;
+    const step = `failover lossy ${dice.between(1, 3)}s`;
+    return [...(crashed ? [`${step} ${crashed}`, `restart ${crashed}`] : [step]), "expect ready within 60s"];
+  },
+  // A node that starts afterwards must not take the switchover for a restore.
+  switchover: (dice, nodes) => [
+    "switchover",
+    `wait ${dice.between(1, 5)}s`,
+    `restart ${dice.pick(nodes)}`,
+    "expect ready within 60s",
+  ],
+  "lose-database": (dice, nodes) => [
+    `lose-database ${dice.pick(nodes)}`,
+    `wait ${dice.between(24, 28)}s`,
+    "tasks 9",
+    "heal",
+    "expect ready within 60s",
+  ],
+  "lose-links": (dice, nodes) => [
+    `${dice.pick(["lose-links", "start-unlinked"])} ${dice.pick(nodes)} ${dice.between(8, 20)}s`,
+    "expect ready within 60s",
+  ],
+  // The cluster is scaled down by one node, and then by another in good order, and grows again.
+  remove: (dice, nodes) => {
+    const [removed, stopped] = two(dice, nodes);
+    return [
+      `remove ${removed}`,
+      `wait ${dice.between(8, 12)}s`,
+      `stop ${stopped}`,
+      `wait ${dice.between(5, 10)}s`,
+      "tasks 6",
+      "restart all",
+      "expect ready within 60s",
+    ];
+  },
+  // A restarted node finds the new primary, and then has only Redis to reach the nodes that knew the old one.
+  "redis-switchover": (dice, nodes) => {
+    const node = dice.pick(nodes);
+    return [
+      "redis switchover",
+      `restart ${node}`,
+      "expect ready within 60s",
+      `isolate ${node}`,
+      `wait ${dice.between(10, 15)}s`,
+      "expect presence within 10s",
+      "heal",
+    ];
+  },
+  vanish: (dice) => [`vanish ${dice.between(3, 15)}s`, "wait 8s"],
   // Two troubles at a time.
   both: (dice, nodes) => {
     const [from, to] = two(dice, nodes);
@@ -363,7 +447,30 @@ const TROUBLES = {
 
 /** What there is for --kinds. */
 export const KINDS = Object.keys(TROUBLES);
-const NEED_TWO = ["partition", "isolate", "flap", "slow", "lossy", "fallback", "both"];
+/** The kinds that need more than one node, with the number of nodes. */
+const NODES_MIN = {
+  partition: 2,
+  isolate: 2,
+  flap: 2,
+  slow: 2,
+  lossy: 2,
+  redis: 2,
+  fallback: 2,
+  both: 2,
+  "lose-database": 2,
+  "lose-links": 2,
+  "redis-switchover": 2,
+  remove: 3,
+};
+/** The kinds that each random scenario has early on, because one scenario is too short to draw every kind by chance. */
+const EARLY = ["vanish", "lossy-failover", "switchover", "lose-database", "lose-links", "remove", "redis-switchover"];
+
+function shuffled(dice, items) {
+  const left = [...items];
+  const drawn = [];
+  while (left.length > 0) drawn.push(...left.splice(dice.below(left.length), 1));
+  return drawn;
+}
 
 function two(dice, nodes) {
   const from = dice.pick(nodes);
@@ -372,19 +479,38 @@ function two(dice, nodes) {
 
 /** Milliseconds that steps take by what they say. */
 export function duration(steps) {
-  return steps.reduce((sum, step) => sum + (step.ms ?? 0), 0);
+  return steps.reduce((sum, step) => sum + (step.ms ?? step.lostMs ?? 0), 0);
 }
 
 /** A scenario of so many minutes, as text: the same for the same wish. */
-export function generate({ seed, minutes, kinds = KINDS, nodes = 3, clients = 600, rate = 500 }) {
+export function generate({
+  seed,
+  minutes,
+  kinds = KINDS,
+  nodes = 3,
+  clients = LIGHT_LOAD.clients,
+  rate = LIGHT_LOAD.rate,
+}) {
   const dice = random(seed);
   const names = Array.from({ length: nodes }, (_, n) => `n${n + 1}`);
-  const possible = kinds.filter((kind) => nodes > 1 || (!NEED_TWO.includes(kind) && kind !== "redis"));
+  const possible = kinds.filter((kind) => nodes >= (NODES_MIN[kind] ?? 1));
   if (possible.length === 0) throw new Error(`none of ${kinds.join(", ")} can be done to ${nodes} node`);
-  const lines = [`# seed ${seed}`, `nodes ${nodes}`, `clients ${clients}`, `rate ${rate}`, "wait 5s"];
+  const lines = [
+    `# seed ${seed}`,
+    `nodes ${nodes}`,
+    `clients ${clients}`,
+    `rate ${rate}`,
+    `with ${EXTRAS.join(" ")}`,
+    "wait 5s",
+  ];
+  const early = shuffled(
+    dice,
+    EARLY.filter((kind) => possible.includes(kind)),
+  );
   let budget = minutes * 60_000;
   while (budget > 0) {
-    const trouble = TROUBLES[dice.pick(possible)](dice, names);
+    const kind = early.length > 0 && dice.below(3) > 0 ? early.pop() : dice.pick(possible);
+    const trouble = TROUBLES[kind](dice, names);
     const some = [...trouble, `wait ${dice.between(2, 10)}s`];
     // Now and then it is given the time to come right, and has to.
     if (dice.below(3) === 0) some.push("expect presence within 5s", "expect streams exact within 60s");

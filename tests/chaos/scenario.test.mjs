@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { readdirSync, readFileSync } from "node:fs";
 import path from "node:path";
 import { test } from "node:test";
-import { duration, generate, KINDS, parse, random, ScenarioError } from "./scenario.mjs";
+import { duration, EXTRAS, generate, KINDS, parse, random, ScenarioError } from "./scenario.mjs";
 
 const only = (text) => {
   const { steps } = parse(text);
@@ -40,6 +40,16 @@ test("each step is read as what it says", () => {
     ["clock n2 0", { do: "clock", node: "n2", shift: 0 }],
     ["tasks 100", { do: "tasks", count: 100 }],
     ["failover", { do: "failover" }],
+    ["failover lossy 2s", { do: "failover", lostMs: 2_000, node: null }],
+    ["failover lossy 500ms n2", { do: "failover", lostMs: 500, node: "n2" }],
+    ["switchover", { do: "switchover" }],
+    ["redis switchover", { do: "redis", what: "switchover" }],
+    ["remove n3", { do: "remove", node: "n3" }],
+    ["lose-database n2", { do: "lose-database", node: "n2", ms: null }],
+    ["lose-links any 10s", { do: "lose-links", node: "any", ms: 10_000 }],
+    ["start-unlinked n1 15s", { do: "start-unlinked", node: "n1", ms: 15_000 }],
+    ["vanish 10s", { do: "vanish", ms: 10_000 }],
+    ["expect members within 1min", { do: "expect", what: "members", within: 60_000 }],
     ["rolling-restart", { do: "rolling-restart" }],
     ["wait 5s", { do: "wait", ms: 5_000 }],
     ["expect ready within 1min", { do: "expect", what: "ready", within: 60_000 }],
@@ -91,6 +101,10 @@ test("what cannot be read is told by line and by reason", () => {
     ["clock n1 +30", 1, /"30" is no time/],
     ["tasks 0", 1, /from 1 to/],
     ["postgres pause", 1, /"kill" or "start" or "restart"/],
+    ["failover 2s", 1, /"lossy"/],
+    ["failover lossy 2s n4", 1, /there is no n4/],
+    ["deals 1 1 1\nfailover lossy 2s", 2, /cannot follow deals/],
+    ["with mail post", 1, /"post" where "mail" or/],
     ["expect luck", 1, /nothing to expect/],
     ["expect presence 5s", 1, /"within"/],
     ["expect memory below 400", 1, /no size/],
@@ -127,7 +141,7 @@ test("a seed gives one scenario, another seed another, and each can be read", ()
     assert.equal(generate({ ...wish, seed }), text);
     texts.add(text);
     const { steps, ...run } = parse(text);
-    assert.deepEqual(run, { nodes: 3, clients: 60, rate: 50 });
+    assert.deepEqual(run, { nodes: 3, clients: 60, rate: 50, extras: EXTRAS });
     for (const step of steps) seen.add(step.do);
     const ms = duration(steps);
     assert.ok(ms > 60_000 && ms < 8 * 60_000, `${ms} ms for five minutes`);
@@ -136,13 +150,15 @@ test("a seed gives one scenario, another seed another, and each can be read", ()
       steps.slice(-6).map((step) => step.do),
       ["heal", "restart", "expect", "wait", "expect", "expect"],
     );
-    // Nobody is killed who is not started again, so one node at most is down at a time.
-    let down = 0;
+    // Each node that ends is started again or replaced. A second node is down only beside a removed one.
+    const down = new Map();
     for (const step of steps.slice(0, -5)) {
-      if (["kill", "stop"].includes(step.do)) down++;
-      if (step.do === "restart") down--;
-      assert.ok(down >= 0 && down <= 1, text);
+      if (["kill", "stop", "remove", "failover"].includes(step.do) && step.node) down.set(step.node, step.do);
+      if (step.do === "restart") down.delete(step.node);
+      if (step.node === "all") down.clear();
+      assert.ok([...down.values()].filter((how) => how !== "remove").length <= 1 && down.size <= 2, text);
     }
+    assert.equal(down.size, 0, text);
   }
   assert.equal(texts.size, 200);
   const every = [
@@ -161,8 +177,26 @@ test("a seed gives one scenario, another seed another, and each can be read", ()
     "tasks",
     "restart",
     "heal",
+    "start-unlinked",
+    "lose-links",
   ];
   for (const step of every) assert.ok(seen.has(step), step);
+});
+
+test("ten minutes have each kind of failover, a half-broken node, a removed node and a vanished network", () => {
+  for (let seed = 1; seed <= 100; seed++) {
+    const text = generate({ seed, minutes: 10 });
+    const steps = [
+      "failover lossy",
+      "switchover",
+      "redis switchover",
+      "lose-database",
+      "lose-links|start-unlinked",
+      "remove",
+      "vanish",
+    ];
+    for (const step of steps) assert.match(text, new RegExp(`^(${step})`, "m"), `seed ${seed}`);
+  }
 });
 
 test("kinds narrow what is generated, and one node has no links", () => {

@@ -18,6 +18,7 @@ import net from "node:net";
 import os from "node:os";
 import path from "node:path";
 import { promisify } from "node:util";
+import { until } from "../harness/server.mjs";
 import { Child, environment, find } from "./child.mjs";
 import { root } from "./folders.mjs";
 import { ownName } from "./network.mjs";
@@ -145,7 +146,10 @@ export class Postgres {
   }
 
   get url() {
-    return `postgres://muster:${this.password}@${this.address}:${this.port}/postgres`;
+    // A standby may be promoted on the spare port (standby.mjs).
+    const ports = this.sparePort ? [this.port, this.sparePort] : [this.port];
+    const servers = ports.map((port) => `${this.address}:${port}`);
+    return `postgres://muster:${this.password}@${servers.join(",")}/postgres`;
   }
 
   /** Arguments of a server: what each of ours is told. */
@@ -244,19 +248,26 @@ export class Redis {
   }
 
   async launch() {
-    const { address, port, password, folder } = this;
+    this.child = await this.#launchOn(this.port);
+  }
+
+  async #launchOn(port, more = []) {
+    const { address, password, folder } = this;
     const config = [
       `bind ${address}`,
       `port ${port}`,
       `requirepass ${password}`,
+      `masterauth ${password}`,
+      "repl-diskless-sync-delay 0",
       'save ""',
       "appendonly no",
       "daemonize no",
       "maxmemory 256mb",
+      ...more,
     ];
     const file = path.join(folder, "redis.conf");
     writeFileSync(file, `${config.join("\n")}\n`, { mode: 0o600 });
-    this.child = new Child({
+    const child = new Child({
       name: "redis",
       command: this.server,
       args: [file],
@@ -264,14 +275,47 @@ export class Redis {
       log: this.log,
       wrap: this.host.wrap,
     });
-    await this.child.until("listens", () => listens(this));
+    await child.until("listens", () => listens({ address, port }));
+    return child;
   }
 
-  kill() {
+  async #ask(port, ...words) {
+    const program = find("redis-cli") ?? find("valkey-cli");
+    const options = { env: environment({ REDISCLI_AUTH: this.password }), timeout: 20_000 };
+    const { stdout } = await run(program, ["-e", "-h", this.address, "-p", String(port), ...words], options);
+    return stdout;
+  }
+
+  /**
+   * The primary hands over to a replica, as behind a provider's DNS name: new connections reach the new primary, and open
+   * connections stay with the demoted one. The servers exchange their ports to that end.
+   */
+  async switchover(network) {
+    await this.demoted?.end("SIGKILL");
+    const { address, port } = this;
+    const replicaPort = await network.port(6380);
+    const demotedPort = await network.port(6381);
+    const replica = await this.#launchOn(replicaPort, [`replicaof ${address} ${port}`]);
+    this.demoted = this.child;
+    this.child = replica;
+
+    const role = async (at) => (await this.#ask(at, "INFO", "replication")).trim();
+    await until("the replica follows", async () => (await role(port)).includes("state=online"));
+    await this.#ask(port, "FAILOVER");
+    await until("the primary is demoted", async () => /role:slave[^]*no-failover/.test(await role(port)));
+
+    await this.#ask(port, "CONFIG", "SET", "port", String(demotedPort));
+    await this.#ask(replicaPort, "CONFIG", "SET", "port", String(port));
+    await this.#ask(demotedPort, "REPLICAOF", address, String(port));
+  }
+
+  async kill() {
+    await this.demoted?.end("SIGKILL");
     return this.child.end("SIGKILL");
   }
 
   async close() {
+    await this.demoted?.end("SIGKILL");
     if (this.child) await this.child.end("SIGTERM", 5_000);
   }
 }

@@ -7,14 +7,14 @@ import { phoenix, VERSIONS } from "../../harness/phoenix.mjs";
 const require = createRequire(new URL("../../harness/phoenix.mjs", import.meta.url));
 const WebSocket = require("ws");
 
-/** A client of a plan: { c, kind, base, … }; `world` has `note` and `mayRetry`. */
+/** A client of a plan: { c, kind, base, … }; `world` has `note`, `mayRetry` and `watched`. */
 export class Client {
   isUp = false;
   ended = false;
 
   /** Whether it should be connected and is not. */
   get isDown() {
-    return this.socket !== undefined && !this.isUp;
+    return this.socket !== undefined && !this.isUp && !this.ended;
   }
 
   constructor(plan, world) {

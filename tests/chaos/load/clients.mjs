@@ -6,6 +6,8 @@ import { phoenix, VERSIONS } from "../../harness/phoenix.mjs";
 import { Roster } from "../../harness/roster.mjs";
 import { Client } from "./client.mjs";
 import { DEALS } from "./deals.mjs";
+import { JOBS } from "./jobs.mjs";
+import { PEERS } from "./peers.mjs";
 
 // The packages of the client tests.
 const require = createRequire(new URL("../../harness/phoenix.mjs", import.meta.url));
@@ -18,6 +20,9 @@ const AGAIN_MS = 200;
 const REQUEST_MS = 15_000;
 /** Pause before an event stream that was given up is opened again, ms. */
 const REOPEN_MS = 1_000;
+
+/** The refusals which tell a provider that its task has ended. */
+const TASK_ENDED = ["task_not_active", "store_restored", "commits_lost"];
 
 export const hash = (content) => createHash("sha1").update(content).digest("hex").slice(0, 12);
 
@@ -46,13 +51,13 @@ class Emitter extends Client {
     const n = ++this.made;
     const content = `${this.plan.s}:${n}:`.padEnd(this.plan.bytes, "abcdefghij");
     this.note({ e: "sent", s: this.plan.s, n, h: hash(content) });
-    this.pending.push({ n, content, key: `k${n}`, isSent: false });
+    this.pending.push({ s: this.plan.s, n, content, key: `k${n}`, isSent: false });
     this.pump();
   }
 
   acknowledged(chunk, seq) {
-    this.note({ e: "ack", s: this.plan.s, n: chunk.n, q: seq });
-    this.lastSeq = Math.max(this.lastSeq, seq);
+    this.note({ e: "ack", s: chunk.s, n: chunk.n, q: seq });
+    if (chunk.s === this.plan.s) this.lastSeq = Math.max(this.lastSeq, seq);
     const at = this.pending.indexOf(chunk);
     if (at >= 0) this.pending.splice(at, 1);
     this.pump();
@@ -60,6 +65,24 @@ class Emitter extends Client {
 
   again(chunk, why) {
     this.note({ e: "again", s: this.plan.s, n: chunk.n, why });
+  }
+
+  /** The task has ended under its provider, who makes no more chunks. */
+  aborted(why) {
+    this.note({ e: "aborted", s: this.plan.s, why });
+    this.isAborted = true;
+    this.quiet = true;
+    this.pending.length = 0;
+  }
+
+  /** Continues with the stream of another task. */
+  renew({ s, task }) {
+    this.plan = { ...this.plan, s, task };
+    this.pending.length = 0;
+    this.made = 0;
+    this.lastSeq = 0;
+    this.isAborted = false;
+    this.quiet = false;
   }
 
   get payload() {
@@ -106,6 +129,10 @@ class ChannelEmitter extends Emitter {
   refused(chunk, reason) {
     // An answer to what was sent before, which has been acknowledged or sent again since.
     if (this.ended || !this.pending.includes(chunk)) return;
+    if (TASK_ENDED.includes(reason)) {
+      this.aborted(reason);
+      return;
+    }
     if (reason !== "timeout" && !this.world.mayRetry(reason))
       this.failed(`chunk ${chunk.n} of ${this.plan.s}: ${reason}`);
     if (this.later) return;
@@ -148,6 +175,10 @@ class RestEmitter extends Emitter {
     }
     // Of the balancer, when it has nobody to ask, there is no reason to read.
     const reason = text.startsWith("{") ? JSON.parse(text).errors?.[0]?.details?.reason : null;
+    if (TASK_ENDED.includes(reason)) {
+      this.aborted(reason);
+      return null;
+    }
     if (response.status < 500 && !this.world.mayRetry(reason))
       this.failed(`chunk ${chunk.n} of ${this.plan.s}: ${response.status} ${text}`);
     return reason ?? String(response.status);
@@ -169,6 +200,17 @@ class Reader extends Client {
     this.done = true;
     this.leave();
   }
+
+  restarted() {
+    this.note({ e: "restart", s: this.plan.s });
+    this.last = 0;
+  }
+
+  aborted(why) {
+    this.note({ e: "aborted", s: this.plan.s, why });
+    this.done = true;
+    this.end();
+  }
 }
 
 class ChannelReader extends Reader {
@@ -176,7 +218,8 @@ class ChannelReader extends Reader {
     this.connect("/socket/hirer", `task_stream:${this.plan.task}`, () => ({ after_seq: this.last }));
     this.channel.on("stream.chunk", (payload) => this.chunk(payload));
     this.channel.on("stream.done", () => this.finished());
-    this.channel.on("stream.error", (payload) => this.failed(`stream.error ${JSON.stringify(payload)}`));
+    this.channel.on("stream.restart", () => this.restarted());
+    this.channel.on("stream.error", (payload) => this.aborted(JSON.stringify(payload)));
   }
 
   leave() {
@@ -194,7 +237,8 @@ class EventReader extends Reader {
     this.source.addEventListener("stream.joined", () => this.up());
     this.source.addEventListener("stream.chunk", (event) => this.chunk(JSON.parse(event.data)));
     this.source.addEventListener("stream.done", () => this.finished());
-    this.source.addEventListener("stream.error", (event) => this.failed(`stream.error ${event.data}`));
+    this.source.addEventListener("stream.restart", () => this.restarted());
+    this.source.addEventListener("stream.error", (event) => this.aborted(event.data));
     this.source.addEventListener("error", (event) => {
       this.down();
       const { code } = event;
@@ -226,7 +270,7 @@ export class Watcher extends Client {
 
   /** How many metas it sees of each agent. */
   counts() {
-    return Object.fromEntries(this.presence.list((a, { metas }) => [a, metas.length]));
+    return this.world.watched(Object.fromEntries(this.presence.list((a, { metas }) => [a, metas.length])));
   }
 }
 
@@ -249,9 +293,13 @@ export class NodeWatcher extends Client {
       this.failed(`${node}: ${error.message}`);
       return;
     }
-    if (event === "presence_state") return this.note({ e: "view", node, all: this.roster.counts() });
-    for (const a of new Set([...Object.keys(payload.joins), ...Object.keys(payload.leaves)]))
+    if (event === "presence_state") return this.note({ e: "view", node, all: this.counts() });
+    for (const a of Object.keys(this.world.watched({ ...payload.joins, ...payload.leaves })))
       this.note({ e: "seen", node, a, k: this.roster.of(a).length });
+  }
+
+  counts() {
+    return this.world.watched(this.roster.counts());
   }
 
   down() {
@@ -269,6 +317,8 @@ const KINDS = {
   watcher: Watcher,
   node: NodeWatcher,
   ...DEALS,
+  ...JOBS,
+  ...PEERS,
 };
 
 export const client = (plan, world) => new KINDS[plan.kind](plan, world);

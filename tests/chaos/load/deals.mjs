@@ -4,82 +4,16 @@
 import { randomUUID } from "node:crypto";
 import { decimal, micros, Signer, statements } from "../../harness/signer.mjs";
 import { Client } from "./client.mjs";
+import { later, Maker } from "./maker.mjs";
+import { each } from "./many.mjs";
 
-/** Pause before something is tried again, ms. */
-const AGAIN_MS = 200;
-/** How long a request may take, ms. */
-const REQUEST_MS = 15_000;
 /** What a proposal and an acceptance are about. */
 const [OFFERED, ASKED, AGREED] = ["80", "100", "90"];
 
-const later = (ms = AGAIN_MS) => new Promise((resolve) => setTimeout(resolve, ms));
-
-/** How often a client looks what is due, for each that it makes. */
-const LOOKS = 4;
-
-/**
- * A client that makes something each `everyMs`, with at most `window` under way, until it is told to be quiet. What could
- * not be begun in time, as a node was away, is made up for.
- */
-class Maker extends Client {
-  made = 0;
-  /** What is under way. */
-  pending = [];
-  lastSeq = 0;
-  quiet = false;
-
-  start() {
-    const begun = Date.now();
-    this.timer = setInterval(() => {
-      const due = Math.floor((Date.now() - begun) / this.plan.everyMs);
-      while (!this.quiet && !this.ended && this.made < due && this.pending.length < this.plan.window)
-        this.#run({ n: ++this.made });
-    }, this.plan.everyMs / LOOKS);
-  }
-
-  async #run(deal) {
-    this.pending.push(deal);
-    await this.make(deal).catch((error) => this.ended || this.failed(`deal ${deal.n}: ${error.stack}`));
-    this.pending.splice(this.pending.indexOf(deal), 1);
-  }
-
-  /** One request, until it is answered with something that is not to be tried again: { status, data, reason, tries }. */
-  async rest(method, path, key, body, headers = {}) {
-    for (let tries = 1; !this.ended; tries++) {
-      const answer = await this.#once(method, path, key, body, headers).catch((error) => ({
-        status: 0,
-        reason: error.cause?.code ?? error.name,
-      }));
-      if (answer.status > 0 && answer.status < 500 && !(answer.reason && this.world.mayRetry(answer.reason)))
-        return { ...answer, tries };
-      this.note({ e: "retried", why: answer.reason ?? String(answer.status) });
-      await later();
-    }
-    throw new Error("ended");
-  }
-
-  async #once(method, path, key, body, headers) {
-    const options = {
-      method,
-      headers: { "x-api-key": key, "content-type": "application/json", ...headers },
-      signal: AbortSignal.timeout(REQUEST_MS),
-    };
-    if (body !== undefined) options.body = JSON.stringify(body);
-    const response = await fetch(this.plan.base + path, options);
-    const text = await response.text();
-    // Of the balancer, when it has nobody to ask, there is nothing to read.
-    const parsed = text.startsWith("{") ? JSON.parse(text) : {};
-    return { status: response.status, data: parsed.data, text, reason: parsed.errors?.[0]?.details?.reason };
-  }
-
-  end() {
-    clearInterval(this.timer);
-    super.end();
-  }
-}
-
 /** Sends messages to one agent, each under a key of its own until it is accepted. */
 class Sender extends Maker {
+  #ids = [];
+
   async make({ n }) {
     const m = `${this.plan.c}:${n}`;
     const once = n % 4 !== 0;
@@ -94,8 +28,22 @@ class Sender extends Maker {
     const { status, data, text } = await this.rest("POST", "/api/v1/messages", this.plan.key, body, {
       "x-idempotency-key": m,
     });
-    if (status === 201 || status === 200) this.note({ e: "taken", m, id: data.id });
-    else this.failed(`message ${m}: ${status} ${text}`);
+    if (status !== 201 && status !== 200) {
+      this.failed(`message ${m}: ${status} ${text}`);
+      return;
+    }
+    this.note({ e: "taken", m, id: data.id });
+    if (this.plan.audits) this.#ids.push(data.id);
+  }
+
+  /** Notes the status of each message, once that is final or the time is up. */
+  async audit(end) {
+    await each(this.#ids, async (id) => {
+      const path = `/api/v1/messages/${id}/status`;
+      const isFinal = ({ status, data }) => status === 404 || data.status === "acknowledged";
+      const { status, data } = await this.poll(path, this.plan.key, isFinal, end);
+      if (status === 200) this.note({ e: "kept", id, status: data.status });
+    });
   }
 }
 

@@ -5,6 +5,7 @@ import path from "node:path";
 import { sleep, until } from "../../harness/server.mjs";
 import { environment } from "../child.mjs";
 import { Dealers } from "./dealers.mjs";
+import { Extras } from "./extras.mjs";
 import { each, range } from "./many.mjs";
 import { ownerOf } from "./owner.mjs";
 
@@ -17,6 +18,10 @@ const PAIR_WINDOW = 64;
 const PAIR_EVERY_MS = 250;
 /** Tasks made in search of one that a certain node owns. */
 const TRIES_MAX = 200;
+/** How long the reads of an audit may take beyond its waits, ms. */
+const AUDIT_READS_MS = 600_000;
+/** A stream this slow is seldom affected by a failover, and must then survive the failover. */
+const SLOW_EVERY_MS = 25_000;
 const CHUNK_BYTES = [40, 200, 60, 1_000];
 
 /** How many there are of each: a fifth emits, two read each stream, a twentieth watches, and the rest is online. */
@@ -32,8 +37,9 @@ export class Load {
   #asked = 0;
   #waiting = new Map();
 
-  constructor({ cluster, folder, clients, rate, deals, note }) {
-    Object.assign(this, { cluster, folder, clients, rate, note, files: [], tasks: [] });
+  /** `extras` names further loads (extras.mjs). With `roaming`, some readers lose their network in `vanish` too. */
+  constructor({ cluster, folder, clients, rate, deals, extras = [], roaming = false, note }) {
+    Object.assign(this, { cluster, folder, clients, rate, extras, roaming, note, files: [], tasks: [] });
     if (deals) this.dealers = new Dealers({ cluster, deals, note });
   }
 
@@ -59,7 +65,14 @@ export class Load {
       ][n % 3];
       const stream = { s, task, agent, window, readers: [] };
       streams[n] = stream;
-      const common = { s, task: task.id, everyMs, window, bytes: CHUNK_BYTES[n % CHUNK_BYTES.length] };
+      const isSlow = this.extras.length > 0 && n === 1;
+      const common = {
+        s,
+        task: task.id,
+        everyMs: isSlow ? SLOW_EVERY_MS : everyMs,
+        window,
+        bytes: CHUNK_BYTES[n % CHUNK_BYTES.length],
+      };
       // Over REST nobody is online.
       add({ c: `emitter-${n}`, kind, key: agent.key, agent: kind === "rest" ? undefined : agent.id, ...common });
     });
@@ -67,7 +80,8 @@ export class Load {
       const stream = streams[n % streams.length];
       const c = `reader-${n}`;
       stream.readers.push(c);
-      add({ c, kind: n % 6 === 5 ? "events" : "reader", key: hirer.token, s: stream.s, task: stream.task.id });
+      const roams = this.roaming && n % 5 === 0;
+      add({ c, kind: n % 6 === 5 ? "events" : "reader", key: hirer.token, s: stream.s, task: stream.task.id, roams });
     }
     for (const n of range(watchers)) add({ c: `watcher-${n}`, kind: "watcher", key: hirer.token });
     await each(range(online), async (_, n) => {
@@ -84,7 +98,48 @@ export class Load {
     const planned = streams.map(({ s, window, readers: names, local }) => ({ s, window, readers: names, local }));
     this.note({ e: "plan", streams: planned, nodes: nodes.map((node) => node.name), direct });
     await this.dealers?.start(add);
-    await this.#launch(plans, retryable);
+    const extras = new Extras({ cluster: this.cluster, add });
+    await extras.start(this.extras);
+    Object.assign(this, { buyer, streams, plans });
+    await this.#launch(plans, { retryable, unwatched: extras.unwatched, front: front.url });
+  }
+
+  /** Replaces each stream whose task has ended under its provider, so that the rest of the run keeps its load. */
+  async renewAborted() {
+    for (const old of (await this.state()).aborted) {
+      const stream = this.streams.find(({ s }) => s === old);
+      // The next call tries again if the cluster is still recovering.
+      const task = await this.cluster.front.task(this.buyer, stream.agent).catch(() => null);
+      if (!task) continue;
+
+      stream.renewals = (stream.renewals ?? 0) + 1;
+      stream.s = `${old.split(".")[0]}.${stream.renewals}`;
+      const renewed = { s: stream.s, task: task.id };
+      const readers = this.plans
+        .filter(({ c }) => stream.readers.includes(c))
+        .map((plan) => ({ ...plan, ...renewed, c: `${plan.c}.${stream.renewals}` }));
+      this.tasks.push({ s: stream.s, id: task.id, key: stream.agent.key });
+      this.note({
+        e: "renewed",
+        s: stream.s,
+        window: stream.window,
+        readers: readers.map(({ c }) => c),
+        local: stream.local,
+      });
+      await this.#askAll("renew", { old, stream: renewed, readers });
+    }
+  }
+
+  /** The roaming clients have no network for so long. */
+  async vanish(ms) {
+    await this.#askAll("vanish");
+    await sleep(ms);
+    await this.#askAll("reappear");
+  }
+
+  /** Gives messages and jobs so long to arrive and to end, and has the clients note what became of them. */
+  audit(ms) {
+    return this.#askAll("audit", { end: Date.now() + ms }, ms + AUDIT_READS_MS);
   }
 
   /** Two clients on one node that only need that node: it owns their stream. */
@@ -119,7 +174,7 @@ export class Load {
     return [...reasons, "unmatched topic"];
   }
 
-  async #launch(plans, retryable) {
+  async #launch(plans, common) {
     const count = Math.min(PROCESSES_MAX, Math.ceil(plans.length / CLIENTS_PER_PROCESS));
     for (const n of range(count)) {
       const file = path.join(this.folder, `history-${n}.jsonl`);
@@ -141,7 +196,7 @@ export class Load {
     }
     const parts = range(count).map((n) => plans.filter((plan) => plan.number % count === n));
     await Promise.all(
-      this.#workers.map((worker, n) => this.#ask(worker, "start", { plans: parts[n], file: this.files[n], retryable })),
+      this.#workers.map((worker, n) => this.#ask(worker, "start", { plans: parts[n], file: this.files[n], ...common })),
     );
     // Who cannot come in at first is no good beginning.
     await until(
@@ -168,17 +223,18 @@ export class Load {
     });
   }
 
-  #askAll(ask) {
-    return Promise.all(this.#workers.map((worker) => this.#ask(worker, ask)));
+  #askAll(ask, more, ms) {
+    return Promise.all(this.#workers.map((worker) => this.#ask(worker, ask, more, ms)));
   }
 
-  /** { down, online, pending, acked, read } of all. */
+  /** { down, online, pending, aborted, acked, read } of all. */
   async state() {
     const parts = await this.#askAll("state");
     return {
       down: parts.flatMap((part) => part.down),
       online: parts.flatMap((part) => part.online),
       pending: parts.reduce((sum, part) => sum + part.pending, 0),
+      aborted: parts.flatMap((part) => part.aborted),
       acked: Object.assign({}, ...parts.map((part) => part.acked)),
       read: Object.assign({}, ...parts.map((part) => part.read)),
     };
@@ -191,7 +247,7 @@ export class Load {
     for (;;) {
       const { read } = await this.state();
       const behind = Object.entries(read)
-        .filter(([, [s, last]]) => last < (acked[s] ?? 0))
+        .filter(([, [s, last, done]]) => !done && last < (acked[s] ?? 0))
         .map(([c, [s, last]]) => `${c} of ${s} has ${last} of ${acked[s]}`);
       if (behind.length === 0 || Date.now() > end) return behind;
       await sleep(200);
@@ -218,6 +274,7 @@ export class Load {
         const answer = await this.cluster.front
           .request("PUT", `/api/v1/tasks/${task.id}/complete`, { key: task.key, body: { output: "done" } })
           .catch(() => null);
+        if (answer?.data?.possible_loss_at) this.note({ e: "warned", s: task.s });
         // One that was not answered may have been done.
         if (answer?.status === 200 || answer?.error?.code === "TASK_NOT_ACTIVE") return;
         await sleep(200);
