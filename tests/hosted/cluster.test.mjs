@@ -6,6 +6,7 @@ import { ownerOfAgent } from "../chaos/load/owner.mjs";
 import { range, rawClient, streamed } from "../harness/hosted-load.mjs";
 import { becomes } from "../harness/hosted-world.mjs";
 import { messages } from "../harness/hosting.mjs";
+import { Proxy } from "../harness/proxy.mjs";
 import { until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
 import { NAMES, onThreeNodes, served } from "./lib/three-nodes.mjs";
@@ -49,6 +50,25 @@ describe("hosted agents on a cluster", () => {
     assert.deepEqual([about.seat, about.connections, await calls.call("keep", [1])], [calls.id, 2, 9_000_001]);
     await becomes(() => idle.state, { count: 2 });
     assert.deepEqual([calls.closes, idle.closes], [[], []]);
+  });
+
+  test("an owner loses the database during a write, and clients of a healthy node go on with the stored state", async () => {
+    const url = new URL(world.cluster.postgres.url);
+    const proxy = await Proxy.before({ port: Number(url.port) });
+    url.port = new URL(proxy.url).port;
+    owner.extraSettings = [`store.url=${url}`];
+    await world.cluster.restart(owner.name);
+    owner.extraSettings = [];
+    world.open.push(() => owner.kill().then(() => proxy.end()));
+    await world.cluster.seen();
+    await host(third);
+    const client = await connect(edge, room());
+    assert.equal(await client.call("add"), 1);
+
+    proxy.passes = () => false;
+    await assert.rejects(client.call("add", [], { timeout: 60_000 }), /restarted/);
+    await served(client);
+    assert.deepEqual([await client.call("add"), client.closes], [2, []]);
   });
 
   test("an owner is restarted in order, and clients of other nodes miss nothing", async () => {
