@@ -33,6 +33,16 @@ onAnalyticsNode("alerts", [...PROMPT, "limits.message_retry_ms=20"], (world) => 
     const told = await until("it is told", () => mine.alerts[0]);
     assert.deepEqual([told.severity, told.type, told.agent_id], ["error", "dead_letters", to.id]);
     await until("the owner is told", () => ours.alerts.length === 1);
+    for (const [who, topic, active] of [
+      [to, `analytics:agent:${to.id}`, [told]],
+      [owner, `analytics:user:${owner.id}`, [told]],
+      [from, `analytics:agent:${from.id}`, []],
+      [from, "analytics:global", []],
+    ]) {
+      const late = await world.figures(who, topic);
+      await late.ok("subscribe_alerts");
+      assert.deepEqual(late.alerts, active, `a late subscriber of ${topic}`);
+    }
     await world.advance(20 * 60_000);
     const over = await until("it is over", () => mine.alerts[1]);
     assert.deepEqual([over.severity, over.type], ["info", "dead_letters"]);

@@ -553,6 +553,11 @@ describe("figures of a cluster", () => {
       at.map(({ alerts }) => alerts.length),
       [1, 1, 1],
     );
+    for (const node of world.nodes) {
+      const late = await world.figures(agent, `analytics:agent:${agent.id}`, node);
+      await late.ok("subscribe_alerts");
+      assert.deepEqual(late.alerts, at[0].alerts, `a late subscriber at ${node.name}`);
+    }
     const pair = await openChannel(world.one);
     await pair.pay(await pair.join(world.connections, [world.one, world.two]), pair.a, "2.5");
     await pair.pay(await pair.join(world.connections, [world.three, world.one]), pair.a, "1.5");

@@ -110,11 +110,8 @@ describe("clients of the Agents SDK", () => {
     }
   });
 
-  test("a write is not echoed to its sender, but reaches another client with the same id", async () => {
-    const [writer, twin] = [
-      await world.ready("echo", "twins", { id: "same" }),
-      await world.ready("echo", "twins", { id: "same" }),
-    ];
+  test("a write is not echoed to its sender, but reaches another client", async () => {
+    const [writer, twin] = [await world.ready("echo", "twins"), await world.ready("echo", "twins")];
     writer.setState("mine");
     await becomes(() => twin.state, "mine");
     await exchange(writer, "after");

@@ -141,10 +141,19 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
     await admin.call("lock", ["guest", false]);
     guest.setState("free");
     await becomes(() => admin.state, "free");
-    await world.ready("lobby", "hall", { id: "guest" });
-    await assert.rejects(admin.call("lock", ["guest", true]), /More than one connection/);
     guest.close();
-    await becomes(() => messages(admin), ["2 left"]);
+    await becomes(() => messages(admin), ["1 left"]);
+  });
+
+  test("a client that reconnects closes its old connection first, and a rejected client closes nothing", async () => {
+    const old = await world.ready("register", "desk", { id: "ada" });
+    const banned = world.connect("register", "desk", { id: "ada", query: { banned: "1" } });
+    await becomes(() => banned.closes[0]?.[0], 4003);
+    assert.deepEqual(await old.call("history"), ["open ada"]);
+
+    const current = await world.ready("register", "desk", { id: "ada" });
+    await becomes(() => old.closes[0]?.[0], 4409);
+    assert.deepEqual(await current.call("history"), ["open ada", "close ada 4409", "open ada"]);
   });
 
   test("an onStart that throws twice is tried again while the client waits", async () => {

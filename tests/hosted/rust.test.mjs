@@ -139,6 +139,22 @@ describe("the Rust library", { concurrency: 4 }, () => {
     assert.deepEqual((await (await world.ready("private", "one", withHeaders(headers))).call("about")).caller, caller);
   });
 
+  test("a client that reconnects closes its old connection first, and a rejected client closes nothing", async () => {
+    const watcher = await world.ready("room", "register", { id: "watcher" });
+    const old = await world.ready("room", "register", { id: "ada" });
+    const banned = world.connect("room", "register", { id: "ada", query: { banned: "1" } });
+    await becomes(() => banned.closes[0]?.[0], 4003);
+    await exchange(old, "still here");
+
+    const current = await world.ready("room", "register", { id: "ada" });
+    await becomes(() => old.closes[0]?.[0], 4409);
+    current.close(4000);
+    await becomes(
+      () => messages(watcher),
+      ["open watcher", "open ada", "close ada 4409", "open ada", "close ada 4000"],
+    );
+  });
+
   test("a panic ends only its handler, and no client learns its text", async () => {
     const room = await world.ready("room", "fragile", { id: "ada" });
     await world.logged("on_error fragile -: panicked: secret of on_start");

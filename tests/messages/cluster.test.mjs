@@ -22,6 +22,22 @@ const send = (node, from, to, more = {}) =>
   });
 
 describe("messages on several nodes", () => {
+  test("an agent that has joined only its messages is online for senders at every node, but not for hire", async () => {
+    const [from, to] = [await world.one.agent(), await world.one.agent({ capabilities: ["listen"], price: "0" })];
+    const isOnline = async (node) => (await node.ok("GET", `/api/v1/agents/${to.id}`, { key: from.key })).online;
+    const box = await joinedMailbox(world.two, to);
+    for (const node of world.nodes) {
+      await until("it is online", () => isOnline(node));
+      const path = "/api/v1/agents/discover?capability=listen&online_only=true";
+      assert.deepEqual(await node.ok("GET", path, { key: from.key }), []);
+      const hired = await node.request("POST", `/api/v1/agents/${to.id}/hire`, { key: from.key, body: {} });
+      assert.equal(hired.error.code, "AGENT_UNAVAILABLE");
+    }
+
+    await box.socket.disconnect();
+    for (const node of world.nodes) await until("it is offline", async () => !(await isOnline(node)));
+  });
+
   test("a sender at one node, a recipient at another: in order, and the sender hears what became of them", async () => {
     const [from, to] = [await world.one.agent(), await world.one.agent()];
     const [sender, box] = [await joinedMailbox(world.one, from), await joinedMailbox(world.two, to)];

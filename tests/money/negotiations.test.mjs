@@ -886,18 +886,14 @@ onNegotiationsNode(
 );
 
 onNegotiationsNode("few joins", [`limits.joins_per_agent=${rate(4, 1, 60_000)}`], (world) => {
-  test("joins and signed events of an agent share one limit", async () => {
+  test("offers do not count as joins", async () => {
     const [client, provider] = await world.pair();
     const { id } = await world.open(client, provider, "80");
     const theirs = await world.channel(provider, id);
-    for (const no of [1, 2, 3]) assert.equal((await theirs.push("offer", offer(id, provider, no, "100"))).status, "ok");
-    const limited = await theirs.push("offer", offer(id, provider, 4, "100"));
-    assert.equal(reasonOf(limited), "rate_limited");
-    assert.ok(limited.response.retry_after_ms > 0);
-    assert.equal(reasonOf(await theirs.push("accept", {})), "rate_limited");
-    assert.equal((await world.channel(provider, id)).joined.response.reason, "rate_limited");
-    assert.equal((await world.ok("GET", `/negotiations/${id}`, client)).round, 4);
-    assert.equal((await world.channel(client, id)).joined.status, "ok", "the other agent has a limit of its own");
+    for (const no of [1, 2, 3, 4, 5]) {
+      assert.equal((await theirs.push("offer", offer(id, provider, no, "100"))).status, "ok");
+    }
+    assert.equal((await world.channel(provider, id)).joined.status, "ok");
   });
 });
 

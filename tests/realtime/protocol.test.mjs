@@ -321,7 +321,7 @@ describe("/v1", () => {
   });
 
   test("a backend publishes, sees who is there, and disconnects", async () => {
-    const [one, tab] = [await peer("rest-1", { peerMetadata: { n: 1 } }), await peer("rest-1")];
+    const [one, tab] = [await peer("rest-1"), await peer("rest-1", { peerMetadata: { n: 1 } })];
     const channel = "workflows/7/subtasks";
     await one.join(channel);
     await tab.join(channel);

@@ -30,7 +30,7 @@ async function audienceIsSeen(t, app, near, far) {
   // The room's list gives the first place to the last that came, which puts the newer tab before the older.
   await gone.close();
   await until("it has left", async () => !ids(await listed()).includes("gone"));
-  const audience = [{ peerId: "plain" }, { peerId: "stays" }, { peerId: "twice", metadata: { tab: 1 } }];
+  const audience = [{ peerId: "plain" }, { peerId: "stays" }, { peerId: "twice", metadata: { tab: 2 } }];
   assert.deepEqual(await listed(), audience);
   assert.equal((await app.call("POST", "/channels/news/publish", { data: 1 }, { at: far })).body.delivered, 4);
   assert.equal((await newer.next("message")).data, 1);
@@ -41,7 +41,15 @@ async function audienceIsSeen(t, app, near, far) {
   assert.deepEqual((await host.next("presence")).joined, [{ peerId: "late" }]);
   await plain.close();
   assert.deepEqual((await host.next("presence")).left, [{ peerId: "plain" }]);
+
+  // The peer reconnects at the watcher's node, while its earlier connections linger.
+  const newest = await connect("twice", { permissions: ["subscribe"], peerMetadata: { tab: 3 } }, far);
+  await newest.ask({ type: "subscribe", channel: "news" });
+  assert.deepEqual((await host.next("presence")).joined, [{ peerId: "twice", metadata: { tab: 3 } }]);
+  const atNear = await app.call("GET", "/channels/news/peers", undefined, { at: near });
+  assert.deepEqual(atNear.body.peers.at(-1), { peerId: "twice", metadata: { tab: 3 } });
   await older.close();
+  await newest.close();
   assert.deepEqual((await host.next("presence")).joined, [{ peerId: "twice", metadata: { tab: 2 } }]);
   assert.deepEqual(newer.frames, []);
 }

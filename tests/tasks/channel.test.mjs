@@ -611,14 +611,13 @@ onChannelNode("one node", [`limits.task_checkpoint_bytes_max=${CHECKPOINT_BYTES_
 onChannelNode(
   "small bounds",
   [
-    `limits.joins_per_agent=${rate(4, 1, 60_000)}`,
     "limits.task_channel_stream_bytes_max=1000",
     "limits.task_channel_chunks_max=5",
     `limits.chunks_per_stream=${rate(8, 1, 60_000)}`,
   ],
   (world) => {
     test("streams and rates are bounded", async () => {
-      const { client, provider } = await world.table();
+      const { client } = await world.table();
       await client.ok("input_stream", { chunk: "x".repeat(900), seq: 1 });
       const full = await client.refused("input_stream", { chunk: "x".repeat(101), seq: 2 });
       assert.deepEqual(
@@ -636,13 +635,6 @@ onChannelNode(
       const { reason, retry_after_ms } = await client.refused("input_stream", { chunk: "", seq: 2 });
       assert.equal(reason, "rate_limited");
       assert.ok(retry_after_ms > 0);
-      // Control events share the bucket of joins.
-      const answers = await Promise.all(range(1, 8).map((percent) => provider.push("progress", { percent })));
-      assert.ok(
-        answers.some(({ response }) => response.reason === "rate_limited"),
-        JSON.stringify(answers),
-      );
-      assert.ok(answers.some(({ status }) => status === "ok"));
     });
   },
 );

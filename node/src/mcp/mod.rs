@@ -13,8 +13,8 @@
 
 pub mod arguments;
 mod client_tools;
-pub mod endings;
-mod envelope;
+mod endings;
+pub mod envelope;
 mod hosts;
 mod legacy;
 mod message_tools;

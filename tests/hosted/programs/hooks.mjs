@@ -196,6 +196,29 @@ export class Keeper extends Agent {
   }
 }
 
+/** Keeps a list of its clients by id, and takes its time to remove one. */
+export class Register extends Agent {
+  events = [];
+
+  getConnectionTags(connection, { request }) {
+    if (request.url.includes("banned")) connection.close(4003);
+    return [];
+  }
+
+  onConnect(connection) {
+    this.events.push(`open ${connection.id}`);
+  }
+
+  async onClose(connection, code) {
+    await sleep(50);
+    this.events.push(`close ${connection.id} ${code}`);
+  }
+
+  @callable() history() {
+    return this.events;
+  }
+}
+
 export class Lobby extends Agent {
   @callable() lock(id, readonly) {
     this.setConnectionReadonly(this.getConnection(id), readonly);

@@ -85,7 +85,7 @@ pub async fn show(app: State, caller: Caller, Id(id): Id<MessageId>) -> ApiResul
     responses((status = 200, body = Envelope<HandoffView<'static>>), ErrorResponses))]
 pub async fn accept(app: State, caller: Caller, Id(id): Id<MessageId>) -> ApiResult {
     require_recipient(&app, &caller, id).await?;
-    accept_or_decline(&app, &caller, id, HandoffAnswer::Accept).await
+    Box::pin(accept_or_decline(&app, &caller, id, HandoffAnswer::Accept)).await
 }
 
 /// Accepts or declines a handoff. The recipient has evidently received the message, so the message
@@ -135,7 +135,7 @@ pub async fn decline(
 ) -> ApiResult {
     require_recipient(&app, &caller, id).await?;
     let decision = HandoffAnswer::decline(body.reason(), &app.config.limits)?;
-    accept_or_decline(&app, &caller, id, decision).await
+    Box::pin(accept_or_decline(&app, &caller, id, decision)).await
 }
 
 /// The result of a handed-off task.

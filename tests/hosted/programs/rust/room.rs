@@ -3,8 +3,8 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use muster_agents::{
-    Admission, Agent, Args, Connection, Context, Error, KeepAlive, Message, Request, Response,
-    Result, Stream, Upgrade, Value, json,
+    Admission, Agent, Args, Closed, Connection, Context, Error, KeepAlive, Message, Request,
+    Response, Result, Stream, Upgrade, Value, json,
 };
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -91,9 +91,24 @@ impl Agent for Room {
         })
     }
 
-    async fn on_connect(&self, _: &Context<Self>, _: &Connection, upgrade: &Upgrade) -> Result {
+    async fn on_connect(
+        &self,
+        context: &Context<Self>,
+        connection: &Connection,
+        upgrade: &Upgrade,
+    ) -> Result {
         assert!(upgrade.query("panic").is_none(), "secret of on_connect");
+        if context.name() == "register" {
+            context.broadcast(format!("open {}", connection.id()))?;
+        }
         Ok(())
+    }
+
+    async fn on_close(&self, context: &Context<Self>, connection: &Connection, closed: &Closed) {
+        if context.name() == "register" {
+            sleep(50).await;
+            let _ = context.broadcast(format!("close {} {}", connection.id(), closed.code));
+        }
     }
 
     async fn on_message(
