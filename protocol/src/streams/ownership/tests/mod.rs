@@ -9,8 +9,10 @@ use std::panic::catch_unwind;
 
 use self::node::Command;
 use self::world::{Dice, World};
+use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::cluster::stream::StreamPeerMessage;
+use crate::streams::chunk::Chunk;
 
 const SEEDS: u64 = 400;
 const STEPS: usize = 1_200;
@@ -143,10 +145,40 @@ fn a_node_that_only_forwarded_a_lost_chunk_reports_the_loss() {
 
     world.crash(owner);
     world.around.store.fail_over(1);
-    world.heal();
-    world.write(producer);
-    world.run_for(500);
+    world.tell_all_members();
+    let key = world.write(producer);
+    world.run_until_quiet();
+
     assert_eq!(world.nodes[producer].reported_losses, 1);
+    let seq_after_hole = world.around.store.seq_of_key(&key);
+    assert_eq!(seq_after_hole, None);
+}
+
+#[test]
+fn a_node_that_takes_over_notices_that_its_chunks_were_replaced() {
+    let (mut world, owner, followers) = world_with_owner();
+    for follower in followers {
+        world.run(follower, Command::Read);
+    }
+    world.write(owner);
+    world.run_until_quiet();
+
+    let store = &mut world.around.store;
+    store.fail_over(1);
+    let other_chunk = |seq: u64| Chunk {
+        seq,
+        body: Json::from_value(&seq),
+        idempotency_key: Some(format!("other-{seq}").into()),
+    };
+    let other_chunks = vec![other_chunk(2), other_chunk(3)];
+    store.append(store.row.epoch, other_chunks).unwrap();
+
+    world.nodes[owner].has_store = false;
+    world.tell_all_members();
+    world.run_for(500);
+    for follower in followers {
+        assert_eq!(world.nodes[follower].reported_losses, 1);
+    }
 }
 
 #[test]
