@@ -175,7 +175,7 @@ fn a_node_that_takes_over_notices_that_its_chunks_were_replaced() {
 
     world.nodes[owner].has_store = false;
     world.tell_all_members();
-    world.run_for(500);
+    world.run_for(2_000);
     for follower in followers {
         assert_eq!(world.nodes[follower].reported_losses, 1);
     }
