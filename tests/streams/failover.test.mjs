@@ -10,7 +10,7 @@ import { log } from "../harness/streams.mjs";
 const textOf = (chunks) => chunks.map(({ content }) => content).join("");
 
 describe("streams after a failover that lost commits", () => {
-  const world = onCluster({ balancer: false, set: [FIXED_OWNERS] });
+  const world = onCluster({ balancer: false, sparePort: true, set: [FIXED_OWNERS] });
 
   test("no stream continues after a hole, and its readers start over", async () => {
     const { one, two, three, cluster } = world;
