@@ -12,9 +12,6 @@ import { CERTAIN_LOSS, NO_LOSS, POSSIBLE_LOSS, RESTORED, startWithClaimedTask } 
 
 const run = promisify(execFile);
 
-/** A standby inherits this setting from a primary that was once recovered. It never reaches the target. */
-const INHERITED_TARGET = "ALTER SYSTEM SET recovery_target_name = 'long ago'";
-
 /** Replaces the running server with one that starts from a base backup, with this signal file and these settings. */
 async function startFromBackup(postgres, signalFile, settings, afterBackup = () => {}) {
   const backup = path.join(postgres.place, "backup");
@@ -70,9 +67,8 @@ test("a claim survives a failover to a standby that started after its primary ha
   assert.doesNotMatch(server.logs, RESTORED);
 });
 
-test("a standby that has streamed is not taken for a recovery, even if it has a recovery target", async (t) => {
+test("a claim survives a switchover to a standby that has just restarted", async (t) => {
   const { postgres, network, server, renewClaim } = await startWithClaimedTask(t, { hasSparePort: true });
-  await postgres.query(INHERITED_TARGET);
   await server.kill();
   await switchover(postgres, network);
   await server.startAgain();
@@ -83,8 +79,8 @@ test("a standby that has streamed is not taken for a recovery, even if it has a 
 
 test("a node that finds its commits refutes the signs of a recovery, and reports no loss", async (t) => {
   const { postgres, network, server, renewClaim } = await startWithClaimedTask(t);
-  await postgres.query(INHERITED_TARGET);
   await failover(postgres, network);
+  await appendFile(path.join(postgres.data, "postgresql.auto.conf"), "recovery_target_name = 'long ago'\n");
   await postgres.launch();
   await until("the node has checked the new server", () => NO_LOSS.test(server.logs));
   await server.kill();

@@ -10,6 +10,7 @@ import { Child } from "../chaos/child.mjs";
 import { lossyFailover } from "../chaos/standby.mjs";
 import { list } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
+import { Chat } from "../harness/conversations.mjs";
 import { until } from "../harness/server.mjs";
 import { CERTAIN_LOSS, lossMetric, POSSIBLE_LOSS, RESTORED, startWithClaimedTask } from "./lib/own-postgres.mjs";
 
@@ -34,13 +35,14 @@ for (const [route, options] of [
     const { postgres, network, server, fleet, sendMessage } = await startWithClaimedTask(t, options);
     const highestSeq = () => storedNumber(postgres, "SELECT max(seq) FROM messages");
     const version = () => storedNumber(postgres, "SELECT max(version) FROM conversations");
-    await fleet.give({ conversation: "chat", input: "first" });
+    const chat = new Chat(fleet);
+    await chat.send("first");
 
     const lost = {};
     await lossyFailover(postgres, network, async () => {
       // PostgreSQL logs a sequence only once in 32 numbers.
       for (let count = 0; count < 40; count++) assert.ok((await sendMessage()).status < 300);
-      lost.task = await fleet.give({ conversation: "chat", input: "second" });
+      lost.task = await chat.send("second");
       lost.seq = await highestSeq();
       lost.version = await version();
     });

@@ -31,13 +31,12 @@ const SUSPECTED_RESTORE: u64 = 0;
 ///
 /// The condition is true in two cases:
 ///
-/// * The server has a recovery target. A standby can inherit that setting from its primary, so the
-///   target does not count if the server has streamed from a primary and replayed all it received.
+/// * The server has a recovery target. PostgreSQL refuses to promote a standby that has not reached
+///   its target, so a promoted standby has this setting only if it was restarted with it later.
 /// * The server has replayed WAL since its start, is configured to read WAL from an archive, and
 ///   has never requested WAL from a primary.
 const SHOWS_RECOVERY: &str = "(EXISTS (SELECT 1 FROM pg_settings WHERE setting <> '' AND name IN
         ('recovery_target', 'recovery_target_lsn', 'recovery_target_name', 'recovery_target_time', 'recovery_target_xid'))
-        AND (pg_last_wal_receive_lsn() <= pg_last_wal_replay_lsn()) IS NOT TRUE
     OR EXISTS (SELECT 1 FROM pg_settings WHERE setting <> '' AND name = 'restore_command')
         AND pg_last_wal_replay_lsn() IS NOT NULL AND pg_last_wal_receive_lsn() IS NULL)";
 
