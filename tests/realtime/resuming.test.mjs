@@ -195,6 +195,13 @@ describe("subscriptions across a close", () => {
     await world.one.emit(task, provider, "two");
     const back = await subscribed(world.two, "viewer", { channel: `${channel}?since=0` }, { channels: [channel] });
     await becomes(() => [first, back].map(contents), [["one"], ["two"]]);
+
+    // A chunk that was only written to a silent connection is sent again after a planned close.
+    await loseNetwork(back);
+    await world.one.emit(task, provider, "three");
+    await world.two.stop();
+    const last = await subscribed(world.one, "viewer", { channel: `${channel}?since=0` }, { channels: [channel] });
+    await becomes(() => contents(last).filter((content) => content !== "two"), ["three"]);
   });
 
   test("delivered counts the subscribers by pattern on every node, and each connection once", async () => {
