@@ -118,11 +118,14 @@ class ChannelEmitter extends Emitter {
     if (!this.isUp || this.ended || this.later) return;
     for (const chunk of this.pending.filter((one) => !one.isSent)) {
       chunk.isSent = true;
-      this.channel
-        .push("task.stream_chunk", this.payload(chunk))
+      const push = this.channel.push("task.stream_chunk", this.payload(chunk));
+      chunk.push = push;
+      // If the failure of each earlier push sent the whole window again, the repeats would multiply and bury the node.
+      const refused = (reason) => chunk.push === push && this.refused(chunk, reason);
+      push
         .receive("ok", ({ seq }) => this.acknowledged(chunk, seq))
-        .receive("error", (response) => this.refused(chunk, response.reason))
-        .receive("timeout", () => this.refused(chunk, "timeout"));
+        .receive("error", (response) => refused(response.reason))
+        .receive("timeout", () => refused("timeout"));
     }
   }
 
