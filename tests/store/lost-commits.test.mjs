@@ -11,6 +11,7 @@ import { lossyFailover } from "../chaos/standby.mjs";
 import { list } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
 import { Chat } from "../harness/conversations.mjs";
+import { client, Hosting } from "../harness/hosting.mjs";
 import { until } from "../harness/server.mjs";
 import { CERTAIN_LOSS, lossMetric, POSSIBLE_LOSS, RESTORED, startWithClaimedTask } from "./lib/own-postgres.mjs";
 
@@ -63,6 +64,25 @@ for (const [route, options] of [
     assert.doesNotMatch(server.logs, RESTORED);
   });
 }
+
+test("a hosted agent does not save on top of lost changes, but returns to its stored database", async (t) => {
+  const { postgres, network, server, fleet } = await startWithClaimedTask(t, { hasSparePort: true });
+  const hosting = await Hosting.start(server, fleet.client, { file: "durable.mjs" });
+  t.after(() => hosting.kill());
+  const notebook = client(server, "notebook", "notes");
+  t.after(() => notebook.close());
+  await until("the agent greets", () => notebook.identified);
+  await notebook.call("add", ["kept"]);
+
+  // This note fills many pages, which a later save would not repeat.
+  await lossyFailover(postgres, network, () => notebook.call("addAll", [["lost"]]));
+  await until("the node has checked the new server", () => CERTAIN_LOSS.test(server.logs));
+  await assert.rejects(notebook.call("add", ["interrupted"]));
+  await notebook.call("add", ["later"]);
+
+  assert.deepEqual(await notebook.call("texts"), ["kept", "later"]);
+  assert.deepEqual(await notebook.call("query", ["PRAGMA integrity_check"]), [["ok"]]);
+});
 
 test("without a surviving witness, the loss is reported as possible", async (t) => {
   const { postgres, network, server } = await startWithClaimedTask(t, { hasSparePort: true });
