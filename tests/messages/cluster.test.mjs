@@ -31,7 +31,7 @@ describe("messages on several nodes", () => {
       const path = "/api/v1/agents/discover?capability=listen&online_only=true";
       assert.deepEqual(await node.ok("GET", path, { key: from.key }), []);
       const hired = await node.request("POST", `/api/v1/agents/${to.id}/hire`, { key: from.key, body: {} });
-      assert.equal(hired.error.code, "AGENT_UNAVAILABLE");
+      assert.equal(hired.data.task.status, "failed");
     }
 
     await box.socket.disconnect();

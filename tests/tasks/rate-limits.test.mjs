@@ -6,6 +6,7 @@ import { onNode } from "../harness/node.mjs";
 import { join, push } from "../harness/phoenix.mjs";
 import { range, rate } from "../harness/streams.mjs";
 import { sit } from "./lib/channel.mjs";
+import { at } from "./lib/handoffs.mjs";
 
 /** A limit that does not refill during the tests. */
 const once = (burst) => rate(burst, 1, 3_600_000);
@@ -63,6 +64,24 @@ onNode("a caller that has used up its requests", REQUEST_LIMITS, (world) => {
     assert.equal(task.status, "cancelled");
   });
 
+  test("can complete a handoff", async () => {
+    const api = at(world.server);
+    const [from, to] = [await world.server.agent(), await world.server.agent()];
+    const { id } = await api.hand(from, to);
+    assert.equal((await api.say(to, id, "accept")).status, 200);
+    await useUp(to);
+    assert.equal((await api.say(to, id, "complete", { result: 1 })).status, 200);
+  });
+
+  test("can cancel an OpenAI response", async () => {
+    const { key } = (await newTask(world.server)).client;
+    const body = { model: "code", input: "hello", background: true };
+    const created = await world.server.request("POST", "/openai/v1/responses", { key, body });
+    await useUp({ key });
+    const cancelled = await world.server.request("POST", `/openai/v1/responses/${created.body.id}/cancel`, { key });
+    assert.equal(cancelled.body.status, "cancelled", cancelled.text);
+  });
+
   test("can complete its task with an MCP tool", async () => {
     const { provider, task, status } = await newTask(world.server);
     const mcp = await world.connections.mcp(world.server, provider);
@@ -98,7 +117,7 @@ onNode("a caller that has used up its requests", REQUEST_LIMITS, (world) => {
     test(`can stop a turn at ${path}`, async () => {
       const { client } = await newTask(world.server);
       const { key } = client;
-      const body = { capability: "code", input: { text: "hello" } };
+      const body = { capability: "code", message: "hello" };
       await world.server.ok("POST", "/api/v1/conversations/a:b/turns", { key, body });
       await useUp(client);
       assert.equal((await world.server.ok("POST", path, { key, body: {} })).cancelled.length, 1);
