@@ -531,6 +531,11 @@ impl Node {
 async fn send_clients_away_while_broken(app: Arc<App>) {
     let me = app.core.cluster.me();
     let mut members = app.core.cluster.members();
+    // A node that has never been ready has only the clients that chose it, such as the console.
+    if members.wait_for(|list| list.can_work(me)).await.is_err() {
+        return;
+    }
+
     while members.wait_for(|list| !list.can_work(me)).await.is_ok() {
         let recovery = async { members.wait_for(|list| list.can_work(me)).await.is_ok() };
         let has_recovered = tokio::time::timeout(BROKEN_GRACE, recovery).await.is_ok();

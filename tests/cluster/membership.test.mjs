@@ -34,7 +34,7 @@ async function store(node, { provider, task }, content) {
 }
 
 describe("membership", () => {
-  test("a node that alone loses the database is not ready, and the others take over its streams", async () => {
+  test("a node that alone loses the database is not ready, and gives up its streams and clients", async () => {
     const url = new URL(world.cluster.postgres.url);
     const proxy = await Proxy.before({ port: Number(url.port) });
     url.port = new URL(proxy.url).port;
@@ -44,6 +44,9 @@ describe("membership", () => {
     await world.cluster.seen();
     const parties = await world.cast(world.three);
     assert.equal(await store(world.one, parties, "before"), 1);
+    const socket = await world.connections.socket(world.three, "/socket", parties.client.key);
+    const closeCodes = [];
+    socket.onClose(({ code }) => closeCodes.push(code));
 
     proxy.passes = () => false;
     await untilProbe(world.three, 404);
@@ -57,6 +60,7 @@ describe("membership", () => {
         ["up", false],
       ],
     );
+    await until("the socket is closed", () => closeCodes.includes(1012), SETTLED_MS);
 
     proxy.passes = () => true;
     proxy.cut();
@@ -64,20 +68,15 @@ describe("membership", () => {
     assert.equal(await store(world.three, parties, "after"), 3);
   });
 
-  test("a new node that cannot link is not ready, reports isolation, and sends its clients away", async () => {
-    const agent = await world.one.agent();
+  test("a new node that cannot link is not ready, and reports isolation", async () => {
     await relaunch(world.three, ["cluster.name=misspelt"]);
     await untilProbe(world.three, 404);
-    const socket = await world.connections.socket(world.three, "/socket", agent.key);
-    const closeCodes = [];
-    socket.onClose(({ code }) => closeCodes.push(code));
 
     const reason = async () => (await world.three.request("GET", "/ready")).text;
     await until("the node knows why", async () => /cannot link/.test(await reason()), SETTLED_MS, 500);
     assert.equal((await world.three.view()).isolated, true);
     assert.equal((await world.one.view()).isolated, false);
     assert.deepEqual([await probe(world.one), await probe(world.two)], [200, 200]);
-    await until("the socket is closed", () => closeCodes.includes(1012), SETTLED_MS);
   });
 
   test("a node on another database is refused, although its name and certificate are right", async () => {
