@@ -73,7 +73,7 @@ missing_packages() {
   fi
   if wants_javascript; then package_of+=([haproxy]=haproxy); fi
   if wants clients postgres examples faults; then package_of+=([faketime]=faketime); fi
-  if wants postgres; then package_of+=([pgbouncer]=pgbouncer); fi
+  if wants postgres failover; then package_of+=([pgbouncer]=pgbouncer); fi
   if wants hosted examples packages browsers scale && ! command -v chromium >/dev/null; then
     package_of+=([chromium-headless-shell]=chromium-headless-shell)
   fi

@@ -1,6 +1,6 @@
 # Which files of JavaScript tests belong to which part of scripts/test. A file that no heavy part names is in `clients`.
 
-heavy_parts=(protocols access hosted postgres cluster operations examples packages deploy browsers scale faults)
+heavy_parts=(protocols access hosted postgres cluster failover operations examples packages deploy browsers scale faults)
 
 # files_of PART: one line for each run, in the form that run.mjs takes.
 files_of() {
@@ -35,8 +35,12 @@ files_of() {
       lines tests/*/*cluster.test.mjs | not_in faults
       lines tests/{cluster/node-failures,cluster/clocks,rest/idempotency-failures}.test.mjs
       ;;
+    failover)
+      lines tests/chaos/{lossy-failover,failures}.test.mjs tests/cluster/membership.test.mjs
+      lines tests/store/{failover,lost-commits,moves}.test.mjs tests/{streams,realtime}/failover.test.mjs
+      ;;
     operations)
-      lines tests/{operations,console,store}/*.test.mjs | not_in postgres cluster browsers scale
+      lines tests/{operations,console,store}/*.test.mjs | not_in postgres cluster failover browsers scale
       lines tests/{files/{bucket,bucket-client},commands/{fleet,doctor-and-bench,spellings,watch}}.test.mjs
       ;;
     examples)
@@ -61,7 +65,8 @@ files_of() {
       lines tests/{doors/random,hosted/limits,phoenix/socket-limits}.test.mjs
       ;;
     faults)
-      lines tests/chaos/*.test.mjs tests/hosted/{partition,failures}.test.mjs tests/cluster/rolling-restart.test.mjs
+      lines tests/chaos/*.test.mjs | not_in failover
+      lines tests/libraries/lost-commits.test.mjs tests/hosted/{partition,failures}.test.mjs tests/cluster/rolling-restart.test.mjs
       lines tests/libraries/{outages,kills,network,older-values,{fleet,long-running}-{python,typescript,rust}}.test.mjs tests/streams/crashes.test.mjs
       lines tests/scenarios/*.test.mjs
       ;;
