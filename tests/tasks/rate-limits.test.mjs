@@ -74,9 +74,12 @@ onNode("a caller that has used up its requests", REQUEST_LIMITS, (world) => {
   });
 
   test("can cancel an OpenAI response", async () => {
-    const { key } = (await newTask(world.server)).client;
+    const owner = await world.server.user();
+    const { key } = await world.server.agent({ owner });
+    await world.server.agent({ owner, name: "Model" });
     const body = { model: "code", input: "hello", background: true };
     const created = await world.server.request("POST", "/openai/v1/responses", { key, body });
+    assert.equal(created.status, 200, created.text);
     await useUp({ key });
     const cancelled = await world.server.request("POST", `/openai/v1/responses/${created.body.id}/cancel`, { key });
     assert.equal(cancelled.body.status, "cancelled", cancelled.text);
