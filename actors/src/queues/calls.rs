@@ -38,8 +38,8 @@ use crate::streams::queued::WorkClaims;
 const CALL_BYTES_PER_AGENT: usize = 8 * 1024 * 1024;
 /// The maximum total size of all agents' pending requests.
 const CALL_BYTES_MAX: usize = 32 * CALL_BYTES_PER_AGENT;
-/// After a database failover, a call without a socket waits this often and this long for the nodes
-/// to find out whether commits were lost.
+/// After a database failover, a call waits this often and this long for the nodes to find out
+/// whether commits were lost.
 const WITNESS_WAITS_MAX: usize = 40;
 const WITNESS_WAIT: Duration = Duration::from_millis(500);
 
@@ -169,35 +169,6 @@ impl TaskCalls {
     /// # Errors
     /// Fails if the task's state machine rejects the event, or if the store fails.
     pub async fn apply(&self, task_id: TaskId, event: JobEvent) -> Result<AppliedEvent, Refusal> {
-        let is_request =
-            matches!(&event, JobEvent::WorkerCall(worker, ..) if worker.socket.is_none());
-        if is_request && self.state.is_awaiting_witnesses() {
-            return Box::pin(self.apply_once_judged(task_id, event)).await;
-        }
-        self.apply_once(task_id, event).await
-    }
-
-    /// Repeats a worker's call for as long as its claim cannot be judged after a failover. Unlike
-    /// the libraries, a program that uses REST might not retry.
-    async fn apply_once_judged(
-        &self,
-        task_id: TaskId,
-        event: JobEvent,
-    ) -> Result<AppliedEvent, Refusal> {
-        for _ in 0..WITNESS_WAITS_MAX {
-            if !self.state.is_awaiting_witnesses() {
-                break;
-            }
-            match self.apply_once(task_id, event.clone()).await {
-                Err(refusal) if refusal.code == ErrorCode::StoreUnavailable => {}
-                result => return result,
-            }
-            tokio::time::sleep(WITNESS_WAIT).await;
-        }
-        self.apply_once(task_id, event).await
-    }
-
-    async fn apply_once(&self, task_id: TaskId, event: JobEvent) -> Result<AppliedEvent, Refusal> {
         self.apply_all(vec![(task_id, event)])
             .await
             .pop()
@@ -312,7 +283,11 @@ impl TaskCalls {
                 resume: !restarts_stream,
                 is_last: true,
             };
+            let era = self.state.context.history.era();
             self.streams.flush(task_id, caller.agent, claim).await?;
+            if self.state.context.history.era() != era {
+                return Err(ErrorCode::StoreUnavailable.into());
+            }
         }
 
         Ok(JobEvent::WorkerCall(caller.into(), attempt, action))
@@ -329,10 +304,36 @@ impl TaskCalls {
         attempt: Option<u32>,
         action: WorkerAction,
     ) -> Result<AppliedEvent, Refusal> {
-        let event = self
-            .event_after_chunks_stored(caller, task_id, attempt, action)
-            .await?;
-        self.apply_and_sync_stream(task_id, event).await
+        let call = |action: WorkerAction| async move {
+            let event = self
+                .event_after_chunks_stored(caller, task_id, attempt, action)
+                .await?;
+            self.apply_and_sync_stream(task_id, event).await
+        };
+
+        if self.state.is_awaiting_witnesses() {
+            return Box::pin(self.repeat_until_judged(move || call(action.clone()))).await;
+        }
+        call(action).await
+    }
+
+    /// Repeats a worker's call for as long as its claim cannot be judged after a failover. Unlike
+    /// the libraries, a program that uses REST might not retry.
+    async fn repeat_until_judged<F: Future<Output = Result<AppliedEvent, Refusal>>>(
+        &self,
+        call: impl Fn() -> F,
+    ) -> Result<AppliedEvent, Refusal> {
+        for _ in 0..WITNESS_WAITS_MAX {
+            if !self.state.is_awaiting_witnesses() {
+                break;
+            }
+            match call().await {
+                Err(refusal) if refusal.code == ErrorCode::StoreUnavailable => {}
+                result => return result,
+            }
+            tokio::time::sleep(WITNESS_WAIT).await;
+        }
+        call().await
     }
 
     /// Renews a claim without the store, which is possible if a socket on this node holds the
@@ -391,7 +392,11 @@ impl TaskCalls {
             requested_attempt,
             WorkerAction::Renew(ProgressReport::default()),
         );
-        let (_, attempt) = self.apply(task_id, event).await?;
+        let (_, attempt) = if self.state.is_awaiting_witnesses() {
+            Box::pin(self.repeat_until_judged(|| self.apply(task_id, event.clone()))).await?
+        } else {
+            self.apply(task_id, event).await?
+        };
 
         let renewal = StoredRenewal {
             caller,

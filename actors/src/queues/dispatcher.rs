@@ -203,7 +203,8 @@ impl QueueDispatcher {
         let last_batch_failed = std::mem::take(&mut workers.has_unconfirmed_batch);
         // After a failover, the store may have claims whose ending it has lost.
         let era = context.history.era();
-        let has_failed_over = std::mem::replace(&mut workers.era, era) != era;
+        let events_era = std::mem::replace(&mut workers.era, era);
+        let has_failed_over = events_era != era;
         if last_batch_failed || has_failed_over {
             // Each stored claim refers to its node's heartbeat row. Switch to a new row, and stop
             // updating the old one. Any claims that this node does not know about then look like
@@ -213,6 +214,10 @@ impl QueueDispatcher {
 
         for command in self.state.inbox.take() {
             self.handle_command(workers, command, additions);
+        }
+
+        if has_failed_over {
+            workers.refuse_calls_that_rely_on_chunks();
         }
 
         let now = self.state.now();
@@ -236,6 +241,7 @@ impl QueueDispatcher {
             may_store_last_worker: context.upgrades.has_allowed(Feature::Cleanups),
             sticky_workers: Some(Arc::new(StickyTopics(context.pubsub.clone()))),
             failovers: Some(self.state.clone()),
+            events_era,
             may_defer: true,
             limits: context.limits.clone(),
             ..Batch::default()

@@ -43,6 +43,7 @@ impl SeparateBatches {
         batch.now = self.state.now();
         batch.serving = self.state.serving();
         batch.failovers = Some(self.state.clone());
+        batch.events_era = self.state.context.history.era();
         batch.limits = self.state.context.limits.clone();
         // Tell the store the lowest known position in the lane of each new job. A lane is a queue,
         // and a position is a sort key within that queue.

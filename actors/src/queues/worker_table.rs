@@ -19,6 +19,7 @@
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
+use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::batch::{Batch, BatchResult, FreeWorker};
@@ -403,6 +404,18 @@ impl WorkerTable {
         }
 
         self.confirm_all_claims();
+    }
+
+    /// Refuses the waiting calls whose chunks were checked before a database failover. The chunks
+    /// may be lost, so the workers must repeat these calls.
+    pub fn refuse_calls_that_rely_on_chunks(&mut self) {
+        for (task_id, event, reply) in std::mem::take(&mut self.pending_events) {
+            if event.relies_on_stored_chunks() {
+                reply.send(Err(ErrorCode::StoreUnavailable.into()));
+            } else {
+                self.pending_events.push_back((task_id, event, reply));
+            }
+        }
     }
 
     /// Adds an event to a batch. If the event ends a claim, the worker's slot counts as free at

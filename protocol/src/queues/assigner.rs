@@ -246,6 +246,15 @@ impl<'a> Assigner<'a> {
             return Err(ErrorCode::IdempotencyMismatch.into());
         }
 
+        // The worker's chunks were stored on the former database server, and may be lost. The
+        // worker must repeat its call, which checks the chunks again.
+        let has_failed_over = self
+            .failover
+            .is_some_and(|failover| failover.era > self.batch.events_era);
+        if has_failed_over && event.relies_on_stored_chunks() {
+            return Err(ErrorCode::StoreUnavailable.into());
+        }
+
         let job = self.jobs.get_mut(&task_id).ok_or(ErrorCode::NotFound)?;
         if job.is_direct()
             && let Some(task) = job.task()

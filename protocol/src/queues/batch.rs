@@ -126,6 +126,8 @@ pub struct Batch {
     pub may_store_last_worker: bool,
     pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
     pub failovers: Option<Arc<dyn FailoverSource>>,
+    /// The oldest era of the database in which one of the events may have been submitted.
+    pub events_era: u64,
     /// Whether the store may skip the tasks that another transaction has locked, instead of waiting
     /// for their locks.
     pub may_defer: bool,

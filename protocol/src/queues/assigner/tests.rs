@@ -9,10 +9,12 @@ use proptest::test_runner::RngSeed;
 use super::*;
 use crate::agents::agent::AgentRegistration;
 use crate::base::ids::UserId;
+use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
-use crate::queues::batch::FreeWorker;
+use crate::queues::batch::{FailoverSource, FreeWorker};
 use crate::tasks::fixture::TaskBuilder;
+use crate::tasks::lifecycle::era::NodeEvidence;
 use crate::tasks::lifecycle::event::WorkerSocket;
 use crate::tasks::lifecycle::job::QueueEntry;
 use crate::tasks::position::LANE_START;
@@ -135,6 +137,41 @@ fn a_new_task_does_not_overtake_one_that_the_same_batch_requeues() {
     let (jobs, result) = decide(&batch, vec![claimed], 0);
     assert_eq!(result.assigned, []);
     assert!(jobs.iter().all(Job::needs_position));
+}
+
+#[test]
+fn a_completion_from_before_a_failover_must_be_repeated() {
+    #[derive(Debug)]
+    struct LossyFailover;
+    impl FailoverSource for LossyFailover {
+        fn doubtful_failover(&self) -> Option<DoubtfulFailover> {
+            Some(DoubtfulFailover {
+                era: 5,
+                evidence: NodeEvidence::Complete,
+            })
+        }
+    }
+
+    for (events_era, expected) in [(0, Err(ErrorCode::StoreUnavailable)), (5, Ok(1))] {
+        let mut claimed = Job {
+            as_created: None,
+            ..new_job(1)
+        };
+        claimed
+            .apply(&JobEvent::Claim(socket(9), None), Timestamp::default(), 0)
+            .unwrap();
+
+        let completion = WorkerAction::Complete(Json::null());
+        let batch = Batch {
+            events: vec![(id(1), JobEvent::WorkerCall(socket(9), Some(1), completion))],
+            failovers: Some(Arc::new(LossyFailover)),
+            events_era,
+            ..batch(&[1], 0)
+        };
+        let (_, mut result) = decide(&batch, vec![claimed], 0);
+        let outcome = result.event_results.remove(0);
+        assert_eq!(outcome.map_err(|refusal| refusal.code), expected);
+    }
 }
 
 #[test]

@@ -348,6 +348,12 @@ impl JobEvent {
         }
     }
 
+    /// Returns whether this event relies on an earlier check that the worker's chunks are stored.
+    #[must_use]
+    pub fn relies_on_stored_chunks(&self) -> bool {
+        matches!(self, Self::WorkerCall(_, _, action) if action.must_follow_stored_chunks())
+    }
+
     /// Returns the questions that this event asks.
     #[must_use]
     pub fn questions(&self) -> &[TaskQuestion] {
