@@ -380,7 +380,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Marks the connection as closed, and returns whether it was open.
     /// Closes a connection that a newer connection with the same id has replaced. Muster is told
     /// even if the connection is already closing, so that Muster sends no `closed` event.
     pub(crate) fn close_as_replaced(&self) {
@@ -394,6 +393,7 @@ impl Connection {
         self.0.sender.notify(frame);
     }
 
+    /// Marks the connection as closed, and returns whether it was open.
     pub(crate) fn mark_closed(&self) -> bool {
         std::mem::take(&mut self.0.status.lock().open)
     }
