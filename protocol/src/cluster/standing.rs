@@ -100,17 +100,19 @@ fn awaited_peers<'a>(me: &NodeKey, peers: &[RegisteredPeer<'a>]) -> Vec<Register
 /// Returns whether this node is cut off from a group that has the better right to continue.
 fn is_outnumbered(me: &NodeKey, peers: &[RegisteredPeer<'_>]) -> bool {
     let working_peers = || peers.iter().filter(|peer| peer.is_working);
-    let keys_with = |link: PeerLink| {
-        working_peers()
-            .filter(move |peer| peer.link == link)
-            .map(|peer| peer.key)
-    };
     let working_count = working_peers().count() + 1;
-    let own_group: Vec<&NodeKey> = keys_with(PeerLink::Linked).chain([me]).collect();
+    let own_group: Vec<&NodeKey> = working_peers()
+        .filter(|peer| peer.link == PeerLink::Linked)
+        .map(|peer| peer.key)
+        .chain([me])
+        .collect();
 
     for rival in working_peers().filter(|peer| peer.link == PeerLink::Broken) {
-        let rival_group: Vec<&NodeKey> = keys_with(PeerLink::Broken)
-            .filter(|key| !rival.unheard.contains(*key))
+        // Both ends of a link are consulted, because a node of an older release reports no losses.
+        let rival_group: Vec<&NodeKey> = working_peers()
+            .filter(|peer| peer.link == PeerLink::Broken)
+            .filter(|peer| !rival.unheard.contains(peer.key) && !peer.unheard.contains(rival.key))
+            .map(|peer| peer.key)
             .collect();
         let wins = if rival_group.len() == own_group.len() {
             first_started(&rival_group) < first_started(&own_group)
