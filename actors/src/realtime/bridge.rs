@@ -162,6 +162,25 @@ impl BridgedChannel {
         })
     }
 
+    /// Resets the stream position if a restart makes the seqs begin again at 1. That happens after
+    /// a restore, and after a failover that lost chunks.
+    fn record_restart(&mut self, payload: &RawValue) {
+        #[derive(Deserialize)]
+        struct Restart {
+            restored: bool,
+        }
+
+        if let Ok(Restart { restored: true }) = serde_json::from_str(payload.get())
+            && let Some(position) = &mut self.position
+        {
+            position.last_seq = Some(0);
+            self.last_buffered_seq = None;
+            if let Some(point) = &position.resume_point {
+                point.start_over();
+            }
+        }
+    }
+
     /// Advances the stream position if the payload is a chunk.
     fn record_seq(&mut self, payload: &RawValue) {
         #[derive(Deserialize)]
@@ -651,6 +670,9 @@ impl InProcessListener for Bridge {
                 return self.deliver_message(socket, &mut state, message);
             }
             event => {
+                if event == event::STREAM_RESTART {
+                    channel.record_restart(message.payload);
+                }
                 channel.record_seq(message.payload);
                 let name = Some(channel.name.as_str()).filter(|name| !name.is_empty());
                 vec![bridge::to_event_frame(name, event, message.payload)]

@@ -69,6 +69,11 @@ impl ResumePoint {
         self.state.lock().confirmed_seq.get_or_insert(seq);
     }
 
+    /// Goes back to the beginning, because the confirmed seqs now belong to other messages.
+    pub fn start_over(&self) {
+        self.state.lock().confirmed_seq = Some(0);
+    }
+
     /// Returns the seq to save for a newer connection, unless it has been saved already.
     pub fn hand_over(&self) -> Option<u64> {
         let mut state = self.state.lock();
