@@ -271,6 +271,7 @@ impl LoadedStream {
             && !stored.has_lost_chunks
             && !task.supersedes(&self.task.record);
         if may_have_lost_task_changes && !self.is_task_in_store().await {
+            self.report_if_ending_lost().await;
             return self.close(ErrorCode::StoreUnavailable);
         }
 

@@ -77,6 +77,21 @@ impl LoadedStream {
         stored.is_ok_and(|task| task.supersedes(&self.task.record))
     }
 
+    /// Reports a loss if a failover has reopened a direct task (one without a queue). Its provider
+    /// believes that the task has ended, and will not end it again.
+    pub(super) async fn report_if_ending_lost(&mut self) {
+        if !self.task.has_ended() || self.task.record.queue.is_some() {
+            return;
+        }
+
+        let store = &self.io.context().store;
+        let stored = store.task_without_input(self.task.record.id).await;
+        if stored.is_ok_and(|task| !task.status.is_final()) {
+            let witness = self.ownership.witness();
+            self.io.registry.report_loss(&self.task.record, &witness);
+        }
+    }
+
     /// Applies a task record that was read from the store, unless the cached record is newer.
     pub(super) fn on_task_read(&mut self, read: StoreResult<Task>) {
         match read {
