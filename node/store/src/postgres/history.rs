@@ -9,6 +9,7 @@
 //! the open tasks.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
@@ -204,6 +205,8 @@ pub struct HistoryKeeper {
     writer: u64,
     history: watch::Sender<DatabaseHistory>,
     announced: Mutex<AnnouncedHistory>,
+    /// The number below which this process has asked the database to delete its tickets.
+    purged_below: AtomicI64,
 }
 
 impl HistoryKeeper {
@@ -212,7 +215,13 @@ impl HistoryKeeper {
             writer,
             history: watch::Sender::default(),
             announced: Mutex::default(),
+            purged_below: AtomicI64::new(0),
         }
+    }
+
+    /// Call this before deleting the tickets below `number`, so that they are not taken for lost.
+    pub fn expect_purge_below(&self, number: i64) {
+        self.purged_below.fetch_max(number, Ordering::Relaxed);
     }
 
     pub fn subscribe(&self) -> watch::Receiver<DatabaseHistory> {
@@ -343,7 +352,9 @@ impl ServerInspector<ConnectionLease> for HistoryInspector {
         // Every call waits for this transaction, and reads must work while no standby confirms.
         sql.execute_batch("BEGIN; SET LOCAL synchronous_commit = local")
             .await?;
-        let testimony = testimony::find_commits(&sql, witness.writer, commits).await?;
+        let purged_below = self.keeper.purged_below.load(Ordering::Relaxed);
+        let testimony =
+            testimony::find_commits(&sql, witness.writer, purged_below, commits).await?;
         let updated = Box::pin(update(&sql, witness, Occasion::NewServer(testimony))).await?;
         sql.execute_batch("COMMIT").await?;
 

@@ -279,6 +279,7 @@ impl PostgresDatabase {
         // database was restored from a backup.
         Box::pin(self.history.update(&self.pool, Occasion::Upkeep)).await?;
         let (writer_id, first_open_ticket) = self.shared.tickets.settled_boundary();
+        self.history.expect_purge_below(first_open_ticket);
         let purge = "WITH gone AS (DELETE FROM clocks WHERE at < now() - interval '1 day'),
                 dead AS (DELETE FROM members WHERE at < now() - interval '1 day')
             DELETE FROM writes WHERE writer = $1 AND number < $2 OR at < now() - interval '1 day'";

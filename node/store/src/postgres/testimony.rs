@@ -14,10 +14,12 @@ const LAST_TICKET: i64 = 0;
 /// A running node writes at least twice in this time.
 const WRITE_INTERVAL_MAX_MS: u64 = 60_000;
 
-/// Looks for the newest commits of the process `writer`.
+/// Looks for the newest commits of the process `writer`, which may have deleted its tickets below
+/// `purged_below`.
 pub async fn find_commits(
     sql: &Sql<'_>,
     writer: u64,
+    purged_below: i64,
     commits: &[OwnCommit],
 ) -> Result<Testimony, SqlFailure> {
     let mut testimony = if commits.is_empty() {
@@ -28,7 +30,7 @@ pub async fn find_commits(
 
     for commit in commits {
         let found = match *commit {
-            OwnCommit::Ticket(number) => find_ticket(sql, writer, number).await?,
+            OwnCommit::Ticket(number) => find_ticket(sql, writer, purged_below, number).await?,
             OwnCommit::JournalRow { journal, number } => {
                 find_journal_row(sql, journal, number).await?
             }
@@ -42,12 +44,20 @@ pub async fn find_commits(
     Ok(testimony)
 }
 
-async fn find_ticket(sql: &Sql<'_>, writer: u64, number: i64) -> Result<Testimony, SqlFailure> {
+async fn find_ticket(
+    sql: &Sql<'_>,
+    writer: u64,
+    purged_below: i64,
+    number: i64,
+) -> Result<Testimony, SqlFailure> {
     // A process deletes its old tickets, and may not have received the confirmation of that write.
     // Only later tickets are left in that case, and the deletion itself proves the earlier commit.
     let query = "SELECT 1 WHERE EXISTS (SELECT FROM writes WHERE writer = ?1 AND number = ?2)
-        OR (SELECT min(number) FROM writes WHERE writer = ?1) > ?2";
-    if sql.exists(query, &values![writer, number]).await? {
+        OR ?2 < ?3::bigint AND (SELECT min(number) FROM writes WHERE writer = ?1) >= ?3";
+    if sql
+        .exists(query, &values![writer, number, purged_below])
+        .await?
+    {
         Ok(Testimony::Survived)
     } else {
         Ok(Testimony::Lost)
