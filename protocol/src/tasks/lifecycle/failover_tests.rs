@@ -6,7 +6,7 @@ use super::job::Job;
 use super::machine::COMMITS_LOST;
 use super::state::JobPhase;
 use crate::base::error_code::ErrorCode;
-use crate::base::ids::{AgentId, TaskId};
+use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::cluster::history::{CommitLoss, DatabaseHistory};
@@ -33,7 +33,8 @@ fn at(ms: i64) -> Timestamp {
 
 fn queued(tries_max: u32) -> Job {
     let client = AgentId::from_bytes([2; 16]);
-    let builder = TaskBuilder::new(TaskId::from_bytes([3; 16]), client);
+    let owner = UserId::from_bytes([4; 16]);
+    let builder = TaskBuilder::new(TaskId::from_bytes([3; 16]), client).owned_by(Some(owner));
     let task = builder.queued(&TaskRequest::default()).unwrap();
     let mut job = Job::from_stored_task(task, None);
     job.state.policy.tries_max = tries_max;
