@@ -5,6 +5,9 @@
 //! its witnesses with the store. A loaded stream does that by itself. The witnesses of unloaded
 //! streams are saved here, and are also compared when their stream is opened again.
 //!
+//! A *direct* task has no queue, and ends through its stream. The endings of such tasks are saved
+//! and compared too, because a provider never ends its task twice.
+//!
 //! A loss is reported to the work queue, which restarts or fails the task. Until that has happened,
 //! this node accepts no chunks for the task, because they would follow a hole.
 //!
@@ -28,6 +31,9 @@ use crate::runtime;
 use crate::runtime::cache::Cache;
 
 const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Each saved ending costs one read of the store after a failover.
+const SAVED_ENDINGS_MAX: usize = 14_000;
 
 /// A stream's head, after it was compared with a witness.
 pub(super) struct CheckedHead {
@@ -57,6 +63,8 @@ pub(super) struct StreamLosses {
     /// The witnesses of the open tasks whose streams were unloaded most recently. Each value repeats
     /// its key, because the cache can list only its values.
     saved_witnesses: Cache<TaskId, (TaskId, StreamWitness)>,
+    /// The ended direct tasks whose streams were unloaded most recently. Each value repeats its key.
+    saved_endings: Cache<TaskId, TaskId>,
     /// The tasks whose loss the work queue has not confirmed yet.
     unreported: Mutex<HashSet<TaskId>>,
 }
@@ -65,6 +73,7 @@ impl StreamLosses {
     pub fn new(witnesses_max: usize) -> Self {
         Self {
             saved_witnesses: Cache::new(witnesses_max),
+            saved_endings: Cache::new(SAVED_ENDINGS_MAX),
             unreported: Mutex::default(),
         }
     }
@@ -105,6 +114,13 @@ impl StreamRegistry {
         for task in tasks {
             self.check_saved_witness_later(task);
         }
+
+        let mut ended_tasks = Vec::new();
+        self.losses.saved_endings.retain(|task| {
+            ended_tasks.push(*task);
+            true
+        });
+        self.check_endings_later(ended_tasks);
     }
 
     /// Compares a head with a witness that was taken before the head was read.
@@ -184,6 +200,38 @@ impl StreamRegistry {
                 }
             }
         });
+    }
+
+    pub fn save_ending(&self, task: TaskId) {
+        self.losses.saved_endings.insert(task, task);
+    }
+
+    /// Reports each of these ended direct tasks that the store has as open. The tasks are read one
+    /// at a time in the background, so that the checks of paused streams do not wait behind them.
+    pub fn check_endings_later(self: &Arc<Self>, tasks: Vec<TaskId>) {
+        let registry = self.clone();
+        runtime::spawn(async move {
+            for task in tasks {
+                registry.check_ending(task).await;
+            }
+        });
+    }
+
+    async fn check_ending(self: &Arc<Self>, task: TaskId) {
+        let _permit = self.check_permits.acquire().await;
+        loop {
+            let stored = self.context.store.task_without_input(task).await;
+            match stored {
+                Ok(record) if !record.status.is_final() => {
+                    return self.report_loss(&record, &StreamWitness::default());
+                }
+                Ok(_) | Err(StoreError::NotFound) => return,
+                Err(StoreError::Unavailable(_)) => tokio::time::sleep(RETRY_DELAY).await,
+                Err(error) => {
+                    return tracing::warn!(%error, %task, "cannot check whether a failover has lost the ending of a task");
+                }
+            }
+        }
     }
 
     /// Reports a loss if the head contradicts a saved witness.

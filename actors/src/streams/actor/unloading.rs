@@ -152,7 +152,7 @@ impl LoadedStream {
     /// which closes the stream before the loss can be seen.
     fn save_witness(&self) {
         if self.task.has_ended() {
-            return;
+            return self.save_ending();
         }
 
         let registry = &self.io.registry;
@@ -161,6 +161,22 @@ impl LoadedStream {
         // The era is read afterwards, because the check for a new era may have missed this witness.
         if !self.ownership.is_checked_in(registry.context.history.era()) {
             registry.check_saved_witness_later(task);
+        }
+    }
+
+    /// Keeps the fact that a direct task (one without a queue) has ended. The work queue remembers
+    /// the endings of the other tasks.
+    fn save_ending(&self) {
+        if self.task.record.queue.is_some() {
+            return;
+        }
+
+        let registry = &self.io.registry;
+        let task = self.task.record.id;
+        registry.save_ending(task);
+        // The era is read afterwards, because the check for a new era may have missed this ending.
+        if !self.ownership.is_checked_in(registry.context.history.era()) {
+            registry.check_endings_later(vec![task]);
         }
     }
 }
