@@ -156,6 +156,15 @@ describe("hooks of hosted agents", { concurrency: true }, () => {
     assert.deepEqual(await current.call("history"), ["open ada", "close ada 4409", "open ada"]);
   });
 
+  test("an onConnect that waits for the close delays neither onClose nor a reconnect", async () => {
+    const watcher = await world.ready("register", "porch", { id: "watcher" });
+    world.connect("register", "porch", { id: "ada", query: { linger: "1" } });
+    await becomes(() => watcher.call("history"), ["open watcher", "open ada"]);
+
+    await world.ready("register", "porch", { id: "ada" });
+    assert.deepEqual(await watcher.call("history"), ["open watcher", "open ada", "close ada 4409", "open ada"]);
+  });
+
   test("an onStart that throws twice is tried again while the client waits", async () => {
     const waiting = await world.ready("thrower", "onStart");
     await becomes(() => lines("onError with 1: secret of onStart").length, 2);

@@ -46,7 +46,7 @@ use crate::reports::global_stats::GlobalStats;
 use crate::runtime::rate_limits::RateLimitBuckets;
 use crate::runtime::supervisor::DynamicSupervisor;
 use crate::services::Core;
-use crate::services::endings::EXEMPTIONS_PER_TASK;
+use crate::services::endings::{EXEMPTIONS_PER_TASK, WASTED_LOOKUPS_PER_CREDENTIAL};
 use crate::streams::StreamService;
 use crate::tasks::channel::TaskChannels;
 use crate::tasks::notifications::TaskNotifications;
@@ -209,6 +209,7 @@ pub(super) fn build(parts: NodeParts) -> Core {
         sockets: DynamicSupervisor::new("sockets", "socket", context.metrics.clone()),
         join_buckets: RateLimitBuckets::new(context.limits.joins_per_agent),
         ending_exemptions: RateLimitBuckets::new(EXEMPTIONS_PER_TASK),
+        wasted_ending_lookups: RateLimitBuckets::new(WASTED_LOOKUPS_PER_CREDENTIAL),
         rejoin_cache: RejoinCache::new(),
         draining: AtomicBool::new(false),
         context,

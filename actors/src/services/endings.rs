@@ -7,7 +7,7 @@
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::Refusal;
-use muster_protocol::base::ids::{ConversationId, HiringId, MessageId, TaskId};
+use muster_protocol::base::ids::{ConversationId, CredentialId, HiringId, MessageId, TaskId};
 use muster_protocol::limits::rate_limiter::Rate;
 
 use super::Core;
@@ -16,6 +16,15 @@ use crate::tasks::access::TaskRequester;
 /// How often one credential is exempted for one task. A valid ending needs only one exemption.
 /// This rate stops a client that keeps sending invalid endings, which leave the task open.
 pub(crate) const EXEMPTIONS_PER_TASK: Rate = Rate::per_second(5, 20);
+
+/// How many lookups one credential may waste, for example on unknown tasks. Beyond this rate, an
+/// ending gets no lookup and no exemption. A first ending never counts towards this rate.
+pub(crate) const WASTED_LOOKUPS_PER_CREDENTIAL: Rate = Rate::per_second(50, 500);
+
+/// For this long after a task has ended, a party's lookups count only towards
+/// [`EXEMPTIONS_PER_TASK`]. A correct caller sends late endings too, such as a completion that
+/// crosses a cancellation.
+const LATE_ENDING_MS: i64 = 60_000;
 
 /// Identifies the task that a request would end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -27,37 +36,76 @@ pub enum EndingTarget {
     Conversation(ConversationId),
 }
 
+/// Charges a wasted lookup when dropped, so that a request that is abandoned also pays. A charge
+/// in advance would reject a large batch of concurrent first endings.
+struct Lookup<'a> {
+    core: &'a Core,
+    credential: CredentialId,
+    is_wasted: bool,
+}
+
+impl Drop for Lookup<'_> {
+    fn drop(&mut self) {
+        if self.is_wasted {
+            let now_ms = self.core.environment.monotonic_ms();
+            self.core
+                .wasted_ending_lookups
+                .charge(self.credential, 1, now_ms);
+        }
+    }
+}
+
 impl Core {
     /// Returns whether the target is an open task in which the caller takes part. If the store
-    /// cannot tell, the result is `false`, and the caller is told to retry.
+    /// cannot tell, or the credential has wasted too many lookups, the result is `false`, and the
+    /// caller is told to retry.
     pub async fn is_first_ending(
         &self,
         principal: &Principal,
         requester: TaskRequester<'_>,
         target: EndingTarget,
     ) -> bool {
-        let Ok(Some(task_id)) = Box::pin(self.open_task_of(requester, target)).await else {
+        let credential = principal.credential;
+        let now_ms = self.environment.monotonic_ms();
+        if self.wasted_ending_lookups.remaining(&credential, now_ms) == 0 {
             return false;
+        }
+
+        let mut lookup = Lookup {
+            core: self,
+            credential,
+            is_wasted: true,
+        };
+        let (task_id, is_open) = match Box::pin(self.current_task_of(requester, target)).await {
+            Ok(Some(found)) => found,
+            Ok(None) => return false,
+            Err(refusal) => {
+                // A failure of the store is not the caller's fault.
+                lookup.is_wasted = !refusal.code.retryable();
+                return false;
+            }
         };
 
         let now_ms = self.environment.monotonic_ms();
-        self.ending_exemptions
-            .take((principal.credential, task_id), now_ms)
-            .is_ok()
+        let exemption = self.ending_exemptions.take((credential, task_id), now_ms);
+        lookup.is_wasted = exemption.is_err();
+        is_open && exemption.is_ok()
     }
 
-    async fn open_task_of(
+    /// Returns the caller's task, and whether the task is open. The result is `None` if the task
+    /// ended more than [`LATE_ENDING_MS`] ago.
+    async fn current_task_of(
         &self,
         requester: TaskRequester<'_>,
         target: EndingTarget,
-    ) -> Result<Option<TaskId>, Refusal> {
+    ) -> Result<Option<(TaskId, bool)>, Refusal> {
         let task_id = match target {
             EndingTarget::Task(task_id) => task_id,
             EndingTarget::Hiring(id) => self.store.hiring(id).await?.task,
             EndingTarget::Handoff(id) => self.store.handoff(id).await?.task,
             EndingTarget::Conversation(id) => {
                 let conversation = self.conversations.get(id).await?;
-                return Ok(conversation.open_turns.first().copied());
+                return Ok(conversation.open_turns.first().map(|turn| (*turn, true)));
             }
         };
 
@@ -71,6 +119,12 @@ impl Core {
             let (task, _roles) = access.load_with_roles(requester, task_id).await?;
             task
         };
-        Ok((!task.status.is_final()).then_some(task_id))
+
+        let is_open = !task.status.is_final();
+        let now = self.environment.now();
+        let has_just_ended = task
+            .ended_at
+            .is_some_and(|ended_at| now.ms_since(ended_at) < LATE_ENDING_MS);
+        Ok((is_open || has_just_ended).then_some((task_id, is_open)))
     }
 }

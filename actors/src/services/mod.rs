@@ -159,6 +159,8 @@ pub struct Core {
     pub(crate) join_buckets: RateLimitBuckets<AgentId>,
     /// Counts the requests that bypassed a rate limit in order to end a task.
     pub(crate) ending_exemptions: RateLimitBuckets<(CredentialId, TaskId)>,
+    /// Counts the store lookups for such a bypass that found no task to end.
+    pub(crate) wasted_ending_lookups: RateLimitBuckets<CredentialId>,
     pub(crate) rejoin_cache: RejoinCache,
     pub(crate) draining: AtomicBool,
 }

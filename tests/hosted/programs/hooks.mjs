@@ -205,11 +205,13 @@ export class Register extends Agent {
     return [];
   }
 
-  onConnect(connection) {
+  async onConnect(connection, { request }) {
     this.events.push(`open ${connection.id}`);
+    if (request.url.includes("linger")) await new Promise((resolve) => (this.endLingering = resolve));
   }
 
   async onClose(connection, code) {
+    this.endLingering?.();
     await sleep(50);
     this.events.push(`close ${connection.id} ${code}`);
   }

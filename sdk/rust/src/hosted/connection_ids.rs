@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 
 use super::connection::Connection;
 
-/// Holds the connection for which `on_connect` has been called, and `on_close` has not. Both hooks
-/// run under this lock, so the hooks for one id never overlap.
+/// Holds the connection for which `on_connect` has been called, and `on_close` has not. All of
+/// `on_close` runs under this lock, but `on_connect` only starts under the lock.
 pub type AnnouncedConnection = Arc<tokio::sync::Mutex<Option<Connection>>>;
 
 #[derive(PartialEq, Eq, Hash)]

@@ -4,7 +4,10 @@
 //!
 //! In a frame, `t` is the type of the event, and `c` is the number of the client connection.
 
+use std::future::poll_fn;
 use std::mem::take;
+use std::pin::pin;
+use std::task::Poll;
 
 use futures_util::future::BoxFuture;
 use serde_json::Value;
@@ -95,10 +98,14 @@ pub async fn handle<A: Agent>(
     if is_reported || error.is_panic() {
         report(agent, context, &error).await;
     }
-    if let ("connect", Some(number)) = (frame.t.as_str(), frame.c) {
-        context.remove_connection(number);
+    // If a `closed` event has already removed the connection, that event frees the id after
+    // `on_close` has finished.
+    if let ("connect", Some(number)) = (frame.t.as_str(), frame.c)
+        && let Some(connection) = context.remove_connection(number)
+    {
+        context.shared.connection_ids.release(&connection);
     }
-    if let ("connect" | "closed", Some(connection)) = (frame.t.as_str(), context.connection()) {
+    if let ("closed", Some(connection)) = (frame.t.as_str(), context.connection()) {
         context.shared.connection_ids.release(connection);
     }
     sender.fail(event, public_message);
@@ -245,11 +252,20 @@ async fn open_connection<A: Agent>(
     }
 
     connection.admit(admission)?;
-    if connection.is_open() {
-        *announced = Some(connection.clone());
-        agent.on_connect(context, connection, upgrade).await?;
+    if !connection.is_open() {
+        return Ok(());
     }
-    Ok(())
+
+    // The hook starts under the lock, so that `on_close` cannot start first. The rest of the hook
+    // runs without the lock, because the hook may wait for the connection to close.
+    *announced = Some(connection.clone());
+    let mut hook = pin!(agent.on_connect(context, connection, upgrade));
+    let first_poll = poll_fn(|task_context| Poll::Ready(hook.as_mut().poll(task_context))).await;
+    drop(announced);
+    match first_poll {
+        Poll::Ready(result) => result,
+        Poll::Pending => hook.await,
+    }
 }
 
 /// Calls `on_close`, unless the connection's id now stands for another connection.

@@ -73,9 +73,6 @@ export class Clients {
       await instance.report(error, connection);
       connection.markClosed();
       throw error;
-    } finally {
-      // A connection that never reached `onConnect` is unknown to `closed`, which frees the other ids.
-      if (!this.#connections.has(connection.number)) this.#ids.release(connection);
     }
   }
 
@@ -124,22 +121,32 @@ export class Clients {
       if (replaced === connection) return;
     }
 
-    await holder.runInTurn(async () => {
-      const oldConnection = holder.announced;
-      holder.announced = undefined;
-      if (oldConnection) {
-        await eventContexts.run({ instance: this.#instance, connection: oldConnection }, () =>
-          this.#callOnClose(oldConnection, REPLACED.code, REPLACED.reason, false),
-        );
-      }
-      if (connection.readyState !== connection.OPEN) return;
+    let isAnnounced = false;
+    let connecting: void | Promise<void> = undefined;
+    try {
+      await holder.runInTurn(async () => {
+        const oldConnection = holder.announced;
+        holder.announced = undefined;
+        if (oldConnection) {
+          await eventContexts.run({ instance: this.#instance, connection: oldConnection }, () =>
+            this.#callOnClose(oldConnection, REPLACED.code, REPLACED.reason, false),
+          );
+        }
+        if (connection.readyState !== connection.OPEN) return;
 
-      state.initialize();
-      this.#connections.set(connection.number, connection);
-      holder.announced = connection;
-      connection.admit(protocol);
-      await agent.onConnect(connection, ctx);
-    });
+        state.initialize();
+        this.#connections.set(connection.number, connection);
+        holder.announced = connection;
+        isAnnounced = true;
+        connection.admit(protocol);
+        // The turn ends once `onConnect` has started, because that hook may wait for the connection to close.
+        connecting = agent.onConnect(connection, ctx);
+      });
+    } finally {
+      // A connection that never reached `onConnect` is unknown to `closed`, which frees the other ids.
+      if (!isAnnounced) this.#ids.release(connection);
+    }
+    await connecting;
   }
 
   /**
