@@ -543,7 +543,13 @@ async fn send_clients_away_while_broken(app: Arc<App>) {
             tracing::warn!(
                 "closing this node's connections, so that their clients move to a working node"
             );
-            close_sockets(&app, Duration::from_millis(app.config.drain.timeout_ms / 2)).await;
+            let duration = Duration::from_millis(app.config.drain.timeout_ms / 2);
+            // A node that recovers keeps the sockets that are still open.
+            let recovery = async { members.wait_for(|list| list.can_work(me)).await.is_ok() };
+            tokio::select! {
+                () = close_sockets(&app, duration) => {}
+                _ = recovery => {}
+            }
         }
     }
 }

@@ -16,6 +16,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How often a draining node checks whether a job is still needed.
 const DRAIN_POLL: Duration = Duration::from_millis(50);
+/// How often a suspended job checks whether it may run again.
+const SUSPENDED_POLL: Duration = Duration::from_millis(250);
 
 type JobFn<S, T> = for<'a> fn(&'a S) -> BoxFuture<'a, T>;
 
@@ -24,7 +26,8 @@ pub(super) struct PeriodicJob<S> {
     pub period: JobTrigger<S>,
     /// Keeps the job running while the node shuts down, for as long as this function returns true.
     pub needed_during_drain: Option<fn(&S) -> bool>,
-    /// How many periods this node skips between two runs.
+    /// How many periods this node skips between two runs. `usize::MAX` suspends the job: a run
+    /// that is due, such as the one at startup, waits until the result changes.
     pub periods_skipped: fn(&S) -> usize,
     pub run: JobFn<S, Result<(), RunError>>,
 }
@@ -100,6 +103,10 @@ impl<S> PeriodicJob<S> {
                     JobTrigger::PauseMs(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
                     JobTrigger::On(wait) => wait(&state).await,
                     JobTrigger::Continuous => {}
+                }
+
+                while (self.periods_skipped)(&state) == usize::MAX {
+                    tokio::time::sleep(SUSPENDED_POLL).await;
                 }
             };
 

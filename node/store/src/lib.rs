@@ -350,14 +350,18 @@ impl Store for SqlStore {
     async fn renew_registration(&self, own: &Registration) -> StoreResult<Vec<RegistryRow>> {
         match &self.database {
             Backend::Embedded(_) => Ok(Vec::new()),
-            Backend::Postgres(database) => postgres::members::renew(&database.pool, own).await,
+            Backend::Postgres(database) => {
+                postgres::members::renew(&database.registry_pool, own).await
+            }
         }
     }
 
     async fn end_registration(&self, key: &NodeKey) -> StoreResult<()> {
         match &self.database {
             Backend::Embedded(_) => Ok(()),
-            Backend::Postgres(database) => postgres::members::remove(&database.pool, key).await,
+            Backend::Postgres(database) => {
+                postgres::members::remove(&database.registry_pool, key).await
+            }
         }
     }
 

@@ -71,6 +71,9 @@ pub struct PostgresDatabase {
     /// A separate pool, so that chunk appends and task queue transactions do not wait for slow
     /// reads.
     pub(crate) append_pool: Arc<PostgresPool>,
+    /// The connection that renews this node's row in the registry. Requests cannot occupy that
+    /// connection, so a busy node stays in its cluster. With a limit of three, this is `pool`.
+    pub(crate) registry_pool: Arc<PostgresPool>,
     pub(crate) appends: AppendQueue,
     pub(crate) contention: LockContention,
     pub(crate) filter_indexes: FilterIndexes,
@@ -93,28 +96,33 @@ struct PoolSizes {
     /// queues and usage reports. Each of these two runs only one transaction at a time.
     appenders: usize,
     analytics: usize,
+    registry: usize,
 }
 
 impl PoolSizes {
-    /// Divides `total` connections among the pools. Each pool gets at least one.
+    /// Divides `total` connections among the pools. Each pool gets at least one, except that the
+    /// registry never takes the last connection for ordinary calls.
     fn divide(total: usize) -> Self {
         // With a small limit, leave more connections for ordinary calls.
         let analytics = if total > 2 * APPENDERS { 2 } else { 1 };
         let appenders = APPENDERS.min(total / 3).max(1);
         let appends =
             appenders + usize::from(total > APPENDERS) + usize::from(total > 3 * APPENDERS);
+        let remaining = total.saturating_sub(analytics + appends).max(1);
+        let registry = usize::from(remaining > 1);
         Self {
-            calls: total.saturating_sub(analytics + appends).max(1),
+            calls: remaining - registry,
             appends,
             appenders,
             analytics,
+            registry,
         }
     }
 }
 
 /// Returns how many connections a node opens if the server allows `granted` connections. The node
-/// uses at most half of them, to leave capacity for a second node. It always needs one for each of
-/// its three pools.
+/// uses at most half of them, to leave capacity for a second node. It always needs three: one each
+/// for ordinary calls, appends and analytics.
 #[must_use]
 pub fn connections_used(granted: usize, limits: &Limits) -> usize {
     limits.store_connections_max.min((granted / 2).max(3))
@@ -214,12 +222,25 @@ impl PostgresDatabase {
         let filter_indexes = FilterIndexes::new(&target, limits);
         filter_indexes.check(&pool).await?;
 
+        let registry_pool = if sizes.registry == 0 {
+            pool.clone()
+        } else {
+            Arc::new(PostgresPool::new(
+                &target,
+                sizes.registry,
+                shared.clone(),
+                limits,
+                PlanningMode::ByStatistics,
+            )?)
+        };
+
         let contention = LockContention::new(limits);
         let shared_reads = SharedCalls::reads(&pool);
         let shared_writes = SharedCalls::writes(&pool, contention.lock_wait);
         Ok(Self {
             pool,
             append_pool,
+            registry_pool,
             appends,
             contention,
             filter_indexes,
@@ -317,6 +338,7 @@ impl PostgresDatabase {
         drop(tokio::time::timeout(SIGN_OFF_TIMEOUT, signing_off).await);
         self.pool.close();
         self.append_pool.close();
+        self.registry_pool.close();
     }
 }
 

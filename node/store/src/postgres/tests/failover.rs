@@ -273,12 +273,12 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
     for most in [5, 6, 8, 20] {
         let shares = PoolSizes::divide(most);
         assert_eq!(
-            shares.calls + shares.appends + shares.analytics,
+            shares.calls + shares.appends + shares.analytics + shares.registry,
             most,
             "{shares:?}"
         );
         assert!(
-            shares.calls > 0 && shares.appends > 0 && shares.analytics > 0,
+            shares.calls > 0 && shares.appends > 0 && shares.analytics > 0 && shares.registry == 1,
             "{shares:?}"
         );
     }
