@@ -156,10 +156,8 @@ impl BridgedChannel {
 
     /// Returns `None` unless the topic is a task's stream that can resume.
     fn sent_position(&self) -> Option<SentPosition> {
-        Some(SentPosition {
-            point: self.resume_point()?.clone(),
-            last_sent: self.position.as_ref()?.last_seq,
-        })
+        let last_sent = self.position.as_ref()?.last_seq;
+        Some(SentPosition::new(self.resume_point()?, last_sent))
     }
 
     /// Resets the stream position if a restart makes the seqs begin again at 1. That happens after

@@ -17,6 +17,8 @@ struct ResumePointState {
     /// This is `None` until the subscription's start is known.
     confirmed_seq: Option<u64>,
     status: SaveStatus,
+    /// How many times the seqs have begun again at 1.
+    restarts: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,9 +35,19 @@ pub(super) struct SentPosition {
     pub point: Arc<ResumePoint>,
     /// This is `None` if the subscription is not being delivered.
     pub last_sent: Option<u64>,
+    restarts: u64,
 }
 
 impl SentPosition {
+    pub fn new(point: &Arc<ResumePoint>, last_sent: Option<u64>) -> Self {
+        let restarts = point.state.lock().restarts;
+        Self {
+            point: point.clone(),
+            last_sent,
+            restarts,
+        }
+    }
+
     pub fn is_confirmed(&self) -> bool {
         self.last_sent.is_none() || self.last_sent == self.point.state.lock().confirmed_seq
     }
@@ -43,7 +55,10 @@ impl SentPosition {
     /// Records that the client has answered a ping that was sent after this moment.
     pub fn confirm(&self) {
         let mut state = self.point.state.lock();
-        state.confirmed_seq = self.last_sent.or(state.confirmed_seq);
+        // A late pong may confirm a seq that belongs to another message since a restart.
+        if state.restarts == self.restarts {
+            state.confirmed_seq = self.last_sent.or(state.confirmed_seq);
+        }
 
         // The connection is alive after all, so its client may need the position later.
         if state.status == SaveStatus::HandedOver {
@@ -57,6 +72,7 @@ impl ResumePoint {
         let state = ResumePointState {
             confirmed_seq,
             status: SaveStatus::Unsaved,
+            restarts: 0,
         };
         Arc::new(Self {
             key,
@@ -71,7 +87,9 @@ impl ResumePoint {
 
     /// Goes back to the beginning, because the confirmed seqs now belong to other messages.
     pub fn start_over(&self) {
-        self.state.lock().confirmed_seq = Some(0);
+        let mut state = self.state.lock();
+        state.confirmed_seq = Some(0);
+        state.restarts += 1;
     }
 
     /// Returns the seq to save for a newer connection, unless it has been saved already.
@@ -100,10 +118,16 @@ mod tests {
     use super::*;
 
     fn sent(point: &Arc<ResumePoint>, seq: u64) -> SentPosition {
-        SentPosition {
-            point: point.clone(),
-            last_sent: Some(seq),
-        }
+        SentPosition::new(point, Some(seq))
+    }
+
+    #[test]
+    fn a_late_pong_does_not_undo_a_restart() {
+        let point = ResumePoint::new([0; 16], Some(1));
+        let before_restart = sent(&point, 9);
+        point.start_over();
+        before_restart.confirm();
+        assert_eq!(point.end(), Some(0));
     }
 
     #[test]

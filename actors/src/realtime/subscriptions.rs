@@ -262,10 +262,8 @@ impl SubscriptionTable {
             .filter_map(SubscriptionEntry::membership)
         {
             if let Some(point) = &membership.resume_point {
-                positions.push(SentPosition {
-                    point: point.clone(),
-                    last_sent: last_sent(&membership.room, membership.member_id),
-                });
+                let seq = last_sent(&membership.room, membership.member_id);
+                positions.push(SentPosition::new(point, seq));
             }
         }
         positions
