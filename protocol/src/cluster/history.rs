@@ -95,6 +95,8 @@ pub struct HistoryRecord {
     /// Whether a node that saw the previous era has testified.
     has_testimony: bool,
     last_report: Option<LossReport>,
+    /// The newest loss that only a worker or a stream has seen.
+    outside_report: Option<LossReport>,
 }
 
 impl HistoryRecord {
@@ -112,8 +114,11 @@ impl HistoryRecord {
     /// Returns the loss about which the operator must currently be alerted.
     #[must_use]
     pub fn recent_report(&self, now_ms: u64) -> Option<LossReport> {
-        self.last_report
+        [self.outside_report, self.last_report]
+            .into_iter()
+            .flatten()
             .filter(|report| now_ms.saturating_sub(report.reported_at_ms) < REPORT_DURATION_MS)
+            .max_by_key(|report| (report.era, report.loss))
     }
 
     #[must_use]
@@ -150,12 +155,20 @@ impl HistoryRecord {
 
     /// Records that a worker or a stream has seen a commit that the database lacks. Returns whether
     /// the evidence counts. It counts only soon after a change, because a client could otherwise
-    /// raise the operator's alert at will.
+    /// raise the operator's alert at will. A worker can lie, so the evidence only raises the alert,
+    /// and never changes [`Self::history`], on which other tenants' tasks depend.
     pub fn accept_outside_evidence(&mut self, now_ms: u64) -> bool {
         let is_plausible =
             self.era != 0 && now_ms.saturating_sub(self.began_at_ms) < REPORT_DURATION_MS;
-        if is_plausible {
-            self.report(CommitLoss::Certain, now_ms);
+        let is_reported = self
+            .outside_report
+            .is_some_and(|report| report.era == self.era);
+        if is_plausible && !is_reported {
+            self.outside_report = Some(LossReport {
+                era: self.era,
+                loss: CommitLoss::Certain,
+                reported_at_ms: now_ms,
+            });
         }
         is_plausible
     }
@@ -294,6 +307,8 @@ mod tests {
         let mut record = after_failover(&[1]);
         assert!(!record.accept_outside_evidence(NOW_MS + REPORT_DURATION_MS));
         assert!(record.accept_outside_evidence(NOW_MS + 1_000));
-        assert_eq!(record.history().loss, CommitLoss::Certain);
+        let report = record.recent_report(NOW_MS + 1_000).unwrap();
+        assert_eq!(report.loss, CommitLoss::Certain);
+        assert_eq!(record.history(), after_failover(&[1]).history());
     }
 }

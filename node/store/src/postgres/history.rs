@@ -5,8 +5,8 @@
 //! another server, and periodically.
 //!
 //! If the database looks restored, the restore is first only *suspected*. The suspicion is dropped
-//! if every node that was writing finds its commits. Otherwise, the next node that starts resets
-//! the open tasks.
+//! if a node that was writing finds its commits, and no node misses any by the end of the wait for
+//! witnesses. Otherwise, the next node that starts resets the open tasks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
@@ -169,9 +169,24 @@ impl HistoryUpdate {
             Occasion::NewServer(_) | Occasion::Upkeep => {}
         }
 
+        if record.has_testimony() {
+            record.conclude(self.now_ms);
+        }
+
+        // A silent witness makes a loss possible, but is no reason to reset every task.
         let history = record.history();
         let is_undecided = history.loss == CommitLoss::Undecided;
-        if self.stored.is_restore_refutable && is_undecided && history.has_all_witnesses {
+        let must_decide = history.is_decided()
+            || matches!(
+                occasion,
+                Occasion::Start {
+                    may_wait: false,
+                    ..
+                }
+            );
+        let is_refuted =
+            must_decide && record.has_testimony() && history.loss != CommitLoss::Certain;
+        if self.stored.is_restore_refutable && is_refuted {
             self.is_restore_suspected = false;
         }
 
