@@ -82,6 +82,10 @@ pub struct EraEntry {
     pub found_socket: Option<u64>,
     /// Whether the claim from before the failover has been verified, replaced or warned about.
     pub is_settled: bool,
+    /// Whether the claim was settled after the previous failover. That holds again if this era's
+    /// failover proves lossless.
+    #[serde(default)]
+    pub was_settled_before: bool,
     /// Whether the task has skipped attempt numbers and told its readers to start over. Later
     /// reports of lost work then change nothing.
     pub has_restarted: bool,

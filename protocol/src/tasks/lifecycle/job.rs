@@ -480,9 +480,17 @@ impl Job {
                 found_version,
                 found_socket: self.state.claim.and_then(|claim| claim.socket),
                 is_settled: self.as_created.is_some(),
+                was_settled_before: self.state.era.is_some_and(|entry| entry.is_settled),
                 has_restarted: false,
                 possible_loss_at: None,
             });
+        }
+
+        // The entry's failover has proved lossless, so only an earlier one is still in doubt.
+        if let Some(entry) = &mut self.state.era
+            && entry.era > failover.era
+        {
+            entry.is_settled |= entry.was_settled_before;
         }
     }
 

@@ -95,7 +95,10 @@ fn judge_unverified_claim(
         .claim
         .is_some_and(|claim| restore::reason_against_rerun(state, claim).is_none());
     let must_stop = match failover.evidence {
-        NodeEvidence::Complete => return Ok(()),
+        NodeEvidence::Complete => {
+            state.settle_era();
+            return Ok(());
+        }
         NodeEvidence::Awaited => {
             return Err(Refusal::with_message(
                 ErrorCode::StoreUnavailable,
