@@ -1,5 +1,5 @@
 //! Tells a node's services whether the database has failed over, and whether it has lost commits.
-//! `protocol/src/cluster/history.rs` defines the terms.
+//! `protocol/src/base/database_history.rs` defines the terms.
 //!
 //! A service that keeps stored state in memory remembers the era in which it read that state. In a
 //! new era, the service compares its state with the store before it builds on that state.
@@ -10,8 +10,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use muster_protocol::base::database_history::{CommitLoss, DatabaseHistory};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::history::{CommitLoss, DatabaseHistory};
 use muster_protocol::conversations::conversation::version_after_restore;
 use parking_lot::Mutex;
 use tokio::sync::watch;

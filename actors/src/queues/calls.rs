@@ -18,7 +18,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::streams::chunk::ChunkClaim;
-use muster_protocol::tasks::lifecycle::era::LostCommit;
+use muster_protocol::tasks::lifecycle::era::{LostCommit, TaskLoss};
 use muster_protocol::tasks::lifecycle::event::{
     JobEffect, JobEvent, ProgressReport, WaitRequest, WorkerAction,
 };
@@ -28,7 +28,6 @@ use muster_protocol::tasks::record::NOBODY;
 use super::caller::{AppliedEvent, ClaimCaller, StoredRenewal};
 use super::command::{BATCH_MAX, DispatcherCommand};
 use super::state::QueueState;
-use super::witnesses::loss_event;
 use crate::runtime::fair_semaphore::FairSemaphore;
 use crate::runtime::reply::Reply;
 use crate::streams::StreamService;
@@ -42,6 +41,15 @@ const CALL_BYTES_MAX: usize = 32 * CALL_BYTES_PER_AGENT;
 /// whether commits were lost.
 const WITNESS_WAITS_MAX: usize = 40;
 const WITNESS_WAIT: Duration = Duration::from_millis(500);
+
+/// Returns the event for a commit that is known to be lost.
+pub(super) const fn loss_event(commit: LostCommit, attempt: u32) -> JobEvent {
+    JobEvent::CommitLost(TaskLoss {
+        commit,
+        attempt,
+        version: None,
+    })
+}
 
 /// Returns how many bytes a request counts against its agent's quota. Small requests are rounded up
 /// to a minimum size, so that the quota also limits the number of requests. As a result, an agent's

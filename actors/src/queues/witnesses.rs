@@ -12,21 +12,21 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::{AgentId, TaskId};
-use muster_protocol::cluster::history::CommitLoss;
 use muster_protocol::queues::batch::FailoverSource;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::queues::recent_changes::SeenChanges;
 use muster_protocol::queues::testimony::{HeldClaim, WorkerTestimony};
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
-use muster_protocol::tasks::lifecycle::era::{LostCommit, NodeEvidence, TaskLoss};
+use muster_protocol::tasks::lifecycle::era::{LostCommit, NodeEvidence};
 use muster_protocol::tasks::lifecycle::event::{
     JobEvent, ProgressReport, WaitRequest, WorkerAction,
 };
 use muster_protocol::tasks::record::{Task, TaskStatus};
 
-use super::calls::TaskCalls;
+use super::calls::{TaskCalls, loss_event};
 use super::command::BATCH_MAX;
 use super::state::QueueState;
 use crate::ports::store::{EventFilter, StoreError, StoreResult};
@@ -34,15 +34,6 @@ use crate::runtime::failure_log::FailureLog;
 use crate::streams::StreamService;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-
-/// Returns the event for a commit that is known to be lost.
-pub(super) const fn loss_event(commit: LostCommit, attempt: u32) -> JobEvent {
-    JobEvent::CommitLost(TaskLoss {
-        commit,
-        attempt,
-        version: None,
-    })
-}
 
 /// Turns the error `NotFound` into `None`.
 fn optional<T>(result: StoreResult<T>) -> StoreResult<Option<T>> {

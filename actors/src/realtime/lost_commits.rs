@@ -8,8 +8,8 @@
 //! An *era* is a stretch of the database's history without a failover. Its number is the Unix time
 //! in milliseconds at which it began.
 
+use muster_protocol::base::database_history::{CommitLoss, DatabaseHistory};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::history::{CommitLoss, DatabaseHistory};
 use muster_protocol::realtime::namespace::HistoryRetention;
 
 /// A message gets its timestamp before it is stored, from the clock of a node. A message that was

@@ -24,11 +24,11 @@
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
 
+use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, MessageId, PaymentChannelId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::history::CommitLoss;
 use muster_protocol::reports::alerts::{
     self, ActiveAlerts, AlertChange, AlertKind, AlertSettings, AlertSeverity, AlertSubject,
     SustainedConditions, WINDOW_MINUTES,

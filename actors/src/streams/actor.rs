@@ -36,7 +36,7 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::stream::{StreamPeerMessage, StreamRequest};
-use muster_protocol::streams::ownership::{
+use muster_protocol::cluster::stream_ownership::{
     OwnershipEvent, OwnershipSetup, StreamAccess, StreamOwnership,
 };
 use ractor::ActorRef;

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use muster_protocol::base::ids::TaskId;
-use muster_protocol::streams::ownership::StoredStream;
+use muster_protocol::cluster::stream_ownership::StoredStream;
 use muster_protocol::streams::witness::StreamWitness;
 use muster_protocol::tasks::record::Task;
 use parking_lot::Mutex;

@@ -10,7 +10,7 @@
 //! A chunk is validated in `emitting`, gets its seq in `actor::appending`, is acknowledged in
 //! `actor::storing` and reaches readers in `actor::delivery`.
 //!
-//! `muster_protocol::streams::ownership` decides which node is the owner, and `losses` handles the
+//! `muster_protocol::cluster::stream_ownership` decides which node is the owner, and `losses` handles the
 //! chunks that a failover of the database has lost.
 //!
 //! A stream's commands are usually processed directly by the thread that submits a chunk. The actor

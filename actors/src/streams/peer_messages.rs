@@ -7,7 +7,7 @@
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::stream::{StreamMessage, StreamPeerMessage};
-use muster_protocol::streams::ownership::{needs_loaded_stream, reply_without_stream};
+use muster_protocol::cluster::stream_ownership::{needs_loaded_stream, reply_without_stream};
 
 use super::ack::send_to_peer;
 use super::command::StreamCommand;

@@ -20,7 +20,7 @@ use muster_actors::runtime;
 use muster_actors::runtime::failure_log::FailureLog;
 use muster_actors::services::Core;
 use muster_platform::error::RunError;
-use muster_protocol::cluster::history::CommitLoss;
+use muster_protocol::base::database_history::CommitLoss;
 use tokio_util::sync::CancellationToken;
 
 use self::runner::JobTrigger::{Continuous, EveryMs, EveryMsOrOn, On, PauseMs};

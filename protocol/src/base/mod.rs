@@ -4,6 +4,7 @@
 pub mod amount;
 pub mod backoff;
 pub mod charset;
+pub mod database_history;
 pub mod delivery_cursor;
 pub mod duration;
 pub mod error_code;

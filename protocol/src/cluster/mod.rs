@@ -13,7 +13,7 @@
 //! * [`registry`] and [`standing`] use the database to settle who is a member and who can work.
 //! * [`clocks`] gives all nodes a common time.
 //! * [`feature`] lists the features that stay disabled until every node is upgraded.
-//! * [`history`] decides whether a failover of the database has lost commits.
+//! * [`stream_ownership`] decides which node writes a stream, and keeps the other copies up to date.
 //! * [`interest`] tracks which nodes subscribe to which topics.
 //! * [`owner`] chooses the node that writes a task's stream or runs a hosted agent.
 //! * [`stream`] defines the messages between a stream's owner node and the other nodes.
@@ -25,7 +25,6 @@ pub mod clocks;
 pub mod feature;
 pub mod frame;
 mod hash;
-pub mod history;
 pub mod interest;
 pub mod membership;
 pub mod owner;
@@ -36,6 +35,7 @@ pub mod registry;
 pub mod session;
 pub mod standing;
 pub mod stream;
+pub mod stream_ownership;
 pub mod usage;
 
 use serde::{Deserialize, Serialize};

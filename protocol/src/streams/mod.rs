@@ -6,7 +6,6 @@
 //! * [`part`] defines typed output, such as reasoning and tool calls.
 //! * [`log`] assigns sequence numbers, and caches the newest chunks.
 //! * [`replica`] is one node's copy of a stream.
-//! * [`ownership`] decides which node writes a stream, and keeps the other nodes' copies up to date.
 //! * [`witness`] proves that a failover of the database has lost chunks.
 //! * [`summary`] has the facts about earlier chunks that are needed to append the next one.
 //! * [`fold`] combines chunks into complete parts.
@@ -19,7 +18,6 @@ pub mod fold;
 pub mod generation;
 pub mod lines;
 pub mod log;
-pub mod ownership;
 pub mod part;
 pub mod piece;
 pub mod replaced;

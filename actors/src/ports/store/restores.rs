@@ -4,9 +4,9 @@
 //! A *handoff* is a message that offers a task to another agent.
 
 use async_trait::async_trait;
+use muster_protocol::base::database_history::{CommitLoss, DatabaseHistory};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::history::{CommitLoss, DatabaseHistory};
 use tokio::sync::watch;
 
 use super::StoreResult;

@@ -19,7 +19,7 @@ use smol_str::SmolStr;
 
 use super::StoreResult;
 
-pub use muster_protocol::streams::ownership::CREATED_EPOCH;
+pub use muster_protocol::cluster::stream_ownership::CREATED_EPOCH;
 
 /// How soon a write needs to be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -19,10 +19,10 @@
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::cluster::stream_ownership::OwnershipEvent;
 use muster_protocol::streams::chunk::{Chunk, ChunkHeader, reader_events};
 use muster_protocol::streams::generation::must_start_over;
 use muster_protocol::streams::log::LogRead;
-use muster_protocol::streams::ownership::OwnershipEvent;
 use muster_protocol::streams::replica::StreamReplica;
 use muster_protocol::wire::topic::task_stream_topic;
 use serde::Serialize;

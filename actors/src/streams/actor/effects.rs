@@ -1,22 +1,22 @@
 //! Runs the stream's ownership state machine: tells it what has happened, and performs its effects.
-//! `muster_protocol::streams::ownership` defines the terms.
+//! `muster_protocol::cluster::stream_ownership` defines the terms.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use muster_protocol::base::database_history::DatabaseHistory;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::ClusterMembers;
-use muster_protocol::cluster::history::DatabaseHistory;
 use muster_protocol::cluster::stream::{
     StreamPeerMessage, StreamRequest, StreamResponse, WireNewChunk,
 };
-use muster_protocol::streams::chunk::NewChunk;
-use muster_protocol::streams::ownership::{
+use muster_protocol::cluster::stream_ownership::{
     ForwardedRequest, OwnershipEffect, OwnershipEvent, StreamSituation,
 };
+use muster_protocol::streams::chunk::NewChunk;
 use tokio::sync::watch;
 
 use super::LoadedStream;

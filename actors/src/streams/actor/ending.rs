@@ -13,7 +13,7 @@ use muster_protocol::base::node_key::NodeKey;
 use muster_protocol::cluster::stream::{
     StreamPeerMessage, StreamRequest, StreamResponse, WireRefusal,
 };
-use muster_protocol::streams::ownership::{OwnershipEvent, WriteFailure};
+use muster_protocol::cluster::stream_ownership::{OwnershipEvent, WriteFailure};
 use muster_protocol::tasks::channel::TaskSide;
 use muster_protocol::tasks::channel::task_view::task_payload;
 use muster_protocol::tasks::record::{Task, TaskAction, TaskOutcome, TaskStatus};

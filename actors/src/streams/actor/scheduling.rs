@@ -15,7 +15,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 
-use muster_protocol::streams::ownership::OwnershipEvent;
+use muster_protocol::cluster::stream_ownership::OwnershipEvent;
 use ractor::{Actor, ActorRef};
 
 use super::{LoadedStream, StreamArguments};

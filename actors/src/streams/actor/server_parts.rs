@@ -15,8 +15,8 @@
 //!   of the earlier attempt.
 //! * A *turn* is the task that answers one message of a conversation.
 
+use muster_protocol::cluster::stream_ownership::OwnershipEvent;
 use muster_protocol::streams::chunk::NewChunk;
-use muster_protocol::streams::ownership::OwnershipEvent;
 
 use super::LoadedStream;
 use crate::ports::store::StoreResult;

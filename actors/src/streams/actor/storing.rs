@@ -7,8 +7,8 @@
 use std::sync::atomic::Ordering;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::cluster::stream_ownership::{OwnershipEvent, WriteFailure};
 use muster_protocol::reports::analytics::AnalyticsEvent;
-use muster_protocol::streams::ownership::{OwnershipEvent, WriteFailure};
 
 use super::LoadedStream;
 use super::io::StreamIo;

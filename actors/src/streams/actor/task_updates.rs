@@ -8,7 +8,7 @@
 //! been reused, which invalidates the readers' positions.
 
 use muster_protocol::base::error_code::ErrorCode;
-use muster_protocol::streams::ownership::OwnershipEvent;
+use muster_protocol::cluster::stream_ownership::OwnershipEvent;
 use muster_protocol::streams::witness::StreamWitness;
 use muster_protocol::tasks::record::Task;
 

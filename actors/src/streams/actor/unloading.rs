@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::streams::ownership::OwnershipEvent;
+use muster_protocol::cluster::stream_ownership::OwnershipEvent;
 
 use super::LoadedStream;
 use crate::runtime::inbox::Wake;

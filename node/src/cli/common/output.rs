@@ -29,7 +29,7 @@ fn is_unsafe(c: char) -> bool {
     c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Escapes the unsafe characters that are not in `allowed`. The escapes use JSON's `\uXXXX`
+/// Escapes the unsafe characters that are not in `allowed`. The escapes use JSON's own
 /// notation, so a JSON document still parses to the same value after it has been escaped.
 fn escape(text: &str, allowed: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());

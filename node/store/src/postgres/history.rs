@@ -1,5 +1,5 @@
 //! Keeps the nodes' shared record of failovers and lost commits, in the row `history` of `meta`.
-//! `protocol/src/cluster/history.rs` has the record's rules, and defines eras and witnesses.
+//! `protocol/src/base/database_history.rs` has the record's rules, and defines eras and witnesses.
 //!
 //! One transaction, [`update`], does all the work. A node runs it when it starts, before it uses
 //! another server, and periodically.
@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
-use muster_protocol::cluster::history::{
+use muster_protocol::base::database_history::{
     CommitLoss, DatabaseHistory, HistoryRecord, LossReport, Testimony,
 };
 use parking_lot::Mutex;

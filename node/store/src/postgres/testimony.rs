@@ -3,7 +3,7 @@
 //! Every write transaction adds a *ticket* to the table `writes`, which consists of the process's
 //! writer id and a serial number. That table therefore also tells which processes were writing.
 
-use muster_protocol::cluster::history::Testimony;
+use muster_protocol::base::database_history::Testimony;
 
 use crate::sql::postgres::witness::OwnCommit;
 use crate::sql::{Sql, SqlFailure, values};

@@ -9,9 +9,9 @@ use std::time::Duration;
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
 use muster_actors::ports::store::restores::{RestoreStore, RestoredTask};
+use muster_protocol::base::database_history::{CommitLoss, DatabaseHistory};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::cluster::history::{CommitLoss, DatabaseHistory};
 use tokio::sync::watch;
 
 use crate::postgres::PostgresDatabase;

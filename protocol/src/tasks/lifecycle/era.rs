@@ -9,8 +9,8 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::base::database_history::{CommitLoss, DatabaseHistory};
 use crate::base::time::Timestamp;
-use crate::cluster::history::{CommitLoss, DatabaseHistory};
 
 /// What the nodes' testimony says about the tasks that no witness has named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -5,11 +5,11 @@ use super::event::{JobEvent, WorkerAction, WorkerIdentity, WorkerSocket};
 use super::job::Job;
 use super::machine::COMMITS_LOST;
 use super::state::JobPhase;
+use crate::base::database_history::{CommitLoss, DatabaseHistory};
 use crate::base::error_code::ErrorCode;
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::cluster::history::{CommitLoss, DatabaseHistory};
 use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::record::{TaskRequest, TaskStatus};
 

@@ -13,12 +13,12 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::unknown_fields::parse_checked;
 use muster_protocol::cluster::feature::Feature;
-use muster_protocol::cluster::history::CommitLoss;
 use muster_protocol::queues::request::{ClaimRef, ReadyRequest, ReleaseRequest, RenewRequest};
 use muster_protocol::queues::testimony::HeldClaim;
 use muster_protocol::tasks::damage::must_end_task;

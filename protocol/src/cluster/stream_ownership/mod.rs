@@ -40,12 +40,12 @@ use self::checking::StoreChecks;
 use self::following::{Follower, FollowerPhase};
 use self::owning::{Owner, OwnerPhase};
 use self::placement::Placement;
-use super::replica::StreamReplica;
-use super::witness::{ChunkMark, StreamWitness};
 use crate::base::error_code::ErrorCode;
 use crate::base::ids::TaskId;
 use crate::base::node_key::NodeKey;
 use crate::cluster::stream::StreamPeerMessage;
+use crate::streams::replica::StreamReplica;
+use crate::streams::witness::{ChunkMark, StreamWitness};
 
 pub use self::event::{
     ForwardedRequest, OwnershipEffect, OwnershipEvent, StoredStream, StreamSituation, WriteFailure,

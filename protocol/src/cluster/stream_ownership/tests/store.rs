@@ -4,8 +4,8 @@ use std::collections::HashSet;
 
 use smol_str::SmolStr;
 
+use crate::cluster::stream_ownership::{StoredStream, WriteFailure};
 use crate::streams::chunk::Chunk;
-use crate::streams::ownership::{StoredStream, WriteFailure};
 use crate::streams::witness::StreamWitness;
 
 /// How many of the newest chunks a read of the stream's state returns.

@@ -10,12 +10,12 @@ use crate::base::node_key::NodeKey;
 use crate::base::time::Timestamp;
 use crate::cluster::ClusterMembers;
 use crate::cluster::stream::{StreamPeerMessage, StreamRequest, StreamResponse, WireNewChunk};
-use crate::streams::chunk::{Chunk, NewChunk};
-use crate::streams::log::{LogMemoryLimits, LogRead};
-use crate::streams::ownership::{
+use crate::cluster::stream_ownership::{
     OwnershipEffect, OwnershipEvent, OwnershipSetup, StreamAccess, StreamOwnership,
     StreamSituation, WriteFailure, needs_loaded_stream, reply_without_stream,
 };
+use crate::streams::chunk::{Chunk, NewChunk};
+use crate::streams::log::{LogMemoryLimits, LogRead};
 use crate::streams::witness::StreamWitness;
 
 pub const TASK: TaskId = TaskId::from_bytes([7; 16]);
