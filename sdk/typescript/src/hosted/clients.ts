@@ -122,7 +122,7 @@ export class Clients {
     }
 
     let isAnnounced = false;
-    let connecting: void | Promise<void> = undefined;
+    let connecting = Promise.resolve();
     try {
       await holder.runInTurn(async () => {
         const oldConnection = holder.announced;
@@ -140,7 +140,7 @@ export class Clients {
         isAnnounced = true;
         connection.admit(protocol);
         // The turn ends once `onConnect` has started, because that hook may wait for the connection to close.
-        connecting = agent.onConnect(connection, ctx);
+        connecting = Promise.resolve(agent.onConnect(connection, ctx));
       });
     } finally {
       // A connection that never reached `onConnect` is unknown to `closed`, which frees the other ids.

@@ -73,8 +73,7 @@ def _schedule_path(attempt: Attempt, name: str) -> str:
 
 
 def _lacks_conversation(error: MusterError) -> bool:
-    """Returns whether the request failed because the task has no conversation. Trying again would not help.
-    """
+    """Returns whether the request failed because the task has no conversation. A retry would not help."""
     return error.code == "invalid_payload" and error.details.get("field") == "conversation"
 
 
