@@ -128,7 +128,7 @@ onNode("requests", [], (world) => {
       ],
       ["TaskRequest", "lease_ms", isLeaseAMinute && "Defaults to one minute"],
       ["WorkRequest", "max", `defaults to ${claims.length}.`],
-      ["MessageRequest", "delivery_guarantee", `\`${message.delivery_guarantee}\` without`],
+      ["MessageRequest", "delivery_guarantee", `and to \`${message.delivery_guarantee}\``],
       ["TokenRequest", "expiresInSec", `Defaults to ${Math.round(lifetime / 60) * 60}.`],
     ]) {
       assert.ok(described(schema, field).includes(sentence), `${described(schema, field)} lacks ${sentence}`);
