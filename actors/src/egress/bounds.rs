@@ -25,6 +25,9 @@ pub enum WriteClass {
     Snapshot,
     /// Replies and close frames, which may exceed the normal limit by a fixed reserve.
     Control,
+    /// Pings that ask the client to confirm its frames. No limit applies, so that a ping never
+    /// disconnects a slow reader. The sender must bound the number of unanswered pings.
+    Ping,
 }
 
 /// The queue limits of one connection, in bytes.

@@ -59,7 +59,7 @@ impl PendingConfirmations {
             && let Some((number, _)) = self.read_callbacks.back()
         {
             self.pings.push_back(*number);
-            sink.write(WriteClass::Control, &[encoder::ping(&number.to_be_bytes())]);
+            sink.write(WriteClass::Ping, &[encoder::ping(&number.to_be_bytes())]);
         }
     }
 
@@ -213,6 +213,26 @@ mod tests {
         fn try_write(&self, parts: &[IoSlice<'_>]) -> io::Result<usize> {
             Ok(parts.iter().map(|part| part.len()).sum())
         }
+    }
+
+    struct Blocked;
+
+    impl SinkTransport for Blocked {
+        fn try_write(&self, _: &[IoSlice<'_>]) -> io::Result<usize> {
+            Err(io::ErrorKind::WouldBlock.into())
+        }
+    }
+
+    #[test]
+    fn asking_for_a_confirmation_does_not_disconnect_a_slow_reader() {
+        let sink: Arc<Sink> = Sink::new(Blocked, SinkLimits::from(&Limits::default()));
+        // The last accepted write takes the queue far beyond its limit.
+        for _ in 0..3 {
+            sink.write(WriteClass::Broadcast, &[vec![0_u8; 500_000].into()]);
+        }
+
+        PeerLiveness::new(1).when_read(&sink, Box::new(|| {}));
+        assert!(!sink.is_closed());
     }
 
     #[test]

@@ -301,6 +301,7 @@ impl Sink {
                 (inner.backlog(), self.limits.broadcast_max)
             }
             WriteClass::Control => (inner.backlog(), self.limits.control_max),
+            WriteClass::Ping => return Ok(()),
         };
         if queued_bytes > queue_max {
             if class == WriteClass::Control {
