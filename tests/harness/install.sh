@@ -191,11 +191,31 @@ install_npm() {
 # The compiler leaves the output of removed sources in place, where a test could still import it, so each build starts
 # in an empty folder. The earlier build stays in place until then, because tests in another terminal may be using it.
 build_typescript_library() {
-  local dist=sdk/typescript/dist
-  rm -rf "$dist.new"
-  npm --prefix sdk/typescript run --silent build -- --outDir dist.new || return
-  rm -rf "$dist"
-  mv "$dist.new" "$dist"
+  local library=sdk/typescript
+  local copy=$library/dist.new
+  rm -rf "$copy"
+  mkdir "$copy"
+
+  # The compiler finds the sources of package.json's "imports" only if it writes to the dist/ beside that file. So the
+  # build runs in a copy of the package, not with --outDir.
+  cp -R "$library"/{src,package.json,tsconfig.json} "$copy"
+  npm --prefix "$copy" run --silent build || return
+
+  rm -rf "$library/dist"
+  mv "$copy/dist" "$library/dist"
+  rm -rf "$copy"
+}
+
+# Builds the library only if its sources have changed. Scripts may start side by side, so one of them builds at a time.
+update_typescript_library() {
+  local built=sdk/typescript/dist/index.js
+  mkdir -p "$target"
+  (
+    flock 9
+    if [[ ! -e $built || -n $(find sdk/typescript/src sdk/typescript/*.json -newer "$built" -print -quit) ]]; then
+      build_typescript_library
+    fi
+  ) 9>"$target/typescript-library.lock"
 }
 
 # The doors' clients and Cloudflare's packages need it. All else is tested on the oldest Node that the library supports.
