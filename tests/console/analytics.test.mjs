@@ -522,7 +522,8 @@ onAnalyticsNode("the limit of joins", [`limits.joins_per_agent=${rate(3, 1, 600_
 });
 
 describe("figures of a cluster", () => {
-  const world = onCluster();
+  // A paused node must stay a member, also on a slow machine.
+  const world = onCluster({ set: ["cluster.down_after_ms=60000"] });
   tools(world);
 
   test("what happens at several nodes adds up at each, and alerts are told once everywhere", {
@@ -576,5 +577,18 @@ describe("figures of a cluster", () => {
     const stats = await world.figures(agent, "analytics:global", world.three);
     const { total_tasks } = await until("global_stats", () => stats.stats[0]);
     assert.equal(total_tasks, 12);
+  });
+
+  test("a subscriber to alerts is told that a node did not answer, and can ask again", async () => {
+    const agent = await world.one.agent();
+    const mine = await world.figures(agent, `analytics:agent:${agent.id}`, world.one);
+    world.three.pause();
+    try {
+      assert.deepEqual(await mine.ok("subscribe_alerts"), { incomplete: true });
+      assert.deepEqual(await mine.ok("subscribe_alerts"), { incomplete: true }, "the node is still silent");
+    } finally {
+      world.three.resume();
+    }
+    await until("every node answers", async () => !(await mine.ok("subscribe_alerts")).incomplete);
   });
 });

@@ -10,35 +10,53 @@ use muster_protocol::wire::topic::AnalyticsScope;
 use super::Admin;
 use super::cluster_queries::ClusterQuery;
 use crate::ports::store::StoreResult;
-use crate::reports::alert_subscription::ClusterAlerts;
+use crate::reports::alert_subscription::{ActiveAlerts, ClusterAlerts};
 use crate::reports::alerts::AlertEvent;
 
 /// How many alerts a node sends in one reply.
 const PAGE_ROWS: usize = 200;
 
+struct CollectedAlertRows {
+    rows: Vec<AlertRow>,
+    /// Whether every node has replied with every page.
+    is_complete: bool,
+}
+
 impl ClusterAlerts for Admin {
-    fn active_alerts(&self, scope: AnalyticsScope) -> BoxFuture<'_, StoreResult<Vec<Json>>> {
+    fn active_alerts(&self, scope: AnalyticsScope) -> BoxFuture<'_, StoreResult<ActiveAlerts>> {
         Box::pin(async move {
             let mut filter = ListFilter::all(None);
             match scope {
                 AnalyticsScope::Agent(Some(agent)) => filter.agent = Some(agent),
                 AnalyticsScope::User(Some(user)) => filter.user = Some(user),
                 AnalyticsScope::Global => filter.only_global_alerts = true,
-                AnalyticsScope::Agent(None) | AnalyticsScope::User(None) => return Ok(Vec::new()),
+                AnalyticsScope::Agent(None) | AnalyticsScope::User(None) => {
+                    return Ok(ActiveAlerts {
+                        payloads: Vec::new(),
+                        is_complete: true,
+                    });
+                }
             }
 
-            let mut rows = self.alert_rows(&filter).await?;
+            let CollectedAlertRows {
+                mut rows,
+                is_complete,
+            } = self.alert_rows(&filter).await?;
             // A node of an older release ignores `only_global_alerts`.
             rows.retain(|row| !filter.only_global_alerts || row.is_global());
             rows.sort_by_key(|row| row.at);
-            Ok(rows.iter().map(|row| self.alert_payload(row)).collect())
+            Ok(ActiveAlerts {
+                payloads: rows.iter().map(|row| self.alert_payload(row)).collect(),
+                is_complete,
+            })
         })
     }
 }
 
 impl Admin {
-    async fn alert_rows(&self, filter: &ListFilter) -> StoreResult<Vec<AlertRow>> {
+    async fn alert_rows(&self, filter: &ListFilter) -> StoreResult<CollectedAlertRows> {
         let mut alerts = Vec::new();
+        let mut is_complete = true;
         let mut below = None;
         loop {
             let query = ClusterQuery::List {
@@ -47,7 +65,10 @@ impl Admin {
                 below,
                 count: PAGE_ROWS,
             };
-            let mut rows = self.query_all_nodes(query).await?.rows;
+            let result = self.collect_replies(query).await?;
+            is_complete &= result.is_complete;
+
+            let mut rows = result.page.rows;
             rows.truncate(PAGE_ROWS);
             let is_last_page = rows.len() < PAGE_ROWS;
 
@@ -58,7 +79,10 @@ impl Admin {
                 }
             }
             if is_last_page {
-                return Ok(alerts);
+                return Ok(CollectedAlertRows {
+                    rows: alerts,
+                    is_complete,
+                });
             }
         }
     }

@@ -63,6 +63,13 @@ struct ClusterQueryReply {
     part: NodePage,
 }
 
+/// The merged replies to a query.
+pub(super) struct ClusterQueryResult {
+    pub page: NodePage,
+    /// Whether every node of the cluster has replied.
+    pub is_complete: bool,
+}
+
 #[derive(Default)]
 pub(super) struct ClusterQueries {
     /// Maps the number of each running query to the channel that receives the query's replies.
@@ -138,6 +145,14 @@ impl Admin {
     }
 
     pub(super) async fn query_all_nodes(&self, request: ClusterQuery) -> StoreResult<NodePage> {
+        Ok(self.collect_replies(request).await?.page)
+    }
+
+    /// Like [`Self::query_all_nodes`], but also reports whether a node was left out.
+    pub(super) async fn collect_replies(
+        &self,
+        request: ClusterQuery,
+    ) -> StoreResult<ClusterQueryResult> {
         let mut parts = vec![self.respond_locally(&request).await?];
         let members = self.core.cluster.members().borrow().clone();
         let number = u64::from_be_bytes(self.core.environment.random());
@@ -173,6 +188,10 @@ impl Admin {
                 .any(|member| member.key == *node && !member.suspect)
         });
 
+        // The query does not wait for a suspect node, but that node's part is missing all the same.
+        let mut silent_nodes: Vec<_> = members.nodes.iter().map(|member| &member.key).collect();
+        silent_nodes.retain(|node| *node != self.core.cluster.me());
+
         self.core
             .pubsub
             .publish_to_other_nodes(topic, REQUEST, &message);
@@ -181,12 +200,16 @@ impl Admin {
                 && let Some(reply) = replies.recv().await
             {
                 pending_nodes.retain(|node| node.name != reply.node);
+                silent_nodes.retain(|node| node.name != reply.node);
                 parts.push(reply.part);
             }
         };
 
         // After the timeout, continue with the replies that have arrived.
         let _ = tokio::time::timeout(REPLY_TIMEOUT, collect).await;
-        Ok(NodePage::merge(parts))
+        Ok(ClusterQueryResult {
+            page: NodePage::merge(parts),
+            is_complete: silent_nodes.is_empty() && !members.isolated,
+        })
     }
 }

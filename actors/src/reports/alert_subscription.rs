@@ -4,6 +4,9 @@
 //! The subscription starts to listen before it reads the active alerts, and holds the changes back
 //! until the active alerts have been sent. The end of an alert therefore never arrives before the
 //! alert itself.
+//!
+//! If a node does not report its active alerts in time, the subscription is *incomplete*. The client
+//! is told so, and still receives every change. A repeated request asks the nodes again.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -24,10 +27,17 @@ use crate::pubsub::{Subscription, TopicListener};
 /// The maximum number of changes that are held back for one client.
 const HELD_CHANGES_MAX: usize = 10_000;
 
+/// The active alerts of one topic.
+pub struct ActiveAlerts {
+    /// The payload of the `alert` event for each alert.
+    pub payloads: Vec<Json>,
+    /// Whether every node has reported its alerts.
+    pub is_complete: bool,
+}
+
 /// Collects the active alerts of all nodes.
 pub trait ClusterAlerts: Send + Sync {
-    /// Returns the payload of the `alert` event for each active alert of a topic.
-    fn active_alerts(&self, scope: AnalyticsScope) -> BoxFuture<'_, StoreResult<Vec<Json>>>;
+    fn active_alerts(&self, scope: AnalyticsScope) -> BoxFuture<'_, StoreResult<ActiveAlerts>>;
 }
 
 struct AlertListener {
@@ -50,6 +60,10 @@ impl AlertListener {
         self.subscriber
             .sink()
             .close(CloseCode::Overloaded, "the client is reading too slowly");
+    }
+
+    fn hold_changes(&self) {
+        self.held_changes.lock().get_or_insert_default();
     }
 
     /// Sends the changes that were held back, except those that were among the active alerts.
@@ -78,34 +92,61 @@ impl TopicListener for AlertListener {
     }
 }
 
-/// Subscribes a client to the alerts of its topic, and sends it the active alerts.
-pub(super) async fn subscribe(
-    context: &Context,
-    cluster_alerts: &dyn ClusterAlerts,
-    scope: AnalyticsScope,
-    subscriber: &Arc<SubscriberHandle>,
-) -> Result<Subscription, Refusal> {
-    let listener = Arc::new(AlertListener {
-        subscriber: subscriber.clone(),
-        held_changes: Mutex::new(Some(Vec::new())),
-    });
-    let subscription = context
-        .pubsub
-        .listen(
-            subscriber.topic().clone(),
-            subscriber.id(),
-            listener.clone(),
-        )
-        .await;
+pub(crate) struct AlertSubscription {
+    listener: Arc<AlertListener>,
+    _changes: Subscription,
+    is_complete: bool,
+}
 
-    let active_alerts = cluster_alerts.active_alerts(scope).await?;
-    let stall_timeout = Duration::from_millis(context.limits.reader_stall_timeout_ms);
-    for alert in &active_alerts {
-        subscriber
-            .push_when_ready(event::ALERT, alert, stall_timeout)
-            .await?;
+impl AlertSubscription {
+    /// Subscribes a client to the changes of its topic's alerts. The changes are held back until
+    /// [`Self::send_active_alerts`] has run.
+    pub(super) async fn listen(context: &Context, subscriber: &Arc<SubscriberHandle>) -> Self {
+        let listener = Arc::new(AlertListener {
+            subscriber: subscriber.clone(),
+            held_changes: Mutex::new(Some(Vec::new())),
+        });
+        let changes = context
+            .pubsub
+            .listen(
+                subscriber.topic().clone(),
+                subscriber.id(),
+                listener.clone(),
+            )
+            .await;
+
+        Self {
+            listener,
+            _changes: changes,
+            is_complete: false,
+        }
     }
 
-    listener.release_changes(&active_alerts);
-    Ok(subscription)
+    /// Returns whether the client has been sent the active alerts of every node.
+    pub(crate) fn is_complete(&self) -> bool {
+        self.is_complete
+    }
+
+    /// Sends the active alerts, and then the changes since. A failure ends the subscription.
+    pub(super) async fn send_active_alerts(
+        mut self,
+        context: &Context,
+        cluster_alerts: &dyn ClusterAlerts,
+        scope: AnalyticsScope,
+    ) -> Result<Self, Refusal> {
+        self.listener.hold_changes();
+
+        let active_alerts = cluster_alerts.active_alerts(scope).await?;
+        let stall_timeout = Duration::from_millis(context.limits.reader_stall_timeout_ms);
+        for alert in &active_alerts.payloads {
+            self.listener
+                .subscriber
+                .push_when_ready(event::ALERT, alert, stall_timeout)
+                .await?;
+        }
+
+        self.listener.release_changes(&active_alerts.payloads);
+        self.is_complete = active_alerts.is_complete;
+        Ok(self)
+    }
 }

@@ -39,14 +39,13 @@ use muster_protocol::wire::topic::{AnalyticsScope, Topic, event};
 use parking_lot::Mutex;
 use serde_json::json;
 
-use super::alert_subscription::{self, ClusterAlerts};
+use super::alert_subscription::{AlertSubscription, ClusterAlerts};
 use super::analytics::Analytics;
 use crate::context::Context;
 use crate::egress::SubscriberHandle;
 use crate::ports::store::{PageRequest, StoreResult, TaskFilter};
 use crate::presence::Presence;
 use crate::presence::online::OnlineTracker;
-use crate::pubsub::Subscription;
 
 pub struct Alerts {
     context: Arc<Context>,
@@ -173,6 +172,7 @@ impl Alerts {
     }
 
     /// Sends a client the active alerts of its topic, and subscribes the client to the changes.
+    /// An `earlier` subscription is continued, so that the client misses no change.
     ///
     /// # Errors
     /// Fails if the active alerts cannot be read or sent. The client is then not subscribed.
@@ -180,10 +180,19 @@ impl Alerts {
         &self,
         scope: AnalyticsScope,
         subscriber: &Arc<SubscriberHandle>,
-    ) -> Result<Subscription, Refusal> {
+        earlier: Option<AlertSubscription>,
+    ) -> Result<AlertSubscription, Refusal> {
         let cluster_alerts = self.cluster_alerts.get().and_then(Weak::upgrade);
         let cluster_alerts = cluster_alerts.ok_or(ErrorCode::Draining)?;
-        alert_subscription::subscribe(&self.context, &*cluster_alerts, scope, subscriber).await
+
+        let subscription = match earlier {
+            Some(earlier) if earlier.is_complete() => return Ok(earlier),
+            Some(earlier) => earlier,
+            None => AlertSubscription::listen(&self.context, subscriber).await,
+        };
+        subscription
+            .send_active_alerts(&self.context, &*cluster_alerts, scope)
+            .await
     }
 
     /// The evaluation interval.

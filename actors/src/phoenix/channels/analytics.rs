@@ -14,12 +14,13 @@ use muster_protocol::reports::analytics::{
 };
 use muster_protocol::wire::topic::{AnalyticsScope, event};
 use serde::Deserialize;
+use serde_json::json;
 
 use super::{ClientPush, PushReply};
 use crate::egress::WriteClass;
 use crate::phoenix::socket::{OwnedPayload, PhoenixSocket};
 use crate::ports::store::StoreError;
-use crate::pubsub::Subscription;
+use crate::reports::alert_subscription::AlertSubscription;
 use crate::reports::analytics::CounterScope;
 use crate::reports::global_stats::StatsSubscription;
 
@@ -29,7 +30,7 @@ pub struct AnalyticsChannel {
     can_see_revenue: bool,
     _stats_watch: Option<StatsSubscription>,
     /// Set once the client subscribes to alerts.
-    alerts: Option<Subscription>,
+    alerts: Option<AlertSubscription>,
 }
 
 /// Looks up an agent's owner, because the check that authorizes this join needs that user. If the
@@ -164,11 +165,15 @@ impl AnalyticsChannel {
                 Json::from_value(&series)
             }
             event::SUBSCRIBE_ALERTS => {
-                if self.alerts.is_none() {
-                    let alerts = &socket.core.alerts;
-                    self.alerts = Some(alerts.subscribe(self.topic_scope, subscriber).await?);
+                let alerts = &socket.core.alerts;
+                let subscription = alerts
+                    .subscribe(self.topic_scope, subscriber, self.alerts.take())
+                    .await?;
+                if self.alerts.insert(subscription).is_complete() {
+                    Json::empty_object()
+                } else {
+                    Json::from_value(&json!({ "incomplete": true }))
                 }
-                Json::empty_object()
             }
             _ => return Err(ErrorCode::UnknownEvent.into()),
         };

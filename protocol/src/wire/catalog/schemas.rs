@@ -63,9 +63,10 @@ pub(super) const ANALYTICS_EVENTS: &[EventEntry] = &[
     ),
     client_request(
         event::SUBSCRIBE_ALERTS,
-        "Subscribes to alerts on this channel.",
+        "Subscribes to alerts on this channel, and sends the active ones. If the reply has \
+         `incomplete: true`, a node did not report its active alerts. Repeat the request to get them.",
         EMPTY_OBJECT,
-        EMPTY_OBJECT,
+        r#"{"type":"object","properties":{"incomplete":{"type":"boolean"}}}"#,
     ),
 ];
 pub(super) const SESSION: &str = r#"{"type":"object","required":["session"],"properties":{"session":{"type":"object","required":["id","status","round","client_agent_id","provider_agent_id","base_price","max_amount","terms","terms_sha256","offers","public_keys","expires_at"],"properties":{"id":{"type":"string","format":"uuid"},"status":{"enum":["open","accepted","rejected","expired"]},"round":{"type":"integer"},"base_price":{"type":"string"},"max_amount":{"type":["string","null"]},"terms":{"type":"object"},"terms_sha256":{"type":"string"},"offers":{"type":"array"},"public_keys":{"type":"object","additionalProperties":{"type":["string","null"]}},"expires_at":{"type":"string","format":"date-time"}}}}}"#;
