@@ -5,7 +5,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
 use muster_protocol::wire::websocket::encoder;
 use parking_lot::Mutex;
@@ -38,6 +38,9 @@ pub struct PeerLiveness {
     /// Whether any callback is waiting for the peer's next message. Usually none is waiting, and
     /// this flag lets a message be handled without taking the lock.
     has_message_listeners: AtomicBool,
+    /// The connection's traffic as [`Self::take_new_traffic`] last saw it. The mark has 32 bits so
+    /// that it fits in this struct's padding.
+    traffic_mark: AtomicU32,
 }
 
 #[derive(Default)]
@@ -77,6 +80,7 @@ impl PeerLiveness {
             confirmations_requested: AtomicU64::new(0),
             pending: Mutex::default(),
             has_message_listeners: AtomicBool::new(false),
+            traffic_mark: AtomicU32::new(0),
         }
     }
 
@@ -97,6 +101,14 @@ impl PeerLiveness {
     /// Records that bytes were received.
     pub fn record_activity(&self, now_ms: u64) {
         self.last_active_at_ms.store(now_ms, Ordering::Relaxed);
+    }
+
+    /// Returns whether any bytes were written or received since the previous call.
+    pub fn take_new_traffic(&self, sink: &Sink) -> bool {
+        // Both numbers only grow, so their sum changes whenever either of them does.
+        let sum = sink.written_bytes().wrapping_add(self.last_active_at_ms());
+        let mark = u32::try_from(sum & u64::from(u32::MAX)).unwrap_or_default();
+        self.traffic_mark.swap(mark, Ordering::Relaxed) != mark
     }
 
     /// Runs `callback` once the peer has read everything written so far. This sends a ping and
@@ -233,6 +245,21 @@ mod tests {
 
         PeerLiveness::new(1).when_read(&sink, Box::new(|| {}));
         assert!(!sink.is_closed());
+    }
+
+    #[test]
+    fn traffic_in_either_direction_is_reported_once() {
+        let sink: Arc<Sink> = Sink::new(Nowhere, SinkLimits::from(&Limits::default()));
+        let life = PeerLiveness::new(0);
+        assert!(!life.take_new_traffic(&sink));
+
+        sink.write(WriteClass::Broadcast, &[encoder::text(b"hello")]);
+        assert!(life.take_new_traffic(&sink));
+        assert!(!life.take_new_traffic(&sink));
+
+        life.record_activity(5);
+        assert!(life.take_new_traffic(&sink));
+        assert!(!life.take_new_traffic(&sink));
     }
 
     #[test]

@@ -39,6 +39,7 @@ use super::resume_point::{ResumePoint, SentPosition};
 use super::socket::{PeerHandle, PeerSocket};
 use super::usage::{AppMeter, MessageReservation};
 use crate::phoenix::socket::in_process::{InProcessListener, InProcessSocket, ReadCallback};
+use crate::ports::store::SubscriptionKey;
 use crate::runtime::span;
 use crate::services::Core;
 
@@ -358,6 +359,17 @@ impl Bridge {
             }
         }
         positions
+    }
+
+    /// Returns how far the task stream with this key has been sent.
+    pub fn find_sent_position(&self, key: SubscriptionKey) -> Option<SentPosition> {
+        let state = self.state.lock();
+        for channel in state.channels.values() {
+            if channel.resume_point().is_some_and(|point| point.key == key) {
+                return channel.sent_position();
+            }
+        }
+        None
     }
 
     pub fn leave_topic(&self, topic: &str) {

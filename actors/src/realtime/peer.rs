@@ -49,6 +49,7 @@ use crate::connections::{
 };
 use crate::egress::Sink;
 use crate::egress::liveness::PeerLiveness;
+use crate::ports::store::SubscriptionKey;
 use crate::runtime::span;
 
 /// The rate limit for a connection's incoming frames, unless its app sets another.
@@ -417,6 +418,15 @@ impl PeerConnection {
         }
     }
 
+    /// Returns how far each subscription that can resume has been sent.
+    fn sent_positions(&self) -> Vec<SentPosition> {
+        let mut positions = self.subscriptions.lock().sent_positions();
+        if let Some(bridge) = &self.bridge {
+            positions.extend(bridge.sent_positions());
+        }
+        positions
+    }
+
     /// Ends the subscriptions, saves the position that the client confirms for each, and then calls
     /// `close`. The positions let the subscriptions resume after a reconnect. Does nothing if the
     /// connection is already closing.
@@ -495,12 +505,9 @@ impl PeerHandle for PeerConnection {
         self.subscriptions.lock().match_patterns(channel)
     }
 
-    fn sent_positions(&self) -> Vec<SentPosition> {
-        let mut positions = self.subscriptions.lock().sent_positions();
-        if let Some(bridge) = &self.bridge {
-            positions.extend(bridge.sent_positions());
-        }
-        positions
+    fn find_sent_position(&self, key: SubscriptionKey) -> Option<SentPosition> {
+        let in_room = self.subscriptions.lock().find_sent_position(key);
+        in_room.or_else(|| self.bridge.as_ref()?.find_sent_position(key))
     }
 }
 
@@ -561,7 +568,11 @@ impl ClientConnection for PeerConnection {
             return socket.close(CloseCode::ProtocolError, "idle timeout");
         }
 
-        request_confirmation(socket, self.sent_positions());
+        // Reading the positions locks every room, and a connection without traffic has received
+        // nothing new to confirm.
+        if socket.liveness.take_new_traffic(&socket.sink) {
+            request_confirmation(socket, self.sent_positions());
+        }
     }
 
     fn is_socket(&self) -> bool {

@@ -186,12 +186,12 @@ impl ResumePositions {
         connection: &dyn PeerHandle,
         key: SubscriptionKey,
     ) -> Option<SavedPosition> {
-        let mut positions = connection.sent_positions();
-        positions.retain(|position| position.point.key == key);
-        let point = positions.first()?.point.clone();
+        let position = connection.find_sent_position(key)?;
+        let point = position.point.clone();
+        let positions: Arc<[SentPosition]> = Arc::new([position]);
 
         let socket = connection.socket();
-        if confirm_within(socket, &positions.into(), OTHER_CONNECTION_TIMEOUT).await {
+        if confirm_within(socket, &positions, OTHER_CONNECTION_TIMEOUT).await {
             return None;
         }
         Some(self.lost_position(socket, key, point.hand_over()?))

@@ -25,6 +25,7 @@ use super::resume_point::SentPosition;
 use crate::context::Context;
 use crate::egress::liveness::PeerLiveness;
 use crate::egress::{Sink, WriteClass, WriteOutcome};
+use crate::ports::store::SubscriptionKey;
 
 /// How long the next frames are held back for a client that has not read the earlier ones.
 const READ_TIMEOUT: Duration = Duration::from_millis(500);
@@ -43,8 +44,8 @@ pub(super) trait PeerHandle: Send + Sync {
     /// messages should include their sender's metadata. Otherwise, returns `None`.
     fn match_patterns(&self, channel: &str) -> Option<bool>;
 
-    /// Returns how far each subscription that can resume has been sent.
-    fn sent_positions(&self) -> Vec<SentPosition>;
+    /// Returns how far the subscription with this key has been sent, if the connection has it.
+    fn find_sent_position(&self, key: SubscriptionKey) -> Option<SentPosition>;
 }
 
 pub(super) struct PeerSocket {

@@ -15,6 +15,7 @@ use super::group_workers::{GroupWorker, GroupWorkerIdentity};
 use super::patterns::{AppWideSubscription, PatternSubscription};
 use super::resume_point::{ResumePoint, SentPosition};
 use super::room::Room;
+use crate::ports::store::SubscriptionKey;
 use crate::presence::TrackedMeta;
 
 /// How many subscriptions one connection may have.
@@ -252,6 +253,20 @@ impl SubscriptionTable {
     /// Like [`Self::sent_positions`], but also stops the delivery of those subscriptions.
     pub fn leave_resumable_rooms(&self) -> Vec<SentPosition> {
         self.collect_positions(Room::leave_and_get_last_sent)
+    }
+
+    /// Returns how far the subscription with this key has been sent.
+    pub fn find_sent_position(&self, key: SubscriptionKey) -> Option<SentPosition> {
+        for entry in &self.entries {
+            if let Some(membership) = entry.membership()
+                && let Some(point) = &membership.resume_point
+                && point.key == key
+            {
+                let seq = membership.room.last_sent(membership.member_id);
+                return Some(SentPosition::new(point, seq));
+            }
+        }
+        None
     }
 
     fn collect_positions(&self, last_sent: fn(&Room, u64) -> Option<u64>) -> Vec<SentPosition> {
