@@ -17,7 +17,8 @@
 //!   failover changes nothing.
 //!
 //! Nodes of releases without a registry regularly write their clocks' offsets to another table.
-//! Those rows stand in for registrations.
+//! Those rows stand in for registrations. Such nodes announce no renewals, so only an upgraded peer
+//! can show that an outage is this node's own.
 
 use std::collections::{BTreeMap, BTreeSet};
 

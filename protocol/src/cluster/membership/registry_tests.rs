@@ -491,6 +491,21 @@ fn a_new_node_works_beside_an_older_release_only_if_it_links() {
 }
 
 #[test]
+fn beside_an_older_release_one_upgraded_peer_shows_that_a_node_has_lost_the_database() {
+    let mut cluster = Simulation::default();
+    cluster.start('a', 0).is_older_release = true;
+    cluster.run(3_000);
+    cluster.start('b', 0);
+    cluster.start('c', 0);
+    cluster.run(10_000);
+    assert_eq!(cluster.working(), "abc");
+
+    cluster.connect("c", None);
+    cluster.run(12_000);
+    cluster.run_with_working(30_000, "ab");
+}
+
+#[test]
 fn searches_for_unknown_processes_are_bounded() {
     let mut cluster = Simulation::with("a");
     let membership = &mut cluster.node('a').membership;
