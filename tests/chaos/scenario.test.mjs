@@ -152,8 +152,17 @@ test("a seed gives one scenario, another seed another, and each can be read", ()
     );
     // Each node that ends is started again or replaced. A second node is down only beside a removed one.
     const down = new Map();
+    let previous;
     for (const step of steps.slice(0, -5)) {
-      if (["kill", "stop", "remove", "failover"].includes(step.do) && step.node) down.set(step.node, step.do);
+      if (["kill", "stop", "remove", "failover"].includes(step.do) && step.node) {
+        assert.ok(!down.has(step.node), text);
+        down.set(step.node, step.do);
+      }
+      // A running node is restarted only after a switchover.
+      if (step.do === "restart" && step.node !== "all" && !down.has(step.node)) {
+        assert.ok([previous.do, previous.what].includes("switchover"), text);
+      }
+      if (step.do !== "wait") previous = step;
       if (step.do === "restart") down.delete(step.node);
       if (step.node === "all") down.clear();
       assert.ok([...down.values()].filter((how) => how !== "remove").length <= 1 && down.size <= 2, text);

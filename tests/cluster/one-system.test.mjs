@@ -605,8 +605,9 @@ describe("sessions that live on one node", () => {
       token: poller.token,
     });
     assert.equal((await stray.ask("phoenix", "heartbeat", {})).status, "ok");
-    // A token begins with its session's id. The rest changes with each response.
-    assert.equal(stray.token.slice(0, 21), poller.token.slice(0, 21), "it is the same session");
+    // A token begins with its session's id, and ends with its node's name. The middle changes with each response.
+    const sessionOf = ({ token }) => ({ id: token.slice(0, 21), node: token.split(".")[1] });
+    assert.deepEqual(sessionOf(stray), sessionOf(poller), "it is the same session");
     // As a node of an older version gives tokens out, or one that has started again.
     const lost = Object.assign(new Poller(world.two, "/socket/agent/longpoll", { api_key: agent.key }), {
       token: poller.token.split(".")[0],

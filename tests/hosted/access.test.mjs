@@ -35,6 +35,17 @@ describe("access to hosted agents", { concurrency: true }, () => {
     }
   });
 
+  test("a write is not echoed to its sender, but reaches another caller with the same connection id", async () => {
+    const connectAs = ({ key }) => world.ready("members", "twins", { id: "same", query: { token: key } });
+    const writer = await connectAs(await world.server.agent());
+    const twin = await connectAs(await world.server.agent());
+    writer.setState("mine");
+    await becomes(() => twin.state, "mine");
+    await writer.call("whoAmI");
+    assert.ok(!frames(writer).includes("cf_agent_state"));
+    assert.deepEqual([writer.closes, twin.closes], [[], []]);
+  });
+
   test("a connection's caller outlasts the instance's sleep", async () => {
     const member = await world.ready("members", "dozing", { query: { token: world.owner.token } });
     await world.logged("dozing sleeps");

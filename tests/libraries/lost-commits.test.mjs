@@ -2,12 +2,13 @@
 // consistently or fails clearly, and the other tasks are left alone.
 
 import assert from "node:assert/strict";
-import { writeFile } from "node:fs/promises";
 import { describe, test } from "node:test";
 import { lossyFailover } from "../chaos/standby.mjs";
 import { onCluster } from "../harness/cluster.mjs";
 import { Line } from "../harness/queues.mjs";
 import { until } from "../harness/server.mjs";
+import { metric } from "../harness/streams.mjs";
+import { openGate } from "./lib/long-running.mjs";
 import { answer, failureOf, Project, textOf } from "./lib/project.mjs";
 
 const LANGUAGES = ["python", "typescript", "rust"];
@@ -15,7 +16,6 @@ const ONE_NODE = { count: 1, balancer: false, sparePort: true, set: ["queue.grac
 const RECOVERY_MS = 120_000;
 
 const say = (word) => ["step", word, [["write", `${word} `]]];
-const open = (project, gate) => writeFile(project.home.file(`gate-${gate}`), "");
 /** Tells the test that the handler has come this far, and then waits for the gate. */
 const stopAt = (gate) => [
   ["note", gate],
@@ -37,12 +37,12 @@ async function beginTasks(project) {
 
   return {
     async whileLagging() {
-      await open(project, "lag");
+      await openGate(project, "lag");
       await answer(asking, true);
       for (const task of [streaming, oneTry, silent, asking]) await project.noted(task, "end");
     },
     async check() {
-      await open(project, "end");
+      await openGate(project, "end");
       assert.equal(await textOf(streaming), "1 2 3 4 ", project.language);
       assert.equal((await project.get(`/tasks/${streaming.id}/steps`)).length, 4);
       await silent.result();
@@ -118,7 +118,7 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
   });
 
   describe("while the node survives", () => {
-    const world = onCluster(ONE_NODE);
+    const world = onCluster({ ...ONE_NODE, set: [...ONE_NODE.set, "stream.finished_replay_ms=1"] });
 
     test("the node finds the affected tasks of workers that cannot testify", async () => {
       const { cluster, one: node } = world;
@@ -138,11 +138,18 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
       const ended = await claimOnSocket(await raw.submit());
       const unclaimed = await raw.submit();
       const direct = await node.task(client, worker);
-      for (const task of [unaffected, streaming, direct]) await node.emit(task, worker, "1 ");
+      const unloaded = await node.task(client, worker);
+      for (const task of [unaffected, streaming, direct, unloaded]) await node.emit(task, worker, "1 ");
 
       let lostClaim;
       let uncreated;
       await lossyFailover(cluster.postgres, cluster.network, async () => {
+        // Only the ending of this direct task is lost, and its stream leaves the memory before the failover.
+        const loadedCount = await metric(node, "muster_streams");
+        await call(worker, "PUT", `/${unloaded.id}/complete`, { output: 1 });
+        const isUnloaded = async () => (await metric(node, "muster_streams")) < loadedCount;
+        await until("the ended stream is unloaded", isUnloaded, RECOVERY_MS);
+
         for (const task of [streaming, direct]) await node.emit(task, worker, "2 ");
         await call(client, "POST", `/${cancelled.id}/cancel`, {});
         await call(client, "POST", `/${answered.id}/answers`, { answers: [{ question: "go", value: true }] });
@@ -154,7 +161,7 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
 
       await raw.reaches(cancelled, "cancelled");
       for (const task of [streaming, ended.task]) await raw.reaches(task, "pending");
-      for (const task of [answered, notified, direct]) {
+      for (const task of [answered, notified, direct, unloaded]) {
         await raw.reaches(task, "failed");
         assert.equal((await raw.read(task)).error.type, "commits_lost");
       }

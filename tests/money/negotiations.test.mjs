@@ -897,6 +897,34 @@ onNegotiationsNode("few joins", [`limits.joins_per_agent=${rate(4, 1, 60_000)}`]
   });
 });
 
+const REQUESTS_BURST = 8;
+const FEW_REQUESTS = ["requests_per_credential", "owned_requests_per_credential"].map(
+  (name) => `limits.${name}=${rate(REQUESTS_BURST, 1, 3_600_000)}`,
+);
+
+onNegotiationsNode("few requests", FEW_REQUESTS, (world) => {
+  test("an agent's offers and its REST requests share one limit", async () => {
+    const [client, provider] = await world.pair();
+    const { id } = await world.open(client, provider, "80");
+    const theirs = await world.channel(provider, id);
+    let accepted = 0;
+    let reply;
+    while (accepted <= REQUESTS_BURST) {
+      reply = await theirs.push("offer", offer(id, provider, accepted + 1, "100"));
+      if (reply.status !== "ok") break;
+      accepted++;
+    }
+
+    assert.ok(accepted > 0);
+    assert.equal(reasonOf(reply), "rate_limited");
+    assert.ok(reply.response.retry_after_ms > 0);
+    assert.equal(reasonOf(await theirs.push("accept", {})), "rate_limited");
+    assert.equal((await world.ask("GET", `/negotiations/${id}`, provider)).status, 429);
+    assert.equal((await world.channel(provider, id)).joined.status, "ok", "joins have a limit of their own");
+    assert.equal((await world.ok("GET", `/negotiations/${id}`, client)).round, accepted + 1);
+  });
+});
+
 onNegotiationsNode("time and crashes", [], (world) => {
   test("what was acknowledged is there after kill -9, the same key signs, and the time goes on", async () => {
     const [client, provider] = await world.pair();

@@ -427,7 +427,7 @@ pub struct Limits {
 
     // Group: Database access and metrics
     /// The maximum number of PostgreSQL connections per node. By default, six of these connections are reserved for
-    /// writing stream chunks, and two are reserved for analytics.
+    /// writing stream chunks, two for analytics, and one for renewing the node's membership in its cluster.
     pub store_connections_max: usize,
     /// How long one PostgreSQL statement can run, or wait for a lock, before PostgreSQL cancels the statement.
     pub store_statement_timeout_ms: u64,

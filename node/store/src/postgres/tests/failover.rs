@@ -1,8 +1,11 @@
 //! Tests failovers, in which a standby is promoted and the old server's host name is moved to it.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::AtomicU16;
 
 use muster_actors::ports::store::AnalyticsStore;
+use muster_protocol::base::node_key::NodeKey;
+use muster_protocol::cluster::registry::Registration;
 
 use super::*;
 
@@ -337,6 +340,39 @@ async fn all_pools_together_open_no_more_connections_than_the_limit() {
         (calls_max + 2..=limits.store_connections_max).contains(&open),
         "{open} connections"
     );
+    store.close().await;
+}
+
+#[tokio::test]
+async fn a_node_renews_its_membership_while_calls_hold_all_their_connections() {
+    let server = Server::start_without_fsync();
+    let limits = Limits {
+        store_connections_max: 5,
+        ..Limits::default()
+    };
+    assert_eq!(PoolSizes::divide(limits.store_connections_max).calls, 1);
+    let store = &SqlStore::postgres(&server.database("busy"), None, &limits)
+        .await
+        .unwrap();
+    let registration = &Registration {
+        key: NodeKey {
+            name: "a".into(),
+            incarnation: 1,
+        },
+        renewal: 1,
+        is_working: true,
+        unheard: BTreeSet::new(),
+    };
+
+    let renewed = pool(store)
+        .run_once(|connection| async move {
+            let renewed = store.renew_registration(registration).await;
+            connection.batch("SELECT 1").await?;
+            Ok(renewed)
+        })
+        .await;
+    assert!(matches!(renewed, Ok(Ok(_))), "{renewed:?}");
+    assert_eq!(server.query("busy", "SELECT count(*) FROM members"), "1");
     store.close().await;
 }
 
