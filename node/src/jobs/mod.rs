@@ -24,7 +24,7 @@ use muster_protocol::base::database_history::CommitLoss;
 use tokio_util::sync::CancellationToken;
 
 use self::runner::JobTrigger::{Continuous, EveryMs, EveryMsOrOn, On, PauseMs};
-use self::runner::PeriodicJob;
+use self::runner::{JobPace, PeriodicJob};
 use crate::app::App;
 use crate::clock_sync;
 
@@ -41,7 +41,7 @@ macro_rules! job {
             name: $name,
             period: $period,
             needed_during_drain: None,
-            periods_skipped: |_| 0,
+            pace: |_| JobPace::Skipping(0),
             run: |$app| {
                 Box::pin(async move {
                     $work;
@@ -205,11 +205,11 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
 /// cluster's member list skips none. In a cluster of N nodes, each of the remaining nodes runs the
 /// job only once in N periods. The whole cluster therefore runs the job about twice per period,
 /// however large the cluster is.
-fn skips_to_share_load(app: &App) -> usize {
+fn skips_to_share_load(app: &App) -> JobPace {
     if app.core.cluster.can_work() {
-        other_nodes_unless_first(app)
+        JobPace::Skipping(other_nodes_unless_first(app))
     } else {
-        usize::MAX
+        JobPace::Suspended
     }
 }
 
@@ -231,23 +231,26 @@ fn other_nodes_unless_first(app: &App) -> usize {
 /// Returns how many periods this node skips between two runs of a job that every node has to run.
 /// With fewer than five nodes, the result is 0. In a larger cluster, the result grows with the
 /// number of nodes, up to 9. The first node in the cluster's member list never skips a period.
-fn skips_in_large_cluster(app: &App) -> usize {
-    (other_nodes_unless_first(app) / 2).saturating_sub(1).min(9)
+fn skips_in_large_cluster(app: &App) -> JobPace {
+    JobPace::Skipping((other_nodes_unless_first(app) / 2).saturating_sub(1).min(9))
 }
 
 /// Returns how many periods to skip for a job that the first node does for the whole cluster. The
 /// other nodes still run it occasionally, in case the first node cannot reach the store.
-fn skips_unless_first_node(app: &App) -> usize {
-    skips_to_share_load(app).saturating_mul(10)
+fn skips_unless_first_node(app: &App) -> JobPace {
+    match skips_to_share_load(app) {
+        JobPace::Skipping(periods) => JobPace::Skipping(periods * 10),
+        JobPace::Suspended => JobPace::Suspended,
+    }
 }
 
-/// Works like [`skips_unless_first_node`], but returns 0 if this node's last run found a backlog of
+/// Works like [`skips_unless_first_node`], but skips none if this node's last run found a backlog of
 /// expired data to delete. The reason is that each node reports the backlog in a metric, which is
 /// updated only when the node runs the job. If the node skipped periods, it could keep reporting a
 /// backlog that is already gone.
-fn skips_unless_first_node_or_behind(app: &App, kind: ExpiringData) -> usize {
+fn skips_unless_first_node_or_behind(app: &App, kind: ExpiringData) -> JobPace {
     if app.core.expiry.is_behind(kind) {
-        0
+        JobPace::Skipping(0)
     } else {
         skips_unless_first_node(app)
     }

@@ -26,10 +26,17 @@ pub(super) struct PeriodicJob<S> {
     pub period: JobTrigger<S>,
     /// Keeps the job running while the node shuts down, for as long as this function returns true.
     pub needed_during_drain: Option<fn(&S) -> bool>,
-    /// How many periods this node skips between two runs. `usize::MAX` suspends the job: a run
-    /// that is due, such as the one at startup, waits until the result changes.
-    pub periods_skipped: fn(&S) -> usize,
+    pub pace: fn(&S) -> JobPace,
     pub run: JobFn<S, Result<(), RunError>>,
+}
+
+/// How often this node runs a job at the moment.
+#[derive(Clone, Copy)]
+pub(super) enum JobPace {
+    /// The node skips this many periods between two runs.
+    Skipping(usize),
+    /// A run that is due, such as the one at startup, waits until the pace changes.
+    Suspended,
 }
 
 pub(super) enum JobTrigger<S> {
@@ -54,11 +61,8 @@ impl<S> PeriodicJob<S> {
         }
     }
 
-    pub fn skipping(self, periods_skipped: fn(&S) -> usize) -> Self {
-        Self {
-            periods_skipped,
-            ..self
-        }
+    pub fn skipping(self, pace: fn(&S) -> JobPace) -> Self {
+        Self { pace, ..self }
     }
 
     /// Returns a future that runs the job repeatedly until `stop` is cancelled. The job's timer
@@ -87,10 +91,9 @@ impl<S> PeriodicJob<S> {
         };
 
         let failures = FailureLog::new(self.name);
-        // Counts the periods that were skipped since the last run. The job runs once this count
-        // reaches the result of `periods_skipped`. Setting the count to `usize::MAX` therefore
-        // forces a run. That is done at startup, and whenever the future of `EveryMsOrOn` resolves.
-        let mut skipped = usize::MAX;
+        // No period is skipped at startup, or after the future of `EveryMsOrOn` has resolved.
+        let mut is_run_forced = true;
+        let mut periods_skipped = 0;
         while is_needed() {
             let tick = OptionFuture::from(timer.as_mut().map(Interval::tick));
             let due = async {
@@ -98,29 +101,33 @@ impl<S> PeriodicJob<S> {
                     JobTrigger::EveryMs(_) => _ = tick.await,
                     JobTrigger::EveryMsOrOn(_, wait) => tokio::select! {
                         _ = tick => {}
-                        () = wait(&state) => skipped = usize::MAX,
+                        () = wait(&state) => is_run_forced = true,
                     },
                     JobTrigger::PauseMs(ms) => tokio::time::sleep(Duration::from_millis(ms)).await,
                     JobTrigger::On(wait) => wait(&state).await,
                     JobTrigger::Continuous => {}
                 }
 
-                while (self.periods_skipped)(&state) == usize::MAX {
-                    tokio::time::sleep(SUSPENDED_POLL).await;
+                loop {
+                    match (self.pace)(&state) {
+                        JobPace::Skipping(periods) => break periods,
+                        JobPace::Suspended => tokio::time::sleep(SUSPENDED_POLL).await,
+                    }
                 }
             };
 
-            tokio::select! {
-                () = due => {}
+            let periods_to_skip = tokio::select! {
+                periods = due => periods,
                 () = drained() => return,
-            }
+            };
 
-            if skipped < (self.periods_skipped)(&state) {
-                skipped += 1;
+            if !is_run_forced && periods_skipped < periods_to_skip {
+                periods_skipped += 1;
                 continue;
             }
 
-            skipped = 0;
+            is_run_forced = false;
+            periods_skipped = 0;
             let outcome = tokio::select! {
                 outcome = (self.run)(&state) => outcome,
                 () = drained(), if matches!(self.period, JobTrigger::Continuous) => return,
@@ -156,7 +163,7 @@ mod tests {
             name: "test",
             period,
             needed_during_drain: None,
-            periods_skipped: |_| 0,
+            pace: |_| JobPace::Skipping(0),
             run: |runs| {
                 Box::pin(async {
                     tokio::time::sleep(Duration::from_millis(30)).await;
@@ -191,6 +198,28 @@ mod tests {
             Box::pin(tokio::time::sleep(Duration::from_millis(20)))
         });
         assert_eq!(runs(failing(often), 440).await, 9);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_job_runs_at_startup_and_then_skips_periods() {
+        let job = failing(JobTrigger::EveryMs(100)).skipping(|_| JobPace::Skipping(2));
+        assert_eq!(runs(job, 650).await, 3);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_suspended_job_makes_up_for_its_first_run() {
+        // The job is suspended until the test has raised the count to 1.
+        let job = failing(JobTrigger::EveryMs(60_000)).skipping(|runs| match runs.load(Relaxed) {
+            0 => JobPace::Suspended,
+            _ => JobPace::Skipping(5),
+        });
+        let count = Arc::new(AtomicU32::new(0));
+        tokio::spawn(job.run_until(count.clone(), CancellationToken::new()));
+
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(count.fetch_add(1, Relaxed), 0);
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        assert_eq!(count.load(Relaxed), 2);
     }
 
     #[tokio::test(start_paused = true)]
