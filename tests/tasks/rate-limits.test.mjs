@@ -54,6 +54,20 @@ onNode("a caller that has used up its requests", REQUEST_LIMITS, (world) => {
     });
   }
 
+  test("spends only one of a task's 20 exemptions on an ending that has an idempotency key", async () => {
+    const { provider, task } = await newTask(world.server);
+    await useUp(provider);
+    const sendInvalidEnding = (n) =>
+      world.server.request("PUT", `/api/v1/tasks/${task.id}/complete`, {
+        key: provider.key,
+        headers: { "idempotency-key": `invalid-${n}` },
+        body: 7,
+      });
+    for (const { status, text } of await Promise.all(range(1, 15).map(sendInvalidEnding))) {
+      assert.ok([400, 422].includes(status), text);
+    }
+  });
+
   test("can end a hiring", async () => {
     const { server } = world;
     const [client, provider] = [await server.agent(), await server.agent({ price: "0" })];

@@ -73,29 +73,19 @@ impl ConversationParams {
     }
 }
 
-impl AgentRequest {
-    /// Returns what this request would end, or `None` if the request ends no task.
-    #[must_use]
-    pub fn ending_target(
-        self,
-        principal: &Principal,
-        payload: &str,
-        limits: &Limits,
-    ) -> Option<EndingTarget> {
-        match self {
-            Self::Cancel => {
-                let named: ClaimRef = parse_object(payload).ok()?;
-                Some(EndingTarget::Task(named.task_id))
-            }
-            Self::StopConversation => {
-                let named: ConversationParams = parse_object(payload).ok()?;
-                let id = named.id(principal.agent?, limits).ok()?;
-                Some(EndingTarget::Conversation(id))
-            }
-            _ => None,
-        }
-    }
+/// Returns the conversation that the payload of [`AgentRequest::StopConversation`] names.
+#[must_use]
+pub fn conversation_to_stop(
+    principal: &Principal,
+    payload: &str,
+    limits: &Limits,
+) -> Option<EndingTarget> {
+    let named: ConversationParams = parse_object(payload).ok()?;
+    let id = named.id(principal.agent?, limits).ok()?;
+    Some(EndingTarget::Conversation(id))
+}
 
+impl AgentRequest {
     /// Runs the request. The protocol endpoint must already have checked that the credential's
     /// scope allows it.
     pub async fn run(

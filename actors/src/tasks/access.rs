@@ -20,9 +20,11 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::end_user::{EndUser, redact_outcome, without_backend_fields};
 use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::join_rules::ReaderIdentity;
+use muster_protocol::limits::Limits;
 use muster_protocol::protocol_endpoints::forwarded;
 use muster_protocol::tasks::record::questions::Respondent;
 use muster_protocol::tasks::record::{
@@ -50,6 +52,28 @@ impl TaskRequester<'_> {
         match self {
             Self::Account(principal) | Self::Forwarded(principal, _) => principal.agent,
             Self::EndUser(user) => Some(user.agent.id),
+        }
+    }
+
+    /// Returns the owner of the conversations that a request refers to. An agent can name one of
+    /// its end users in `external_client`. An end user can access only their own conversations.
+    pub fn conversation_owner(
+        self,
+        external_client: Option<String>,
+        limits: &Limits,
+    ) -> Result<ConversationOwner, Refusal> {
+        match self {
+            Self::Account(principal) | Self::Forwarded(principal, _) => {
+                ConversationOwner::new(principal.acting_agent()?, external_client, limits)
+            }
+            Self::EndUser(user) if external_client.is_none_or(|name| name == user.identity.sub) => {
+                Ok(user.owner())
+            }
+            Self::EndUser(_) => Err(Refusal::field(
+                ErrorCode::Forbidden,
+                "external_client",
+                "cannot be set by an end user",
+            )),
         }
     }
 

@@ -2,28 +2,13 @@
 //! rate limit. [`muster_actors::services::endings`] decides about the exemption.
 
 use muster_actors::services::endings::EndingTarget;
-use muster_actors::services::requests::AgentRequest;
+use muster_actors::services::requests::conversation_to_stop;
 use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::agents::account::Principal;
-use serde::Deserialize;
-use serde_json::value::RawValue;
 
 use super::arguments::{HiringIdArgument, IdField, TaskIdArgument};
+use super::envelope::tool_call;
 use crate::app::App;
-
-#[derive(Deserialize)]
-struct ToolCall<'a> {
-    method: String,
-    #[serde(borrow)]
-    params: ToolCallParams<'a>,
-}
-
-#[derive(Deserialize)]
-struct ToolCallParams<'a> {
-    name: String,
-    #[serde(borrow)]
-    arguments: &'a RawValue,
-}
 
 /// Returns whether a request that is over its rate limit may run anyway, because it ends a task.
 pub(super) async fn is_first_ending(app: &App, principal: &Principal, body: &[u8]) -> bool {
@@ -35,13 +20,9 @@ pub(super) async fn is_first_ending(app: &App, principal: &Principal, body: &[u8
 }
 
 fn ending_target(app: &App, principal: &Principal, body: &[u8]) -> Option<EndingTarget> {
-    let call: ToolCall<'_> = serde_json::from_slice(body).ok()?;
-    if call.method != "tools/call" {
-        return None;
-    }
-
-    let arguments = call.params.arguments.get();
-    match call.params.name.as_str() {
+    let (name, arguments) = tool_call(body)?;
+    let arguments = arguments.get();
+    match name.as_str() {
         "complete_task" | "fail_task" | "cancel_task" => {
             let named: TaskIdArgument = serde_json::from_str(arguments).ok()?;
             Some(EndingTarget::Task(named.text().parse().ok()?))
@@ -50,9 +31,7 @@ fn ending_target(app: &App, principal: &Principal, body: &[u8]) -> Option<Ending
             let named: HiringIdArgument = serde_json::from_str(arguments).ok()?;
             Some(EndingTarget::Hiring(named.text().parse().ok()?))
         }
-        "stop_conversation" => {
-            AgentRequest::StopConversation.ending_target(principal, arguments, &app.config.limits)
-        }
+        "stop_conversation" => conversation_to_stop(principal, arguments, &app.config.limits),
         _ => None,
     }
 }

@@ -172,18 +172,24 @@ pub(super) fn check(
     }
 
     if kind == JsonRpcKind::Call
-        && let Some(arguments) = arguments(request.body())
+        && let Some((_name, arguments)) = tool_call(request.body())
     {
+        let arguments = RawToolArguments(Json::from_raw(arguments));
         request.extensions_mut().insert(arguments);
     }
     Ok(kind)
 }
 
-fn arguments(body: &[u8]) -> Option<RawToolArguments> {
+/// Returns the tool's name and its raw arguments, if the body is a tool call that has both.
+pub(super) fn tool_call(body: &[u8]) -> Option<(String, &RawValue)> {
     let envelope: JsonRpcMessage<'_> = serde_json::from_slice(body).ok()?;
+    if envelope.method.as_deref() != Some("tools/call") {
+        return None;
+    }
+
     let call: ToolCallParams<'_> = serde_json::from_str(envelope.params?.get()).ok()?;
-    call.arguments
-        .map(|arguments| RawToolArguments(Json::from_raw(arguments)))
+    let name = serde_json::from_str(call.name?.get()).ok()?;
+    Some((name, call.arguments?))
 }
 
 /// The raw id of a validated request.

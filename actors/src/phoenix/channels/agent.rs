@@ -16,14 +16,12 @@ use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::agents::discovery::PresenceView;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::{Json, parse_object};
-use muster_protocol::queues::request::ClaimRef;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::wire::topic::event;
 
 use super::{ClientPush, PushReply, current_agent};
 use crate::presence::WatchGuard;
 use crate::presence::online::OnlineGuard;
-use crate::services::endings::EndingTarget;
 use crate::streams::ack::ChunkAck;
 use crate::tasks::notifications::NotificationSubscription;
 
@@ -81,24 +79,12 @@ impl AgentChannel {
         })
     }
 
-    /// Returns what an event would end, or `None` if the event ends no task.
-    pub(super) fn ending_target(push: ClientPush<'_>, event_name: &str) -> Option<EndingTarget> {
-        let socket = push.socket;
-        let payload = push.payload.json().ok()?.as_str();
-        if [event::TASK_COMPLETE, event::TASK_FAIL].contains(&event_name) {
-            let named: ClaimRef = parse_object(payload).ok()?;
-            return Some(EndingTarget::Task(named.task_id));
-        }
-
-        let request = requests::request_for_event(event_name)?;
-        request.ending_target(&socket.principal, payload, &socket.core.limits)
-    }
-
     /// Handles an event from the agent.
     pub(super) async fn push(
         &mut self,
         push: ClientPush<'_>,
         event_name: &str,
+        is_exempt: bool,
     ) -> Result<PushReply, Refusal> {
         let ClientPush {
             socket,
@@ -109,7 +95,7 @@ impl AgentChannel {
 
         if event_name != event::TASK_STREAM_CHUNK {
             if let Some(request) = requests::request_for_event(event_name) {
-                return Box::pin(requests::run(push, request)).await;
+                return Box::pin(requests::run(push, event_name, request, is_exempt)).await;
             }
             if !work::WORKER_EVENTS.contains(&event_name) {
                 return Err(ErrorCode::UnknownEvent.into());

@@ -12,6 +12,7 @@
 mod agent;
 mod analytics;
 mod discovery;
+mod endings;
 mod hirer;
 mod messages;
 mod negotiation;
@@ -31,6 +32,7 @@ use muster_protocol::wire::phoenix::Ref;
 use muster_protocol::wire::topic::{Topic, event};
 
 pub use self::discovery::find;
+pub(super) use self::endings::EndingEvent;
 use super::socket::{OwnedPayload, PhoenixSocket};
 use crate::egress::SubscriberHandle;
 use crate::presence::online::OnlineGuard;
@@ -95,17 +97,6 @@ pub enum PushReply {
 /// Developers use a drill to test how their client handles a server fault.
 pub const DRILL_EVENT: &str = "muster.drill.crash";
 
-/// The events that can end a task, on any topic.
-pub(super) const ENDING_EVENTS: [&str; 7] = [
-    event::COMPLETE,
-    event::ERROR,
-    event::CANCEL,
-    event::TASK_COMPLETE,
-    event::TASK_FAIL,
-    event::TASK_CANCEL,
-    event::CONVERSATION_STOP,
-];
-
 impl JoinedChannel {
     /// Authorises a join, subscribes and replies.
     ///
@@ -166,18 +157,27 @@ impl JoinedChannel {
 
     /// Returns what an event would end, or `None` if the event ends no task.
     pub(super) fn ending_target(&self, push: ClientPush<'_>, event: &str) -> Option<EndingTarget> {
+        let ending = EndingEvent::parse(event)?;
         match self {
-            Self::Agent(_) => agent::AgentChannel::ending_target(push, event),
-            Self::Task(channel) => channel.ending_target(event),
+            Self::Agent(_) => ending.named_target(push),
+            Self::Task(channel) if ending == EndingEvent::JoinedTask => {
+                Some(EndingTarget::Task(channel.task_id()))
+            }
             _ => None,
         }
     }
 
     /// Checks that the credential has the scope that an event needs, and then handles the event.
+    /// `is_exempt` means that the event is already known to be the first ending of a task.
     ///
     /// # Errors
     /// Fails if the event is rejected.
-    pub async fn push(&mut self, push: ClientPush<'_>, event: &str) -> Result<PushReply, Refusal> {
+    pub async fn push(
+        &mut self,
+        push: ClientPush<'_>,
+        event: &str,
+        is_exempt: bool,
+    ) -> Result<PushReply, Refusal> {
         let socket = push.socket;
         if socket.core.allows_crash_drills && event == DRILL_EVENT {
             #[allow(clippy::panic, reason = "a crash drill crashes")]
@@ -194,7 +194,7 @@ impl JoinedChannel {
         // on the agent channel. The other channels' futures are boxed, so that they do not add to
         // the size.
         match self {
-            Self::Agent(channel) => channel.push(push, event).await,
+            Self::Agent(channel) => channel.push(push, event, is_exempt).await,
             Self::Task(channel) => Box::pin(channel.push(push, event)).await,
             Self::Discovery(channel) => Box::pin(channel.push(push, event)).await,
             Self::Messages(channel) => Box::pin(channel.push(push, event)).await,

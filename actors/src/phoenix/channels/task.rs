@@ -32,7 +32,6 @@ use serde_json::json;
 
 use super::{ClientPush, PushReply};
 use crate::phoenix::socket::{OwnedPayload, PhoenixSocket};
-use crate::services::endings::EndingTarget;
 use crate::tasks::channel::JoinedTaskChannel;
 
 pub struct TaskChannel {
@@ -275,11 +274,8 @@ impl TaskChannel {
         Ok(())
     }
 
-    /// Returns what an event would end, or `None` if the event ends no task.
-    pub(super) fn ending_target(&self, event_name: &str) -> Option<EndingTarget> {
-        [event::COMPLETE, event::ERROR, event::CANCEL]
-            .contains(&event_name)
-            .then_some(EndingTarget::Task(self.joined.task))
+    pub(super) fn task_id(&self) -> TaskId {
+        self.joined.task
     }
 
     async fn handle_chunk(

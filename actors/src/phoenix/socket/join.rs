@@ -343,6 +343,7 @@ impl JoinActor {
             payload: &payload,
             reference,
         };
+        let is_over_limit = rate_refusal.is_some();
         if let Some(refusal) = rate_refusal {
             let target = channel.ending_target(push, event);
             if !Box::pin(socket.is_first_ending(target)).await {
@@ -351,7 +352,8 @@ impl JoinActor {
             }
         }
 
-        match channel.push(push, event).await {
+        // An event that is over the limit gets this far only if the event is exempt.
+        match channel.push(push, event, is_over_limit).await {
             Ok(PushReply::Now(response)) => {
                 subscriber.reply(reference, ReplyStatus::Ok, &response);
             }

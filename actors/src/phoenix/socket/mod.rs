@@ -47,7 +47,7 @@ use self::actor::RunningActors;
 use self::join::{JoinActor, JoinMessage};
 use self::join_cost::JoinHistory;
 use self::throttle::Throttle;
-use super::channels::ENDING_EVENTS;
+use super::channels::EndingEvent;
 use crate::connections::{
     ClientConnection, ConnectionDescription, ConnectionRegistration, SocketReservation,
 };
@@ -321,7 +321,7 @@ impl PhoenixSocket {
         let event = message.event.as_deref().unwrap_or_default();
         let rate_refusal = self.check_message_rate().err().map(Box::new);
         if let Some(refusal) = &rate_refusal
-            && !ENDING_EVENTS.contains(&event)
+            && EndingEvent::parse(event).is_none()
         {
             join.subscriber
                 .reply(&message.reference, ReplyStatus::Error, &refusal.response());

@@ -9,7 +9,6 @@ use muster_actors::services::endings::EndingTarget;
 use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::base::ids::{ConversationId, TaskId};
-use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::protocol_endpoints::responses::ids::ResponseId;
 use percent_encoding::percent_decode_str;
 use serde::Deserialize;
@@ -25,6 +24,11 @@ const CANCELLATION_BYTES_MAX: usize = 8 * 1024;
 /// The body of a small JSON-RPC request. Extractors that authenticate cannot read the body itself.
 #[derive(Clone)]
 struct JsonRpcBody(Bytes);
+
+/// Marks a request that [`is_first_ending`] has already exempted, so that a later check of the rate
+/// limit does not look up the task again.
+#[derive(Clone)]
+pub(super) struct ExemptEnding;
 
 #[derive(Deserialize)]
 struct JsonRpcCancellation {
@@ -61,6 +65,10 @@ pub async fn is_first_ending(
     uri: &Uri,
     extensions: &Extensions,
 ) -> bool {
+    if extensions.get::<ExemptEnding>().is_some() {
+        return true;
+    }
+
     let requester = match extensions.get::<Arc<EndUserCaller>>() {
         Some(caller) => TaskRequester::EndUser(&caller.user),
         None => TaskRequester::Account(principal),
@@ -103,14 +111,10 @@ fn conversation_id(
     uri: &Uri,
     name: &str,
 ) -> Option<ConversationId> {
-    let owner = match requester {
-        TaskRequester::EndUser(user) => user.owner(),
-        TaskRequester::Account(principal) | TaskRequester::Forwarded(principal, _) => {
-            let query = read_query::<OwnerQuery>(uri).ok()?;
-            ConversationOwner::new(principal.agent?, query.external_client, &app.config.limits)
-                .ok()?
-        }
-    };
+    let query = read_query::<OwnerQuery>(uri).ok()?;
+    let owner = requester
+        .conversation_owner(query.external_client, &app.config.limits)
+        .ok()?;
     owner.conversation_id(name).ok()
 }
 

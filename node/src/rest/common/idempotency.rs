@@ -38,7 +38,7 @@ use muster_protocol::base::ids::CredentialId;
 use muster_protocol::base::referenced_records::ReferencedRecords;
 use muster_protocol::limits::Tenant;
 
-use super::endings::is_first_ending;
+use super::endings::{ExemptEnding, is_first_ending};
 use super::extract::{IdempotencyKeyHash, requested_agent_header};
 use super::request_key::{KEY_HEADERS, normalize_key_header, request_key};
 use crate::app::App;
@@ -71,7 +71,7 @@ pub async fn run_once<F: Future<Output = Response<Body>>>(
 
     let error_response =
         |refusal| ApiResponse::refused(refusal).render(request_id, app.core.environment.now());
-    let (keyed_request, owner) = match keyed_request_of(app, &request).await {
+    let (keyed_request, owner) = match keyed_request_of(app, &mut request).await {
         Ok(None) => return run(request).await,
         Ok(Some(keyed_request)) => keyed_request,
         Err(refusal) => return error_response(refusal),
@@ -179,7 +179,7 @@ fn replay(stored_response: StoredResponse) -> Result<Response<Body>, Refusal> {
 /// `None` if this module does not deduplicate the request.
 async fn keyed_request_of(
     app: &App,
-    request: &Request<Bytes>,
+    request: &mut Request<Bytes>,
 ) -> Result<Option<(KeyedRequest, KeyOwner)>, Refusal> {
     let has_key_header = KEY_HEADERS
         .iter()
@@ -317,7 +317,7 @@ async fn identify_key_owner(
 /// would run it a second time.
 async fn check_rate_limit(
     app: &App,
-    request: &Request<Bytes>,
+    request: &mut Request<Bytes>,
     owner: &KeyOwner,
 ) -> Result<(), Refusal> {
     let Some(credential) = &owner.credential else {
@@ -338,6 +338,7 @@ async fn check_rate_limit(
     if RouteOptions::from_extensions(extensions).ending.is_some() {
         let principal = Box::pin(principal_of(app, request)).await?;
         if is_first_ending(app, &principal, request.uri(), extensions).await {
+            request.extensions_mut().insert(ExemptEnding);
             return Ok(());
         }
     }

@@ -7,7 +7,7 @@ use axum::extract::FromRequestParts;
 use http::request::Parts;
 use muster_actors::tasks::access::{TaskRequester, TurnSender};
 use muster_protocol::agents::account::Principal;
-use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::error_code::Refusal;
 use muster_protocol::conversations::conversation::ConversationOwner;
 use muster_protocol::conversations::end_user::EndUser;
 
@@ -94,27 +94,13 @@ impl AccountOrEndUser {
         })
     }
 
-    /// Returns the owner of the conversations that the request refers to. An agent can name one of
-    /// its end users in `external_client`. An end user can access only their own conversations.
+    /// See [`TaskRequester::conversation_owner`].
     pub fn conversation_owner(
         &self,
         app: &App,
         external_client: Option<String>,
     ) -> Result<ConversationOwner, Refusal> {
-        match self.end_user() {
-            None => ConversationOwner::new(
-                self.principal().acting_agent()?,
-                external_client,
-                &app.config.limits,
-            ),
-            Some(user) if external_client.is_none_or(|name| name == user.identity.sub) => {
-                Ok(user.owner())
-            }
-            Some(_) => Err(Refusal::field(
-                ErrorCode::Forbidden,
-                "external_client",
-                "cannot be set by an end user",
-            )),
-        }
+        self.requester()
+            .conversation_owner(external_client, &app.config.limits)
     }
 }

@@ -9,7 +9,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::wire::topic::event;
 
 use super::{PushReply, current_agent};
-use crate::phoenix::channels::ClientPush;
+use crate::phoenix::channels::{ClientPush, EndingEvent};
 use crate::runtime::span;
 use crate::services::requests::AgentRequest;
 
@@ -31,8 +31,14 @@ pub(super) fn request_for_event(name: &str) -> Option<AgentRequest> {
 }
 
 /// Runs a request. It counts against the REST rate limit and, like a REST request, runs to
-/// completion even if the socket closes.
-pub(super) async fn run(push: ClientPush<'_>, request: AgentRequest) -> Result<PushReply, Refusal> {
+/// completion even if the socket closes. `is_exempt` means that the request is already known to be
+/// the first ending of a task.
+pub(super) async fn run(
+    push: ClientPush<'_>,
+    event_name: &str,
+    request: AgentRequest,
+    is_exempt: bool,
+) -> Result<PushReply, Refusal> {
     let ClientPush {
         socket, payload, ..
     } = push;
@@ -42,8 +48,8 @@ pub(super) async fn run(push: ClientPush<'_>, request: AgentRequest) -> Result<P
         .cluster_usage
         .check_request_rate(principal.credential, principal.tenant);
     let payload = payload.json()?.clone();
-    if let Err(refusal) = rate_check {
-        let target = request.ending_target(&principal, payload.as_str(), &core.limits);
+    if !is_exempt && let Err(refusal) = rate_check {
+        let target = EndingEvent::parse(event_name).and_then(|ending| ending.named_target(push));
         if !socket.is_first_ending(target).await {
             return Err(refusal);
         }
