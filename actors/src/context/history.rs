@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use crate::ports::store::{Store, StoreResult};
+use crate::runtime;
 
 pub struct History {
     store: Arc<dyn Store>,
@@ -51,6 +52,32 @@ impl History {
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<DatabaseHistory> {
         self.store.database_history()
+    }
+
+    /// Calls `handle` in the background whenever the era that `era_of` selects has risen. This does
+    /// not keep `service` alive.
+    pub(crate) fn on_each_new_era<S: Send + Sync + 'static>(
+        &self,
+        service: &Arc<S>,
+        era_of: fn(DatabaseHistory) -> u64,
+        handle: fn(&Arc<S>),
+    ) {
+        let mut changes = self.changes();
+        let mut handled_era = era_of(*changes.borrow_and_update());
+        let weak_service = Arc::downgrade(service);
+
+        runtime::spawn(async move {
+            while changes.changed().await.is_ok() {
+                let era = era_of(*changes.borrow_and_update());
+                let Some(service) = weak_service.upgrade() else {
+                    return;
+                };
+                if era > handled_era {
+                    handled_era = era;
+                    handle(&service);
+                }
+            }
+        });
     }
 
     /// Reports that `witness`, such as "a worker", has seen a commit that the store lacks. The next

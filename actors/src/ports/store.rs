@@ -66,6 +66,7 @@ use muster_protocol::limits::Limit;
 use muster_protocol::signing::PublicKey;
 use muster_protocol::tasks::bulk::BulkOperation;
 use muster_protocol::tasks::hiring::{Hiring, HiringStatus};
+use muster_protocol::tasks::lifecycle::state::JobState;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::queue_record::QueueAudience;
 use muster_protocol::tasks::record::{Task, TaskMessage, TaskOutcome, TaskStatus, TimelineEntry};
@@ -505,6 +506,8 @@ pub trait TaskStore: Send + Sync + 'static {
     /// Reads a task without its input, which may be large. Use this unless the task is sent to a
     /// client or worker.
     async fn task_without_input(&self, id: TaskId) -> StoreResult<Task>;
+    /// Reads the state of a task's queue entry, or returns `None` if the task has no entry.
+    async fn job_state(&self, id: TaskId) -> StoreResult<Option<JobState>>;
     /// Returns the task that was created with an idempotency key.
     async fn task_of_request(&self, request: RequestHash) -> StoreResult<Task>;
     async fn tasks(&self, filter: TaskFilter, page: PageRequest) -> StoreResult<ResultPage<Task>>;

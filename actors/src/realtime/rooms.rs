@@ -205,22 +205,15 @@ impl ChannelRooms {
 
     /// Restarts the numbering of every room after each failover that may have lost messages.
     pub(super) fn watch_for_lost_commits(self: &Arc<Self>) {
-        let mut changes = self.context.history.changes();
-        let mut handled_era = changes.borrow().last_lossy_era;
-        let rooms = Arc::downgrade(self);
-
-        runtime::spawn(async move {
-            while changes.changed().await.is_ok() {
-                let lossy_era = changes.borrow().last_lossy_era;
-                let Some(rooms) = rooms.upgrade() else { return };
-                if lossy_era > handled_era {
-                    handled_era = lossy_era;
-                    for room in rooms.registry.all() {
-                        room.restart_numbering();
-                    }
+        self.context.history.on_each_new_era(
+            self,
+            |history| history.last_lossy_era,
+            |rooms| {
+                for room in rooms.registry.all() {
+                    room.restart_numbering();
                 }
-            }
-        });
+            },
+        );
     }
 
     async fn catch_up(&self) -> StoreResult<()> {

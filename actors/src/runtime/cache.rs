@@ -55,6 +55,15 @@ impl<K: Eq + Hash, V> Cache<K, V> {
         self.0.lock().remove(key)
     }
 
+    /// Returns the keys, without counting that as a use of the entries.
+    #[must_use]
+    pub fn keys(&self) -> Vec<K>
+    where
+        K: Clone,
+    {
+        self.0.lock().iter().map(|(key, _)| key.clone()).collect()
+    }
+
     pub fn retain(&self, mut should_keep: impl FnMut(&mut V) -> bool) {
         self.0.lock().retain(|_, value| should_keep(value));
     }
@@ -83,6 +92,7 @@ mod tests {
             assert_eq!(cache.get(&0), Some(7));
         }
         assert_eq!(cache.count(), 3);
+        assert_eq!(cache.keys(), [99, 1, 0]);
         assert_eq!(cache.get(&1), Some(98));
         assert_eq!(cache.get(&98), None);
     }

@@ -193,6 +193,8 @@ pub struct StreamReadResult {
     /// The stream's generation, which changes whenever the task continues after the store has lost
     /// commits. It is 0 if that has never happened.
     pub generation: u64,
+    /// When the task was created.
+    pub created_at: Timestamp,
     /// Whether requested chunks before `first_seq` are missing.
     pub truncated: bool,
     pub status: &'static str,

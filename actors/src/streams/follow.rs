@@ -117,6 +117,7 @@ impl StreamService {
             task,
             tail,
             stalled_since: None,
+            doubtful_era: None,
             phase: CursorPhase::Joining,
         };
         Ok(stream::unfold(cursor, |mut cursor| async {
@@ -132,6 +133,8 @@ struct EventCursor {
     tail: watch::Receiver<StreamTail>,
     /// The start of the stall that was last reported to the reader.
     stalled_since: Option<Timestamp>,
+    /// The era that was part of the stream's generation when the reader joined.
+    doubtful_era: Option<u64>,
     phase: CursorPhase,
 }
 
@@ -159,7 +162,7 @@ impl EventCursor {
             let bytes_max = self.streams.registry.context.limits.stream_read_bytes_max;
             let read_result = self
                 .streams
-                .read_for(self.reader, self.task, bytes_max)
+                .continue_reading(self.reader, self.task, bytes_max, &mut self.doubtful_era)
                 .await;
 
             // Check the permission after the read, because the task may have been reassigned just
@@ -201,6 +204,7 @@ impl EventCursor {
 
     fn start_over(&mut self) -> Vec<StreamEvent> {
         self.reader.after = Some(0);
+        self.doubtful_era = None;
         self.phase = CursorPhase::Joining;
         vec![StreamEvent::Restart(start_over_payload())]
     }
@@ -215,6 +219,7 @@ impl EventCursor {
             truncated,
             status,
             outcome: ending,
+            ..
         } = read_result;
 
         // A reader that has no chunks yet is not rewound when the generation changes, but it must

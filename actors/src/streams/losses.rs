@@ -60,11 +60,10 @@ impl CheckedHead {
 }
 
 pub(super) struct StreamLosses {
-    /// The witnesses of the open tasks whose streams were unloaded most recently. Each value repeats
-    /// its key, because the cache can list only its values.
-    saved_witnesses: Cache<TaskId, (TaskId, StreamWitness)>,
-    /// The ended direct tasks whose streams were unloaded most recently. Each value repeats its key.
-    saved_endings: Cache<TaskId, TaskId>,
+    /// The witnesses of the open tasks whose streams were unloaded most recently.
+    saved_witnesses: Cache<TaskId, StreamWitness>,
+    /// The ended direct tasks whose streams were unloaded most recently.
+    saved_endings: Cache<TaskId, ()>,
     /// The tasks whose loss the work queue has not confirmed yet.
     unreported: Mutex<HashSet<TaskId>>,
 }
@@ -82,21 +81,11 @@ impl StreamLosses {
 impl StreamService {
     /// Starts to compare the streams with the store whenever the database enters a new era.
     pub fn watch_database_history(&self) {
-        let mut changes = self.registry.context.history.changes();
-        let mut known_era = changes.borrow_and_update().era;
-        let weak_registry = Arc::downgrade(&self.registry);
-        runtime::spawn(async move {
-            while changes.changed().await.is_ok() {
-                let era = changes.borrow_and_update().era;
-                let Some(registry) = weak_registry.upgrade() else {
-                    return;
-                };
-                if era != known_era {
-                    known_era = era;
-                    registry.check_all_streams();
-                }
-            }
-        });
+        self.registry.context.history.on_each_new_era(
+            &self.registry,
+            |history| history.era,
+            StreamRegistry::check_all_streams,
+        );
     }
 }
 
@@ -106,21 +95,10 @@ impl StreamRegistry {
         self.unopened.clear();
         self.send_to_all(|| StreamCommand::EraChanged);
 
-        let mut tasks = Vec::new();
-        self.losses.saved_witnesses.retain(|(task, _)| {
-            tasks.push(*task);
-            true
-        });
-        for task in tasks {
+        for task in self.losses.saved_witnesses.keys() {
             self.check_saved_witness_later(task);
         }
-
-        let mut ended_tasks = Vec::new();
-        self.losses.saved_endings.retain(|task| {
-            ended_tasks.push(*task);
-            true
-        });
-        self.check_endings_later(ended_tasks);
+        self.check_endings_later(self.losses.saved_endings.keys());
     }
 
     /// Compares a head with a witness that was taken before the head was read.
@@ -167,13 +145,12 @@ impl StreamRegistry {
 
     pub fn save_witness(&self, task: TaskId, witness: StreamWitness) {
         if witness.marks().next().is_some() {
-            self.losses.saved_witnesses.insert(task, (task, witness));
+            self.losses.saved_witnesses.insert(task, witness);
         }
     }
 
     pub fn saved_witness(&self, task: TaskId) -> Option<StreamWitness> {
-        let (_, witness) = self.losses.saved_witnesses.get(&task)?;
-        Some(witness)
+        self.losses.saved_witnesses.get(&task)
     }
 
     pub fn forget_witness(&self, task: TaskId) {
@@ -203,7 +180,7 @@ impl StreamRegistry {
     }
 
     pub fn save_ending(&self, task: TaskId) {
-        self.losses.saved_endings.insert(task, task);
+        self.losses.saved_endings.insert(task, ());
     }
 
     /// Reports each of these ended direct tasks that the store has as open. The tasks are read one

@@ -11,7 +11,8 @@
 //! `actor::storing` and reaches readers in `actor::delivery`.
 //!
 //! `muster_protocol::cluster::stream_ownership` decides which node is the owner, and `losses` handles the
-//! chunks that a failover of the database has lost.
+//! chunks that a failover of the database has lost. `resuming` protects the readers that reconnect
+//! after a failover.
 //!
 //! A stream's commands are usually processed directly by the thread that submits a chunk. The actor
 //! wakes up only if a command has to wait, or if the stream has many readers (`actor::scheduling`).
@@ -43,6 +44,7 @@ mod peer_messages;
 pub(crate) mod queued;
 mod reader;
 mod registry;
+mod resuming;
 mod unopened;
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -218,11 +220,7 @@ impl StreamService {
         subscriber: &Arc<SubscriberHandle>,
         reference: &Ref,
     ) -> Result<StreamSubscription, Refusal> {
-        let mut is_ahead_of_store = false;
-        if let Some(after) = self.position_to_check(reader.after) {
-            let visible_seq = self.read(task, Some(u64::MAX), 0).await?.last_seq;
-            is_ahead_of_store = after > visible_seq && self.is_ahead_of_store(task, after).await?;
-        }
+        let may_have_lost_chunks = Box::pin(self.may_have_lost_chunks(task, reader.after)).await?;
 
         let mut handle = self.open(task).await?;
         let mut pending_join = Box::new(PendingStreamJoin::new(
@@ -230,7 +228,7 @@ impl StreamService {
             subscriber.clone(),
             reference.clone(),
         ));
-        pending_join.is_ahead_of_store = is_ahead_of_store;
+        pending_join.may_have_lost_chunks = may_have_lost_chunks;
         let mut command = StreamCommand::Attach {
             joining: pending_join,
             after: reader.after,
@@ -249,18 +247,6 @@ impl StreamService {
             handle,
             subscriber_id: subscriber.id(),
         })
-    }
-
-    /// Returns a resuming reader's position if the reader may have chunks that the store has lost.
-    /// That is possible only if the database has ever failed over.
-    fn position_to_check(&self, after: Option<u64>) -> Option<u64> {
-        after.filter(|after| is_chunk_position(*after) && self.registry.context.history.era() != 0)
-    }
-
-    /// Only the store can tell, because this node may lag behind the node that served the reader.
-    async fn is_ahead_of_store(&self, task: TaskId, after: u64) -> Result<bool, Refusal> {
-        let head = self.registry.context.store.stream_head(task, 0, 0).await?;
-        Ok(after > head.last_seq)
     }
 
     /// Reads the chunks after the seq `after`, without subscribing. With `None`, the read starts at
@@ -295,15 +281,38 @@ impl StreamService {
         task: TaskId,
         bytes_max: usize,
     ) -> Result<StreamReadResult, Refusal> {
+        self.continue_reading(reader, task, bytes_max, &mut None)
+            .await
+    }
+
+    /// Like [`Self::read_for`], for a reader that stays connected. The first read sets
+    /// `doubtful_era`, and later reads reuse it, because this node is then the reader's witness.
+    async fn continue_reading(
+        &self,
+        reader: ReaderOptions,
+        task: TaskId,
+        bytes_max: usize,
+        doubtful_era: &mut Option<u64>,
+    ) -> Result<StreamReadResult, Refusal> {
+        let read_era = self.registry.context.history.era();
         let mut result = self.read(task, reader.after, bytes_max).await?;
-        let mut is_position_invalid = reader.generation.is_some_and(|reader_generation| {
+        let is_ahead_of_store = self
+            .is_ahead_of_store(task, reader.after, result.last_seq)
+            .await?;
+
+        if doubtful_era.is_none() {
+            let is_resuming =
+                reader.generation.is_some() && reader.after.is_some_and(is_chunk_position);
+            let needs_verdict = is_resuming && !is_ahead_of_store;
+            let lookup = self.doubtful_era(task, result.created_at, read_era, needs_verdict);
+            *doubtful_era = Some(Box::pin(lookup).await?);
+        }
+        result.generation += doubtful_era.unwrap_or(0);
+
+        let has_other_generation = reader.generation.is_some_and(|reader_generation| {
             must_start_over(reader.after, reader_generation, result.generation)
         });
-        let unknown_position = reader.after.filter(|after| *after > result.last_seq);
-        if let Some(after) = self.position_to_check(unknown_position) {
-            is_position_invalid |= self.is_ahead_of_store(task, after).await?;
-        }
-        if is_position_invalid {
+        if is_ahead_of_store || has_other_generation {
             return Err(Refusal::new(ErrorCode::StreamRestored)
                 .with_detail("generation", &result.generation));
         }

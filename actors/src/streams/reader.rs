@@ -81,8 +81,8 @@ pub(super) struct DrainProgress {
 pub(super) struct PendingStreamJoin {
     identity: ReaderIdentity,
     reads_parts: bool,
-    /// Whether the reader has chunks that the store has lost.
-    pub is_ahead_of_store: bool,
+    /// Whether the reader may have chunks that the store has lost.
+    pub may_have_lost_chunks: bool,
     subscriber: Arc<SubscriberHandle>,
     reply: ReplyTo<JoinRequester>,
 }
@@ -118,7 +118,7 @@ impl PendingStreamJoin {
         Self {
             identity,
             reads_parts,
-            is_ahead_of_store: false,
+            may_have_lost_chunks: false,
             reply: ReplyTo::to(JoinRequester(subscriber.clone(), reference)),
             subscriber,
         }

@@ -140,9 +140,9 @@ pub async fn retrieve(
     }
 
     client.admit_stream()?;
-    // The generation is above 0 if the stream was restored from a backup. The client's sequence
-    // number may then refer to output that was lost.
-    if starting_after.is_some() && task.stream_generation() != 0 {
+    // After a restore or a lossy failover, the client's sequence number may refer to lost output.
+    let streams = &client.app.core.streams;
+    if starting_after.is_some() && Box::pin(streams.may_have_reused_seqs(task.id)).await? {
         return Err(Refusal::new(ErrorCode::StreamRestored).into());
     }
 

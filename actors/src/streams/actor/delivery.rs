@@ -279,7 +279,7 @@ impl ReaderDelivery<'_> {
         // reader resumes over a socket, its join request does not say whether it saved its position
         // before or after the restore. So if this task has been through a restore, every resuming
         // reader starts from the beginning.
-        let starts_over = pending_join.is_ahead_of_store
+        let starts_over = pending_join.may_have_lost_chunks
             || must_start_over(after, 0, self.task.record.stream_generation());
         let (cursor, truncated) = self.initial_cursor(if starts_over { Some(0) } else { after });
         #[derive(Serialize)]
@@ -484,6 +484,7 @@ impl ReaderDelivery<'_> {
             last_seq,
             first_seq: if cursor < last_seq { cursor + 1 } else { 0 },
             generation: self.task.record.stream_generation(),
+            created_at: self.task.record.created_at,
             truncated,
             status: self.task.record.status.as_str(),
             outcome: None,

@@ -146,8 +146,8 @@ pub struct Part {
     pub seq: u64,
     /// The first sequence number that this read covers, or 0 if there are no chunks.
     pub first_seq: u64,
-    /// The stream's generation number. It is set only if the task has continued after the store was
-    /// restored from a backup. When you read the next page, pass this value together with `after`.
+    /// The stream's generation number. It is set only if the task has continued after a restore from a
+    /// backup, or after a failover that may have lost chunks. When you read the next page, pass this value together with `after`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub generation: Option<u64>,
     /// The task's state.
@@ -252,15 +252,11 @@ pub async fn read_stream(
             generation = None;
             Some(last_seq)
         }
-        // The reader has received the stream's final event. But the store was later restored from a
-        // backup in which the stream had not ended, so the stream now has a generation number
-        // above 0. Read with generation 0 on purpose, because the stream answers a wrong generation
-        // by telling the reader to start over.
+        // The reader has received the stream's final event. But a restore or a failover has undone
+        // that ending, so the stream now has a generation number above 0. Read with generation 0 on
+        // purpose, because the stream answers a wrong generation by telling the reader to start over.
         Some(ResumeCursor::End(last_seq))
-            if Box::pin(app.core.streams.read(task, None, 0))
-                .await?
-                .generation
-                != 0 =>
+            if Box::pin(app.core.streams.may_have_reused_seqs(task)).await? =>
         {
             generation = Some(0);
             Some(last_seq)

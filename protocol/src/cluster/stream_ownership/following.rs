@@ -376,7 +376,7 @@ impl<R> StreamOwnership<R> {
         if confirmation.era.is_some_and(|era| era < situation.era) {
             return self.retry_search_later(situation);
         }
-        if !situation.has_ended && !self.is_continued_by(confirmation) {
+        if !situation.has_ended && !self.is_continued_by(confirmation, situation.era) {
             self.check_store_unless_checking();
             return self.retry_search_later(situation);
         }
@@ -413,8 +413,11 @@ impl<R> StreamOwnership<R> {
 
     /// Returns whether the owner certainly has every chunk that this node knows of. A new owner
     /// lacks some of them if the store lost commits before that owner's claim.
-    fn is_continued_by(&self, confirmation: &Confirmation) -> bool {
-        if confirmation.epoch == self.epoch {
+    fn is_continued_by(&self, confirmation: &Confirmation, era: u64) -> bool {
+        // An epoch identifies an owner only within one era, because a failover can lose a claim and
+        // issue its epoch again. An owner of an older release names no era.
+        let is_same_era = confirmation.era.is_none_or(|owner_era| owner_era == era);
+        if confirmation.epoch == self.epoch && is_same_era {
             return true;
         }
 

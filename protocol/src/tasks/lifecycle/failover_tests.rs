@@ -121,6 +121,56 @@ fn testimony_keeps_a_claim_only_if_it_is_from_this_era_and_attempt() {
     }
 }
 
+fn is_stream_in_doubt(job: &Job, evidence: NodeEvidence) -> bool {
+    let failover = DoubtfulFailover { era: ERA, evidence };
+    failover.leaves_stream_in_doubt(job.task().unwrap(), Some(&job.state))
+}
+
+#[test]
+fn a_stream_is_in_doubt_unless_a_witness_vouches_for_it() {
+    use NodeEvidence::{Awaited, Complete, LossPossible};
+
+    let mut unverified = claimed(REST, 3);
+    assert!(!is_stream_in_doubt(&unverified, Complete));
+    assert!(is_stream_in_doubt(&unverified, LossPossible));
+    apply(&mut unverified, LossPossible, &complete(REST)).unwrap();
+    assert!(is_stream_in_doubt(&unverified, LossPossible));
+
+    let mut verified = claimed(REST, 3);
+    let testimony = JobEvent::ClaimVerified {
+        agent: AGENT,
+        attempt: 1,
+        era: ERA,
+    };
+    apply(&mut verified, Awaited, &testimony).unwrap();
+    assert!(!is_stream_in_doubt(&verified, LossPossible));
+    apply(&mut verified, LossPossible, &complete(REST)).unwrap();
+    assert!(!is_stream_in_doubt(&verified, LossPossible));
+}
+
+#[test]
+fn a_direct_stream_is_in_doubt_only_if_it_was_open_during_the_failover() {
+    let failover = DoubtfulFailover {
+        era: ERA,
+        evidence: NodeEvidence::LossPossible,
+    };
+
+    for (created_ms, ended_ms, is_in_doubt) in [
+        (100, None, true),
+        (100, Some(500), false),
+        (100, Some(2_000), true),
+        (1_500, None, false),
+    ] {
+        let builder = TaskBuilder::new(TaskId::from_bytes([3; 16]), AgentId::from_bytes([2; 16]));
+        let mut task = builder.created_at(at(created_ms)).direct(AGENT);
+        if let Some(ended_ms) = ended_ms {
+            task.status = TaskStatus::Cancelled;
+            task.ended_at = Some(at(ended_ms));
+        }
+        assert_eq!(failover.leaves_stream_in_doubt(&task, None), is_in_doubt);
+    }
+}
+
 #[test]
 fn the_attempt_number_of_a_lost_claim_is_not_issued_again() {
     let mut job = queued(3);

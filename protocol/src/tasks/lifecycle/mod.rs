@@ -15,6 +15,7 @@
 //! * [`state`], [`event`] and [`machine`] define the state machine.
 //! * [`signals`] derives the notifications for related tasks from a task's changes.
 //! * [`era`] describes what a task knows about a database failover.
+//! * `stream_doubt` decides whether readers may resume a task's stream after a failover.
 //! * [`suspects`] decides which of a lost worker's jobs uses up a try.
 //! * [`history`] derives timeline entries and workers' statistics from the effects.
 //! * [`periods`] summarises a timeline as periods of queueing, running and waiting.
@@ -29,6 +30,7 @@ pub mod machine;
 pub mod periods;
 pub mod signals;
 pub mod state;
+mod stream_doubt;
 pub mod suspects;
 #[cfg(test)]
 mod tests;

@@ -37,10 +37,11 @@ use muster_actors::ports::store::{
 };
 use muster_protocol::base::ids::{HiringId, TaskId};
 use muster_protocol::tasks::hiring::Hiring;
+use muster_protocol::tasks::lifecycle::state::JobState;
 use muster_protocol::tasks::record::payment::RequestHash;
 use muster_protocol::tasks::record::{Task, TaskMessage, TimelineEntry};
 
-use crate::sql::transaction;
+use crate::sql::{transaction, values};
 use crate::{Backend, SqlStore};
 
 #[async_trait]
@@ -70,6 +71,18 @@ impl TaskStore for SqlStore {
 
         self.read(transaction!(|sql| reads::task(sql, id).await))
             .await
+    }
+
+    async fn job_state(&self, id: TaskId) -> StoreResult<Option<JobState>> {
+        const QUERY: &str = "SELECT id, state FROM work WHERE id = ?1";
+        self.read_shared(transaction!(|sql| {
+            sql.optional(QUERY, &values![id], |row| {
+                let job = row.take()?;
+                damaged::read_work_state(row.cell()?, job)
+            })
+            .await
+        }))
+        .await
     }
 
     async fn task_without_input(&self, id: TaskId) -> StoreResult<Task> {

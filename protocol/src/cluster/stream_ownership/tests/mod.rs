@@ -7,7 +7,7 @@ mod world;
 
 use std::panic::catch_unwind;
 
-use self::node::Command;
+use self::node::{Command, Event};
 use self::world::{Dice, World};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
@@ -179,6 +179,30 @@ fn a_node_that_takes_over_notices_that_its_chunks_were_replaced() {
     for follower in followers {
         assert_eq!(world.nodes[follower].reported_losses, 1);
     }
+}
+
+#[test]
+fn a_follower_does_not_trust_an_epoch_that_was_issued_twice() {
+    let (mut world, owner, [reader, _]) = world_with_owner();
+    world.run(reader, Command::Read);
+    world.write(owner);
+    world.run_until_quiet();
+
+    // The owner forgets its lost chunk, and claims the stream again with the same epoch.
+    world.around.store.fail_over(1);
+    world.around.store.last_epoch = 0;
+    world.nodes[owner].stream = None;
+    for _ in 0..2 {
+        world.write(owner);
+        world.run_until_quiet();
+    }
+    assert_eq!(world.around.store.row.epoch, 1);
+    assert_eq!(world.around.store.row.chunks.len(), 3);
+
+    let owner_key = world.nodes[owner].key.clone();
+    world.run(reader, Command::Apply(Event::NodeChanged(owner_key)));
+    world.run_for(500);
+    assert_eq!(world.nodes[reader].reported_losses, 1);
 }
 
 #[test]

@@ -25,8 +25,8 @@ pub struct Store {
     /// The row before each commit.
     earlier_rows: Vec<StreamRow>,
     pub era: u64,
-    /// Epochs come from a sequence, which a failover never sets back.
-    last_epoch: u64,
+    /// Epochs come from a sequence, which normally skips ahead after a failover.
+    pub last_epoch: u64,
     pub has_lost_chunks: bool,
     /// Each pair of consecutive chunk bodies that was ever committed.
     committed_pairs: HashSet<(String, String)>,
