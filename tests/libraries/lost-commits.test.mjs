@@ -98,11 +98,13 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
       const raw = await rawParties(node);
       const leased = await raw.claim();
       const direct = await node.task(raw.client, raw.worker);
-      await node.emit(direct, raw.worker, "1 ");
+      const ended = await node.task(raw.client, raw.worker);
+      for (const task of [direct, ended]) await node.emit(task, raw.worker, "1 ");
 
       const whileLagging = async () => {
         await Promise.all(runs.map((run) => run.whileLagging()));
         await node.emit(direct, raw.worker, "2 ");
+        await raw.call(raw.worker, "PUT", `/${ended.id}/complete`, { output: 1 });
       };
       await lossyFailover(cluster.postgres, cluster.network, whileLagging, () => node.kill());
       await cluster.restart(node.name);
@@ -114,6 +116,12 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
       assert.equal((await raw.read(leased)).status, "pending");
       await complete(direct);
       assert.equal((await raw.read(direct)).error.type, "commits_lost");
+
+      const isJudged = async () => {
+        const { error, possible_loss_at } = await raw.read(ended);
+        return error?.type === "commits_lost" || possible_loss_at !== undefined;
+      };
+      await until("the task whose ending nobody remembers has failed or warns", isJudged, RECOVERY_MS);
     });
   });
 
@@ -138,8 +146,10 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
       const ended = await claimOnSocket(await raw.submit());
       const unclaimed = await raw.submit();
       const direct = await node.task(client, worker);
+      const cancelledDirect = await node.task(client, worker);
       const unloaded = await node.task(client, worker);
-      for (const task of [unaffected, streaming, direct, unloaded]) await node.emit(task, worker, "1 ");
+      for (const task of [unaffected, streaming, direct, unloaded, cancelledDirect])
+        await node.emit(task, worker, "1 ");
 
       let lostClaim;
       let uncreated;
@@ -151,7 +161,7 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
         await until("the ended stream is unloaded", isUnloaded, RECOVERY_MS);
 
         for (const task of [streaming, direct]) await node.emit(task, worker, "2 ");
-        await call(client, "POST", `/${cancelled.id}/cancel`, {});
+        for (const task of [cancelled, cancelledDirect]) await call(client, "POST", `/${task.id}/cancel`, {});
         await call(client, "POST", `/${answered.id}/answers`, { answers: [{ question: "go", value: true }] });
         await call(client, "POST", `/${notified.id}/events`, { name: "paid", body: 1 });
         await line.say("complete", ended, { output: 1 });
@@ -159,7 +169,7 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
         uncreated = await claimOnSocket(await raw.submit());
       });
 
-      await raw.reaches(cancelled, "cancelled");
+      for (const task of [cancelled, cancelledDirect]) await raw.reaches(task, "cancelled");
       for (const task of [streaming, ended.task]) await raw.reaches(task, "pending");
       for (const task of [answered, notified, direct, unloaded]) {
         await raw.reaches(task, "failed");

@@ -172,6 +172,22 @@ impl TaskCalls {
         results
     }
 
+    /// Applies reports of lost commits, and ignores the errors about tasks that have ended or do
+    /// not exist.
+    pub(super) async fn apply_reports(
+        &self,
+        events: Vec<(TaskId, JobEvent)>,
+    ) -> Result<(), Refusal> {
+        for result in self.apply_all(events).await {
+            if let Err(refusal) = result
+                && refusal.code.retryable()
+            {
+                return Err(refusal);
+            }
+        }
+        Ok(())
+    }
+
     /// Submits one event and waits for its result.
     ///
     /// # Errors
@@ -432,12 +448,12 @@ impl WorkClaims for TaskCalls {
         self.record_rejection(principal, task_id, refusal);
     }
 
-    async fn chunks_lost(&self, task_id: TaskId, attempt: u32) -> Result<(), Refusal> {
-        let commit = if attempt == 0 {
-            LostCommit::DirectOutput
-        } else {
-            LostCommit::Work
-        };
+    async fn commit_lost(
+        &self,
+        task_id: TaskId,
+        commit: LostCommit,
+        attempt: u32,
+    ) -> Result<(), Refusal> {
         let event = loss_event(commit, attempt);
         self.apply(task_id, event).await.map(drop)
     }

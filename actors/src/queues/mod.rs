@@ -44,6 +44,7 @@ mod stats;
 mod sticky;
 mod submissions;
 mod sweeper;
+mod unwitnessed;
 mod uptime;
 mod witnesses;
 mod worker_table;
@@ -55,6 +56,7 @@ use self::consumer_groups::ConsumerGroups;
 use self::notifier::BatchNotifier;
 use self::quota::OpenJobQuota;
 use self::state::QueueState;
+use self::unwitnessed::UnwitnessedTasks;
 use crate::context::Context;
 use crate::context::settings::QueueSettings;
 use crate::presence::online::OnlineTracker;
@@ -108,6 +110,7 @@ impl Queues {
         Arc::new(Self {
             workers: Workers::new(&state, &calls),
             witnesses: Witnesses {
+                unwitnessed: UnwitnessedTasks::new(&state, &calls),
                 state: state.clone(),
                 calls: calls.clone(),
                 streams: streams.clone(),

@@ -109,10 +109,17 @@ impl QueueState {
             .is_some_and(|failover| failover.evidence == NodeEvidence::Awaited)
     }
 
-    /// Remembers a committed batch, in case a database failover loses it.
+    /// Remembers a committed batch, if the store can lose it in a failover.
     pub fn remember_changes(&self, result: &BatchResult) {
+        let store = &self.context.store;
+        let Some(mark) = store.commit_mark() else {
+            return;
+        };
+
         let era = self.context.history.era();
-        self.recent_changes.lock().record(era, result);
+        let mut recent_changes = self.recent_changes.lock();
+        recent_changes.record(era, mark, result);
+        store.forget_commits_before(recent_changes.forgotten_mark());
     }
 
     /// Wakes the sweeper if this deadline is earlier than its next regular run.

@@ -5,7 +5,7 @@
 //!
 //! * A worker says what the server has confirmed to it, when it reconnects or is asked.
 //! * A node remembers what its batches (queue transactions) have committed.
-//! * A stream knows which chunks it has acknowledged, and calls `WorkClaims::chunks_lost`.
+//! * A stream knows which chunks it has acknowledged, and calls `WorkClaims::commit_lost`.
 //!
 //! `protocol/src/tasks/lifecycle/machine/failover.rs` decides on the tasks that have no witness.
 
@@ -20,7 +20,7 @@ use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::queues::recent_changes::SeenChanges;
 use muster_protocol::queues::testimony::{HeldClaim, WorkerTestimony};
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
-use muster_protocol::tasks::lifecycle::era::{LostCommit, NodeEvidence};
+use muster_protocol::tasks::lifecycle::era::LostCommit;
 use muster_protocol::tasks::lifecycle::event::{
     JobEvent, ProgressReport, WaitRequest, WorkerAction,
 };
@@ -29,25 +29,18 @@ use muster_protocol::tasks::record::{Task, TaskStatus};
 use super::calls::{TaskCalls, loss_event};
 use super::command::BATCH_MAX;
 use super::state::QueueState;
-use crate::ports::store::{EventFilter, StoreError, StoreResult};
+use super::unwitnessed::UnwitnessedTasks;
+use crate::ports::store::{StoreResult, if_found};
 use crate::runtime::failure_log::FailureLog;
 use crate::streams::StreamService;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Turns the error `NotFound` into `None`.
-fn optional<T>(result: StoreResult<T>) -> StoreResult<Option<T>> {
-    match result {
-        Ok(found) => Ok(Some(found)),
-        Err(StoreError::NotFound) => Ok(None),
-        Err(error) => Err(error),
-    }
-}
-
 pub struct Witnesses {
     pub(super) state: Arc<QueueState>,
     pub(super) calls: Arc<TaskCalls>,
     pub(super) streams: StreamService,
+    pub(super) unwitnessed: UnwitnessedTasks,
     pub(super) require_base_price: bool,
 }
 
@@ -85,7 +78,7 @@ impl Witnesses {
             },
             None => return Ok(()),
         };
-        self.apply(vec![(task.id, event)]).await
+        self.calls.apply_reports(vec![(task.id, event)]).await
     }
 
     /// Checks a direct task (one without a claim) before its provider completes it. A node that did
@@ -100,8 +93,7 @@ impl Witnesses {
         task_id: TaskId,
     ) -> Result<bool, Refusal> {
         let failover = self.state.doubtful_failover();
-        let Some(failover) = failover.filter(|found| found.evidence != NodeEvidence::Complete)
-        else {
+        let Some(failover) = failover.filter(|found| self.unwitnessed.may_remain(*found)) else {
             return Ok(false);
         };
         let Some(task) = self.stored_task(task_id).await? else {
@@ -124,9 +116,14 @@ impl Witnesses {
         Ok(true)
     }
 
-    /// Compares this node's recent commits with the store after each failover that has lost
-    /// commits. Runs until the future is dropped.
+    /// Looks for the affected tasks after each failover. Runs until the future is dropped.
     pub(super) async fn run(&self) {
+        tokio::join!(self.check_own_commits(), Box::pin(self.unwitnessed.run()));
+    }
+
+    /// Compares this node's recent commits with the store after each failover that has lost
+    /// commits.
+    async fn check_own_commits(&self) {
         let failures = FailureLog::new("tasks with lost commits");
         let mut changes = self.state.context.history.changes();
         loop {
@@ -146,7 +143,7 @@ impl Witnesses {
         }
     }
 
-    async fn check_seen(&self, page: &[(TaskId, SeenChanges)]) -> StoreResult<()> {
+    async fn check_seen(&self, page: &[(TaskId, SeenChanges)]) -> Result<(), Refusal> {
         let mut events = Vec::new();
         for (task_id, seen) in page.iter().copied() {
             if self.lacks_event(task_id, seen.last_event).await? {
@@ -160,21 +157,7 @@ impl Witnesses {
             }
         }
 
-        self.apply(events)
-            .await
-            .map_err(|refusal| StoreError::Refused(Box::new(refusal)))
-    }
-
-    /// Applies events, and ignores the errors about tasks that have ended or do not exist.
-    async fn apply(&self, events: Vec<(TaskId, JobEvent)>) -> Result<(), Refusal> {
-        for result in self.calls.apply_all(events).await {
-            if let Err(refusal) = result
-                && refusal.code.retryable()
-            {
-                return Err(refusal);
-            }
-        }
-        Ok(())
+        self.calls.apply_reports(events).await
     }
 
     /// Returns whether the agent is a credible witness. The record of its claim may be lost, so it
@@ -214,7 +197,7 @@ impl Witnesses {
     }
 
     async fn stored_task(&self, task_id: TaskId) -> StoreResult<Option<Task>> {
-        optional(self.state.context.store.task_without_input(task_id).await)
+        if_found(self.state.context.store.task_without_input(task_id).await)
     }
 
     async fn lacks_task(&self, task_id: Option<TaskId>) -> StoreResult<bool> {
@@ -225,19 +208,10 @@ impl Witnesses {
     }
 
     async fn lacks_event(&self, task_id: TaskId, number: Option<u32>) -> StoreResult<bool> {
-        let Some(after) = number.and_then(|number| number.checked_sub(1)) else {
-            return Ok(false);
-        };
-
-        let filter = EventFilter {
-            after,
-            ..EventFilter::default()
-        };
-        let store = &self.state.context.store;
-        let events = store
-            .task_events(task_id, TaskStatus::InProgress, filter)
-            .await?;
-        Ok(events.is_empty())
+        match number {
+            Some(number) => Ok(self.state.context.store.last_event_number(task_id).await? < number),
+            None => Ok(false),
+        }
     }
 
     async fn lacks_record(&self, task_id: TaskId, seen: &WorkerTestimony) -> StoreResult<bool> {
@@ -245,7 +219,7 @@ impl Witnesses {
             return Ok(false);
         };
 
-        let stored = optional(self.state.context.store.step_record(task_id, number).await)?;
+        let stored = if_found(self.state.context.store.step_record(task_id, number).await)?;
         Ok(stored.is_none_or(|record| record.revision < revision))
     }
 

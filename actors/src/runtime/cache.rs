@@ -51,6 +51,20 @@ impl<K: Eq + Hash, V> Cache<K, V> {
         self.0.lock().insert(key, value)
     }
 
+    /// Like [`Self::insert`], but returns the value that was evicted to make room.
+    pub fn insert_evicting(&self, key: K, value: V) -> Option<V> {
+        let mut entries = self.0.lock();
+        let needs_room = entries.len() >= entries.capacity() && !entries.contains_key(&key);
+        let evicted = if needs_room {
+            entries.remove_lru()
+        } else {
+            None
+        };
+
+        entries.insert(key, value);
+        evicted.map(|(_, value)| value)
+    }
+
     pub fn remove(&self, key: &K) -> Option<V> {
         self.0.lock().remove(key)
     }
@@ -81,6 +95,15 @@ impl<K: Eq + Hash, V> Cache<K, V> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_new_key_evicts_a_value() {
+        let cache = Cache::new(2);
+        for (key, value) in [(1, 'a'), (2, 'b'), (1, 'c')] {
+            assert_eq!(cache.insert_evicting(key, value), None);
+        }
+        assert_eq!(cache.insert_evicting(3, 'd'), Some('b'));
+    }
 
     #[test]
     fn a_full_cache_keeps_the_entries_that_are_in_use() {

@@ -8,6 +8,9 @@
 //! A *direct* task has no queue, and ends through its stream. The endings of such tasks are saved
 //! and compared too, because a provider never ends its task twice.
 //!
+//! Only a limited number of witnesses and endings are saved. Each has a *mark*, which is a point in
+//! the order of this node's commits. The store is told the mark of each one that is dropped.
+//!
 //! A loss is reported to the work queue, which restarts or fails the task. Until that has happened,
 //! this node accepts no chunks for the task, because they would follow a hole.
 //!
@@ -20,7 +23,8 @@ use std::time::Duration;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::stream_ownership::StoredStream;
 use muster_protocol::streams::witness::StreamWitness;
-use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::lifecycle::era::{LostCommit, has_lost_ending};
+use muster_protocol::tasks::record::{Task, TaskStatus};
 use parking_lot::Mutex;
 
 use super::StreamService;
@@ -59,11 +63,18 @@ impl CheckedHead {
     }
 }
 
+/// What this node knew about a task when the task's stream was unloaded.
+#[derive(Clone)]
+struct Saved<T> {
+    seen: T,
+    mark: u64,
+}
+
 pub(super) struct StreamLosses {
     /// The witnesses of the open tasks whose streams were unloaded most recently.
-    saved_witnesses: Cache<TaskId, StreamWitness>,
-    /// The ended direct tasks whose streams were unloaded most recently.
-    saved_endings: Cache<TaskId, ()>,
+    saved_witnesses: Cache<TaskId, Saved<StreamWitness>>,
+    /// The statuses of the ended direct tasks whose streams were unloaded most recently.
+    saved_endings: Cache<TaskId, Saved<TaskStatus>>,
     /// The tasks whose loss the work queue has not confirmed yet.
     unreported: Mutex<HashSet<TaskId>>,
 }
@@ -98,7 +109,15 @@ impl StreamRegistry {
         for task in self.losses.saved_witnesses.keys() {
             self.check_saved_witness_later(task);
         }
-        self.check_endings_later(self.losses.saved_endings.keys());
+
+        let mut endings = Vec::new();
+        for task in self.losses.saved_endings.keys() {
+            let saved = self.losses.saved_endings.get(&task);
+            endings.extend(saved.map(|saved| (task, saved.seen)));
+        }
+        // A provider may still be working on a task that was cancelled or failed, so those go first.
+        endings.sort_by_key(|(_, status)| *status == TaskStatus::Completed);
+        self.check_endings_later(endings);
     }
 
     /// Compares a head with a witness that was taken before the head was read.
@@ -143,14 +162,24 @@ impl StreamRegistry {
         Ok(false)
     }
 
+    fn save<T>(&self, cache: &Cache<TaskId, Saved<T>>, task: TaskId, seen: T) {
+        let store = &self.context.store;
+        let Some(mark) = store.commit_mark() else {
+            return;
+        };
+        if let Some(evicted) = cache.insert_evicting(task, Saved { seen, mark }) {
+            store.forget_commits_before(evicted.mark);
+        }
+    }
+
     pub fn save_witness(&self, task: TaskId, witness: StreamWitness) {
         if witness.marks().next().is_some() {
-            self.losses.saved_witnesses.insert(task, witness);
+            self.save(&self.losses.saved_witnesses, task, witness);
         }
     }
 
     pub fn saved_witness(&self, task: TaskId) -> Option<StreamWitness> {
-        self.losses.saved_witnesses.get(&task)
+        Some(self.losses.saved_witnesses.get(&task)?.seen)
     }
 
     pub fn forget_witness(&self, task: TaskId) {
@@ -179,30 +208,28 @@ impl StreamRegistry {
         });
     }
 
-    pub fn save_ending(&self, task: TaskId) {
-        self.losses.saved_endings.insert(task, ());
+    pub fn save_ending(&self, task: TaskId, status: TaskStatus) {
+        self.save(&self.losses.saved_endings, task, status);
     }
 
-    /// Reports each of these ended direct tasks that the store has as open. The tasks are read one
+    /// Reports each of these endings of direct tasks that the store lacks. The tasks are read one
     /// at a time in the background, so that the checks of paused streams do not wait behind them.
-    pub fn check_endings_later(self: &Arc<Self>, tasks: Vec<TaskId>) {
+    pub fn check_endings_later(self: &Arc<Self>, endings: Vec<(TaskId, TaskStatus)>) {
         let registry = self.clone();
         runtime::spawn(async move {
-            for task in tasks {
-                registry.check_ending(task).await;
+            for (task, status) in endings {
+                registry.check_ending(task, status).await;
             }
         });
     }
 
-    async fn check_ending(self: &Arc<Self>, task: TaskId) {
+    async fn check_ending(self: &Arc<Self>, task: TaskId, seen: TaskStatus) {
         let _permit = self.check_permits.acquire().await;
         loop {
             let stored = self.context.store.task_without_input(task).await;
             match stored {
-                Ok(record) if !record.status.is_final() => {
-                    return self.report_loss(&record, &StreamWitness::default());
-                }
-                Ok(_) | Err(StoreError::NotFound) => return,
+                Ok(record) => return self.report_if_ending_lost(seen, &record),
+                Err(StoreError::NotFound) => return,
                 Err(StoreError::Unavailable(_)) => tokio::time::sleep(RETRY_DELAY).await,
                 Err(error) => {
                     return tracing::warn!(%error, %task, "cannot check whether a failover has lost the ending of a task");
@@ -223,23 +250,44 @@ impl StreamRegistry {
         Ok(())
     }
 
-    /// Makes the work queue restart or fail a task that has lost chunks. This runs in the background,
-    /// because the queue may need the task's stream.
+    /// Reports a loss if the stored task lacks the ending that this node has seen.
+    pub fn report_if_ending_lost(self: &Arc<Self>, seen: TaskStatus, stored: &Task) {
+        if !has_lost_ending(seen, stored) {
+            return;
+        }
+
+        let commit = if seen == TaskStatus::Cancelled {
+            LostCommit::Cancellation
+        } else {
+            LostCommit::DirectOutput
+        };
+        self.report(stored.id, commit, 0);
+    }
+
+    /// Reports that a task has lost chunks.
     pub fn report_loss(self: &Arc<Self>, task: &Task, witness: &StreamWitness) {
-        let attempt = task.queue.as_ref().map_or(0, |_| witness.attempt);
-        let task = task.id;
+        if task.queue.is_some() && witness.attempt != 0 {
+            self.report(task.id, LostCommit::Work, witness.attempt);
+        } else {
+            self.report(task.id, LostCommit::DirectOutput, 0);
+        }
+    }
+
+    /// Makes the work queue restart or end a task. This runs in the background, because the queue
+    /// may need the task's stream.
+    fn report(self: &Arc<Self>, task: TaskId, commit: LostCommit, attempt: u32) {
         let is_new = self.losses.unreported.lock().insert(task);
         self.forget_witness(task);
         if !is_new {
             return;
         }
 
-        tracing::error!(%task, "the database has lost chunks of a task's output that were already acknowledged or delivered");
+        tracing::error!(%task, ?commit, "the database has lost chunks of a task's output, or the task's ending, that were already acknowledged or delivered");
         self.context.history.report_loss("a stream");
         let registry = self.clone();
         runtime::spawn(async move {
             while let Some(queues) = registry.queues() {
-                match queues.chunks_lost(task, attempt).await {
+                match queues.commit_lost(task, commit, attempt).await {
                     Err(refusal) if refusal.code.retryable() => {
                         tracing::warn!(%refusal, %task, "cannot restart a task that has lost chunks; retrying");
                         tokio::time::sleep(RETRY_DELAY).await;

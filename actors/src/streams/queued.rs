@@ -17,6 +17,7 @@ use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::streams::chunk::{ChunkClaim, NewChunk};
+use muster_protocol::tasks::lifecycle::era::LostCommit;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::{NOBODY, Task};
 
@@ -42,9 +43,14 @@ pub(crate) trait WorkClaims: Send + Sync {
     /// Records on the claim why a chunk was rejected.
     fn chunk_refused(&self, principal: &Principal, task: TaskId, refusal: &Refusal);
 
-    /// Restarts or fails a task whose stored stream lacks chunks that were acknowledged or
-    /// delivered. `attempt` is the latest attempt known to have written, or 0 for a direct task.
-    async fn chunks_lost(&self, task: TaskId, attempt: u32) -> Result<(), Refusal>;
+    /// Restarts or ends a task that has lost chunks or its ending in a database failover.
+    /// `attempt` is the latest attempt known to have written, or 0 for a direct task.
+    async fn commit_lost(
+        &self,
+        task: TaskId,
+        commit: LostCommit,
+        attempt: u32,
+    ) -> Result<(), Refusal>;
 }
 
 impl StreamService {

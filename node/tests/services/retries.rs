@@ -299,6 +299,7 @@ async fn a_callback_is_withheld_only_from_the_retry_that_repeats_its_work() {
         for (from, expected) in [("render", 0), ("done", 1)] {
             let retry = node.retry(task, json!({ "from": from })).await;
             assert_eq!(event_names(node, retry).await.len(), expected);
+            assert_eq!(node.store.last_event_number(retry).await, Ok(1));
             node.cancel(retry).await;
         }
     })

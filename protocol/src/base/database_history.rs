@@ -46,7 +46,8 @@ pub struct DatabaseHistory {
     pub era: u64,
     /// Whether commits were lost at the start of the current era.
     pub loss: CommitLoss,
-    /// Whether every node that was writing before the current era has testified.
+    /// Whether every node that was writing before the current era has testified, and still knows
+    /// which tasks its lost commits belonged to.
     pub has_all_witnesses: bool,
     /// Whether the nodes are still waiting for a witness. They also wait after a certain loss.
     pub is_awaiting_witnesses: bool,
@@ -94,6 +95,8 @@ pub struct HistoryRecord {
     is_waiting: bool,
     /// Whether a node that saw the previous era has testified.
     has_testimony: bool,
+    /// Whether a witness has lost more changes to tasks than it remembers.
+    has_forgetful_witness: bool,
     last_report: Option<LossReport>,
     /// The newest loss that only a worker or a stream has seen.
     outside_report: Option<LossReport>,
@@ -105,7 +108,9 @@ impl HistoryRecord {
         DatabaseHistory {
             era: self.era,
             loss: self.loss,
-            has_all_witnesses: self.has_testimony && self.awaited_witnesses.is_empty(),
+            has_all_witnesses: self.has_testimony
+                && self.awaited_witnesses.is_empty()
+                && !self.has_forgetful_witness,
             is_awaiting_witnesses: self.is_waiting && !self.awaited_witnesses.is_empty(),
             last_lossy_era: self.last_report.map_or(0, |report| report.era),
         }
@@ -126,21 +131,29 @@ impl HistoryRecord {
         self.has_testimony
     }
 
-    /// Begins a new era. `known_era` is the newest era that the calling node has seen, which may be
-    /// among the lost commits.
-    pub fn begin_era(&mut self, mut witnesses: Vec<u64>, known_era: u64, now_ms: u64) {
+    /// Begins a new era, whose number is higher than `floor`. The floor must cover the newest era
+    /// that the calling node has seen, which may be among the lost commits. It must also cover the
+    /// creation times of the open tasks, which come from other clocks than `now_ms`.
+    pub fn begin_era(&mut self, mut witnesses: Vec<u64>, floor: u64, now_ms: u64) {
         if self.loss == CommitLoss::Undecided {
             witnesses.append(&mut self.awaited_witnesses);
         }
         witnesses.sort_unstable();
         witnesses.dedup();
 
-        self.era = now_ms.max(self.era.max(known_era) + 1);
+        self.era = now_ms.max(self.era.max(floor) + 1);
         self.began_at_ms = now_ms;
         self.loss = CommitLoss::Undecided;
         self.awaited_witnesses = witnesses;
         self.is_waiting = true;
         self.has_testimony = false;
+        self.has_forgetful_witness = false;
+    }
+
+    /// Records that a witness cannot name all the tasks that its lost commits have changed. Those
+    /// tasks are then judged as if the witness had not survived.
+    pub const fn add_forgetful_witness(&mut self) {
+        self.has_forgetful_witness = true;
     }
 
     pub fn testify(&mut self, witness: u64, testimony: Testimony, now_ms: u64) {
@@ -263,6 +276,18 @@ mod tests {
 
         let late = loss_after(&mut record, 2, Testimony::Lost);
         assert_eq!(late, CommitLoss::Certain);
+    }
+
+    #[test]
+    fn a_forgetful_witness_counts_as_missing_until_the_next_era() {
+        let mut record = after_failover(&[1]);
+        record.add_forgetful_witness();
+        loss_after(&mut record, 1, Testimony::Lost);
+        assert!(record.history().is_decided() && !record.history().has_all_witnesses);
+
+        record.begin_era(vec![1], NOW_MS, NOW_MS);
+        let loss = loss_after(&mut record, 1, Testimony::Survived);
+        assert_eq!(loss, CommitLoss::None);
     }
 
     #[test]

@@ -3,7 +3,8 @@
 //! lost commits. The memory holds no content of any task.
 //!
 //! An *era* is a stretch of the database's history without a failover. A task's *version* is its
-//! `updated_at`, which increases with each change.
+//! `updated_at`, which increases with each change. A *mark* is a point in the order of the node's
+//! commits.
 
 use std::collections::HashMap;
 
@@ -78,10 +79,16 @@ impl SeenChanges {
 pub struct RecentChanges {
     newer: HashMap<(u64, TaskId), SeenChanges>,
     older: HashMap<(u64, TaskId), SeenChanges>,
+    /// Each map's changes were committed before its mark.
+    newer_mark: u64,
+    older_mark: u64,
+    forgotten_mark: u64,
 }
 
 impl RecentChanges {
-    pub fn record(&mut self, era: u64, result: &BatchResult) {
+    /// Remembers a batch that was committed before `mark`.
+    pub fn record(&mut self, era: u64, mark: u64, result: &BatchResult) {
+        self.newer_mark = self.newer_mark.max(mark);
         for job in result.jobs.values() {
             let is_notable = !job.effects.is_empty() || !job.state.open_children.is_empty();
             if is_notable && let Some(task) = job.task() {
@@ -96,10 +103,18 @@ impl RecentChanges {
         }
     }
 
+    /// Returns the mark before which all forgotten changes were committed, or 0 if there are none.
+    #[must_use]
+    pub const fn forgotten_mark(&self) -> u64 {
+        self.forgotten_mark
+    }
+
     fn entry(&mut self, era: u64, task_id: TaskId) -> &mut SeenChanges {
         if self.newer.len() >= TASKS_PER_GENERATION {
             std::mem::swap(&mut self.newer, &mut self.older);
             self.newer.clear();
+            self.forgotten_mark = self.older_mark;
+            self.older_mark = self.newer_mark;
         }
 
         let key = (era, task_id);
@@ -145,6 +160,22 @@ mod tests {
         assert!((TASKS_PER_GENERATION..=2 * TASKS_PER_GENERATION).contains(&taken.len()));
         assert_eq!(taken[&task_id(0)].last_event, Some(7));
         assert!(!taken.contains_key(&task_id(1)));
+    }
+
+    #[test]
+    fn the_forgotten_mark_covers_only_the_forgotten_changes() {
+        let mut recent = RecentChanges::default();
+        let mut commit = |numbers: std::ops::Range<usize>| {
+            for number in numbers {
+                recent.newer_mark = number as u64;
+                recent.entry(0, task_id(number));
+            }
+            recent.forgotten_mark()
+        };
+
+        let capacity = 2 * TASKS_PER_GENERATION;
+        assert_eq!(commit(0..capacity), 0);
+        assert_eq!(commit(capacity..capacity + 1), TASKS_PER_GENERATION as u64);
     }
 
     #[test]

@@ -42,6 +42,10 @@ pub trait EventStore: Send + Sync + 'static {
         filter: EventFilter,
     ) -> StoreResult<Vec<StoredEvent>>;
 
+    /// Returns the number of an open task's newest event, or 0 if there is none. Events that are
+    /// erased or withheld count too.
+    async fn last_event_number(&self, task: TaskId) -> StoreResult<u32>;
+
     /// Returns the newest events, oldest first, each with only the beginning of its body.
     async fn event_previews(
         &self,

@@ -20,6 +20,14 @@ pub struct RestoredTask {
     pub is_only_offered: bool,
 }
 
+/// The direct tasks (those without a queue) among one page of open tasks.
+#[derive(Clone, Debug)]
+pub struct DirectTaskPage {
+    pub tasks: Vec<TaskId>,
+    /// The id after which the next page begins, or `None` after the last page.
+    pub next_after: Option<TaskId>,
+}
+
 #[async_trait]
 pub trait RestoreStore: Send + Sync {
     /// Records that the database was restored from a backup. This is for restores that the store
@@ -50,6 +58,19 @@ pub trait RestoreStore: Send + Sync {
     /// Updates [`Self::database_history`] with what the other nodes have found. Returns the possible or
     /// certain loss about which the operator must currently be alerted.
     async fn check_history(&self, has_evidence_of_loss: bool) -> StoreResult<CommitLoss>;
+    /// Returns the current point in the order of this process's commits, or `None` if the store
+    /// cannot fail over.
+    fn commit_mark(&self) -> Option<u64>;
+    /// Declares that the node no longer knows which tasks its commits before `mark` have changed.
+    /// If a failover loses such a commit, the node does not count as a witness for all tasks.
+    fn forget_commits_before(&self, mark: u64);
+    /// Returns the next page of the open direct tasks that were created before a time. Handoffs
+    /// that have not been accepted are left out.
+    async fn open_direct_tasks(
+        &self,
+        created_before: Timestamp,
+        after: Option<TaskId>,
+    ) -> StoreResult<DirectTaskPage>;
     /// Returns the era that began with a loss of commits, unless a node has called
     /// [`Self::finish_repair`] for that era.
     async fn unrepaired_era(&self) -> StoreResult<Option<u64>>;

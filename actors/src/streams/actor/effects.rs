@@ -270,7 +270,10 @@ impl LoadedStream {
         let may_have_lost_task_changes = self.ownership.is_in_doubt()
             && !stored.has_lost_chunks
             && !task.supersedes(&self.task.record);
-        if may_have_lost_task_changes && !self.is_task_in_store().await {
+        let cached_status = self.task.record.status;
+        let has_ended_differently =
+            cached_status.is_final() && task.status.is_final() && task.status != cached_status;
+        if has_ended_differently || (may_have_lost_task_changes && !self.is_task_in_store().await) {
             self.report_if_ending_lost().await;
             return self.close(ErrorCode::StoreUnavailable);
         }

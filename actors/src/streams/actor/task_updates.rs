@@ -77,18 +77,17 @@ impl LoadedStream {
         stored.is_ok_and(|task| task.supersedes(&self.task.record))
     }
 
-    /// Reports a loss if a failover has reopened a direct task (one without a queue). Its provider
-    /// believes that the task has ended, and will not end it again.
+    /// Reports a loss if a failover has undone the ending of a direct task (one without a queue).
+    /// Whoever ended the task will not end it again.
     pub(super) async fn report_if_ending_lost(&mut self) {
         if !self.task.has_ended() || self.task.record.queue.is_some() {
             return;
         }
 
         let store = &self.io.context().store;
-        let stored = store.task_without_input(self.task.record.id).await;
-        if stored.is_ok_and(|task| !task.status.is_final()) {
-            let witness = self.ownership.witness();
-            self.io.registry.report_loss(&self.task.record, &witness);
+        if let Ok(stored) = store.task_without_input(self.task.record.id).await {
+            let seen = self.task.record.status;
+            self.io.registry.report_if_ending_lost(seen, &stored);
         }
     }
 

@@ -173,10 +173,11 @@ impl LoadedStream {
 
         let registry = &self.io.registry;
         let task = self.task.record.id;
-        registry.save_ending(task);
+        let status = self.task.record.status;
+        registry.save_ending(task, status);
         // The era is read afterwards, because the check for a new era may have missed this ending.
         if !self.ownership.is_checked_in(registry.context.history.era()) {
-            registry.check_endings_later(vec![task]);
+            registry.check_endings_later(vec![(task, status)]);
         }
     }
 }

@@ -286,6 +286,8 @@ pub async fn urls_keys_and_events_follow_a_retry(store: &dyn Store) {
         orders.deliver(3, paid("a")).await,
         EventArrival::Repeated(1)
     );
+    assert_eq!(store.last_event_number(id(3)).await, Ok(3));
+    assert_eq!(store.last_event_number(id(9)).await, Ok(0));
     assert_eq!(secret_of(3, "paid", 3).await.as_ref(), Ok(&secret));
     assert_eq!(
         store.callback_target(secret).await,

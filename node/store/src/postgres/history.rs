@@ -9,7 +9,7 @@
 //! witnesses. Otherwise, the next node that starts resets the open tasks.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
@@ -54,7 +54,11 @@ pub enum Occasion {
         may_wait: bool,
     },
     /// The node has reached another server, and has looked for its commits there.
-    NewServer(Testimony),
+    NewServer {
+        testimony: Testimony,
+        /// Whether the node may have lost commits whose tasks it no longer remembers.
+        has_forgotten: bool,
+    },
     Upkeep,
     /// A worker or a stream has seen a commit that the database lacks.
     OutsideEvidence,
@@ -92,6 +96,14 @@ async fn write_meta(sql: &Sql<'_>, key: &str, value: &[u8]) -> Result<(), SqlFai
     sql.execute(upsert, &values![key, value]).await.map(drop)
 }
 
+/// Returns the latest creation time of an open task. Ids increase with that time, so the tasks with
+/// the highest ids are enough.
+async fn newest_open_task_ms(sql: &Sql<'_>) -> Result<u64, SqlFailure> {
+    let query = "SELECT coalesce(max(created_at), 0) FROM (SELECT created_at FROM tasks
+        WHERE status IN ('pending', 'in_progress') ORDER BY id DESC LIMIT 1000) newest";
+    sql.one(query, &[], |row| row.take()).await
+}
+
 /// Compares the database with what the nodes have recorded about it, and updates the record. The
 /// transaction can safely be repeated.
 pub async fn update(
@@ -115,13 +127,18 @@ pub async fn update(
 
     // A disk snapshot keeps its timeline, so only a witness can notice that it was restored.
     let era = stored.record.history().era;
-    let has_lost_commits = matches!(occasion, Occasion::NewServer(Testimony::Lost));
+    let has_lost_commits = matches!(
+        occasion,
+        Occasion::NewServer {
+            testimony: Testimony::Lost,
+            ..
+        }
+    );
     let is_set_back = era < witness.known_era || (era == witness.known_era && has_lost_commits);
     if !is_moved && (change != Change::None || is_set_back) {
         let witnesses = testimony::active_writers(sql, origin.written_ms()).await?;
-        stored
-            .record
-            .begin_era(witnesses, witness.known_era, now_ms);
+        let floor = witness.known_era.max(newest_open_task_ms(sql).await?);
+        stored.record.begin_era(witnesses, floor, now_ms);
         stored.is_restore_refutable =
             change == Change::LooksRestored && !origin.is_restore_suspected();
         sequences::skip_ahead(sql).await?;
@@ -155,8 +172,14 @@ impl HistoryUpdate {
         let record = &mut self.stored.record;
         let is_new_era = record.history().era != witness.known_era;
         match occasion {
-            Occasion::NewServer(testimony) if is_new_era => {
+            Occasion::NewServer {
+                testimony,
+                has_forgotten,
+            } if is_new_era => {
                 record.testify(witness.writer, testimony, self.now_ms);
+                if has_forgotten {
+                    record.add_forgetful_witness();
+                }
             }
             Occasion::Start { .. } => {
                 record.testify(witness.writer, Testimony::NothingSeen, self.now_ms);
@@ -166,7 +189,7 @@ impl HistoryUpdate {
                 record.excuse_change();
                 self.is_restore_suspected = false;
             }
-            Occasion::NewServer(_) | Occasion::Upkeep => {}
+            Occasion::NewServer { .. } | Occasion::Upkeep => {}
         }
 
         if record.has_testimony() {
@@ -222,6 +245,8 @@ pub struct HistoryKeeper {
     announced: Mutex<AnnouncedHistory>,
     /// The number below which this process has asked the database to delete its tickets.
     purged_below: AtomicI64,
+    /// The ticket number before which the node may have forgotten the tasks of its commits, or 0.
+    forgotten_before: AtomicU64,
 }
 
 impl HistoryKeeper {
@@ -231,12 +256,17 @@ impl HistoryKeeper {
             history: watch::Sender::default(),
             announced: Mutex::default(),
             purged_below: AtomicI64::new(0),
+            forgotten_before: AtomicU64::new(0),
         }
     }
 
     /// Call this before deleting the tickets below `number`, so that they are not taken for lost.
     pub fn expect_purge_below(&self, number: i64) {
         self.purged_below.fetch_max(number, Ordering::Relaxed);
+    }
+
+    pub fn forget_commits_before(&self, number: u64) {
+        self.forgotten_before.fetch_max(number, Ordering::Relaxed);
     }
 
     pub fn subscribe(&self) -> watch::Receiver<DatabaseHistory> {
@@ -370,11 +400,19 @@ impl ServerInspector<ConnectionLease> for HistoryInspector {
         let purged_below = self.keeper.purged_below.load(Ordering::Relaxed);
         let testimony =
             testimony::find_commits(&sql, witness.writer, purged_below, commits).await?;
-        let updated = Box::pin(update(&sql, witness, Occasion::NewServer(testimony))).await?;
+        let may_have_lost = matches!(testimony, Testimony::Lost | Testimony::Unknown);
+        let forgotten_before = self.keeper.forgotten_before.load(Ordering::Relaxed);
+        let has_forgotten = may_have_lost
+            && !testimony::has_commits_before(&sql, witness.writer, forgotten_before).await?;
+        let occasion = Occasion::NewServer {
+            testimony,
+            has_forgotten,
+        };
+        let updated = Box::pin(update(&sql, witness, occasion)).await?;
         sql.execute_batch("COMMIT").await?;
 
         let is_new_era = updated.stored.record.history().era != witness.known_era;
-        let is_in_doubt = is_new_era && matches!(testimony, Testimony::Lost | Testimony::Unknown);
+        let is_in_doubt = is_new_era && may_have_lost;
         (self.forget_shared_state)();
         if is_in_doubt {
             (self.forget_own_writes)();

@@ -83,6 +83,17 @@ async fn find_journal_row(
     }
 }
 
+/// Returns whether the database has everything that the process `writer` committed before it issued
+/// the ticket `number`. A database has a prefix of the commits, so any later ticket proves that.
+pub async fn has_commits_before(
+    sql: &Sql<'_>,
+    writer: u64,
+    number: u64,
+) -> Result<bool, SqlFailure> {
+    let query = "SELECT 1 FROM writes WHERE writer = ?1 AND number >= ?2 LIMIT 1";
+    Ok(number == 0 || sql.exists(query, &values![writer, number]).await?)
+}
+
 /// Returns the processes that were writing at `at_ms` or later, and have not closed the store.
 pub async fn active_writers(sql: &Sql<'_>, at_ms: u64) -> Result<Vec<u64>, SqlFailure> {
     let query = "SELECT writer FROM writes GROUP BY writer

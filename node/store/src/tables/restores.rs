@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
-use muster_actors::ports::store::restores::{RestoreStore, RestoredTask};
+use muster_actors::ports::store::restores::{DirectTaskPage, RestoreStore, RestoredTask};
 use muster_protocol::base::database_history::{CommitLoss, DatabaseHistory};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::time::Timestamp;
@@ -121,6 +121,28 @@ async fn open_tasks(sql: &Sql<'_>, after: [u8; 16]) -> Result<Vec<RestoredTask>,
     );
     sql.many(&query, &values![after, PAGE_ROWS], read_task)
         .await
+}
+
+/// Filters each page in memory, so that no statement reads all open tasks.
+async fn open_direct_tasks(
+    sql: &Sql<'_>,
+    created_before: Timestamp,
+    after: [u8; 16],
+) -> Result<DirectTaskPage, SqlFailure> {
+    let query = "SELECT id, queue IS NULL AND created_at < ?3
+            AND NOT EXISTS (SELECT 1 FROM handoffs WHERE handoffs.task = tasks.id AND accepted_at IS NULL)
+        FROM tasks WHERE status IN ('pending', 'in_progress') AND id > ?1 ORDER BY id LIMIT ?2";
+    let rows: Vec<(TaskId, bool)> = sql
+        .many(query, &values![after, PAGE_ROWS, created_before], |row| {
+            Ok((row.take()?, row.take()?))
+        })
+        .await?;
+
+    let matching = rows.iter().filter(|(_, is_match)| *is_match);
+    Ok(DirectTaskPage {
+        tasks: matching.map(|(id, _)| *id).collect(),
+        next_after: rows.last().map(|(id, _)| *id),
+    })
 }
 
 async fn finish_recovery(sql: &Sql<'_>) -> Result<(), SqlFailure> {
@@ -238,6 +260,29 @@ impl RestoreStore for SqlStore {
             .await?;
         }
         Box::pin(database.history.poll(&database.pool)).await
+    }
+
+    fn commit_mark(&self) -> Option<u64> {
+        match &self.database {
+            Backend::Embedded(_) => None,
+            Backend::Postgres(database) => Some(database.pool.next_ticket_number()),
+        }
+    }
+
+    fn forget_commits_before(&self, mark: u64) {
+        if let Backend::Postgres(database) = &self.database {
+            database.history.forget_commits_before(mark);
+        }
+    }
+
+    async fn open_direct_tasks(
+        &self,
+        created_before: Timestamp,
+        after: Option<TaskId>,
+    ) -> StoreResult<DirectTaskPage> {
+        let after = after.map_or([0; 16], |id| *id.as_bytes());
+        let read_page = transaction!(|sql| open_direct_tasks(sql, created_before, after).await);
+        self.read(read_page).await
     }
 
     async fn unrepaired_era(&self) -> StoreResult<Option<u64>> {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::database_history::{CommitLoss, DatabaseHistory};
 use crate::base::time::Timestamp;
+use crate::tasks::record::{Task, TaskStatus};
 
 /// What the nodes' testimony says about the tasks that no witness has named.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,7 +22,7 @@ pub enum NodeEvidence {
     Complete,
     /// A node is missing, and no witness has found a loss.
     LossPossible,
-    /// A node is missing, and a witness has found a loss.
+    /// A node is missing or has forgotten some of its commits, and a witness has found a loss.
     LossCertain,
 }
 
@@ -64,7 +65,9 @@ impl DoubtfulFailover {
         Timestamp::from_unix_ms(self.era.cast_signed())
     }
 
-    /// Returns whether the failover can have affected a task that was created at this time.
+    /// Returns whether the failover can have affected a task that was created at this time. An
+    /// era's number exceeds the creation times of the tasks that were open when the era began, so
+    /// a node whose clock is ahead cannot hide a task.
     #[must_use]
     pub fn may_affect(self, created_at: Timestamp) -> bool {
         created_at < self.noticed_at()
@@ -103,6 +106,21 @@ pub enum LostCommit {
     /// An answer, an event or a message, whose sender believes that it has arrived.
     Input,
     Cancellation,
+    /// Anything or nothing. The task has no claim, and nobody can tell what it has lost.
+    Unknown,
+}
+
+/// Returns whether a failover has lost an ending with the status `seen`, and the stored task does
+/// not say so yet.
+#[must_use]
+pub fn has_lost_ending(seen: TaskStatus, stored: &Task) -> bool {
+    if stored.status != TaskStatus::Completed {
+        return !stored.status.is_final();
+    }
+
+    let record = stored.queue.as_deref();
+    let has_warning = record.is_some_and(|record| record.possible_loss_at.is_some());
+    seen != TaskStatus::Completed && !has_warning
 }
 
 /// A witness's report about one task.
@@ -114,4 +132,17 @@ pub struct TaskLoss {
     /// The task's `updated_at` after the commit. If this is set, the witness does not know whether
     /// the commit survived, and the version decides.
     pub version: Option<Timestamp>,
+}
+
+impl TaskLoss {
+    /// Returns whether a task with this status has completed before the report could stop it. Such
+    /// a task can only get a warning.
+    #[must_use]
+    pub fn is_overtaken_by(self, status: TaskStatus) -> bool {
+        let is_irreparable = matches!(
+            self.commit,
+            LostCommit::Cancellation | LostCommit::DirectOutput
+        );
+        is_irreparable && status == TaskStatus::Completed
+    }
 }

@@ -1,6 +1,6 @@
 //! A task after a database failover that may have lost commits.
 
-use super::era::{DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss};
+use super::era::{DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss, has_lost_ending};
 use super::event::{JobEvent, WorkerAction, WorkerIdentity, WorkerSocket};
 use super::job::Job;
 use super::machine::COMMITS_LOST;
@@ -217,6 +217,62 @@ fn a_task_fails_if_running_it_again_cannot_repair_the_loss() {
     ] {
         report(&mut job, commit, 1, None);
         assert!(has_failed_clearly(&job), "{commit:?}");
+    }
+}
+
+/// Returns a direct task that has just received its queue record.
+fn direct(status: TaskStatus) -> Job {
+    let mut task = queued(1).task().unwrap().clone();
+    task.queue = None;
+    task.provider = AGENT;
+    task.status = status;
+
+    let mut job = Job::direct(task);
+    job.enter_era(Some(DoubtfulFailover {
+        era: ERA,
+        evidence: NodeEvidence::Awaited,
+    }));
+    job.enqueue();
+    job
+}
+
+#[test]
+fn a_completion_that_overtakes_a_lost_cancellation_gets_a_warning() {
+    let mut job = direct(TaskStatus::Completed);
+    let is_lost = |seen, job: &Job| has_lost_ending(seen, job.task().unwrap());
+    report(&mut job, LostCommit::Work, 1, None);
+    assert!(is_lost(TaskStatus::Cancelled, &job));
+    assert!(!is_lost(TaskStatus::Completed, &job));
+
+    report(&mut job, LostCommit::Cancellation, 0, None);
+    let task = job.task().unwrap();
+    assert_eq!(task.status, TaskStatus::Completed);
+    assert!(task.view().possible_loss_at.is_some());
+    assert!(!is_lost(TaskStatus::Cancelled, &job));
+}
+
+#[test]
+fn a_direct_task_without_a_witness_fails_or_gets_a_warning() {
+    use NodeEvidence::{LossCertain, LossPossible};
+    use TaskStatus::{Failed, InProgress, Pending};
+    let unknown = JobEvent::CommitLost(TaskLoss {
+        commit: LostCommit::Unknown,
+        attempt: 0,
+        version: None,
+    });
+
+    for (status, evidence, expected) in [
+        (InProgress, LossCertain, Failed),
+        (InProgress, LossPossible, InProgress),
+        (Pending, LossCertain, Pending),
+    ] {
+        let mut job = direct(status);
+        apply(&mut job, evidence, &unknown).unwrap();
+
+        let task = job.task().unwrap();
+        assert_eq!(task.status, expected);
+        assert_eq!(has_failed_clearly(&job), expected == Failed);
+        assert_eq!(task.view().possible_loss_at.is_some(), expected != Failed);
     }
 }
 

@@ -498,6 +498,17 @@ impl Job {
         self.state.era?.possible_loss_at
     }
 
+    /// Marks a completed task, which would have been stopped if a loss had been reported earlier.
+    fn warn_of_late_loss(&mut self, now: Timestamp) {
+        if let JobSubject::Task(task) = &mut self.subject
+            && let Some(record) = &mut task.queue
+            && record.possible_loss_at.is_none()
+        {
+            record.possible_loss_at = Some(now);
+            self.update_task(&[], now);
+        }
+    }
+
     /// Applies an event, and updates the task's record to match. `jitter` is a random number that
     /// varies the delay before a retry.
     ///
@@ -562,6 +573,12 @@ impl Job {
                 }
                 _ => {}
             }
+        }
+
+        if let JobEvent::CommitLost(loss) = event
+            && loss.is_overtaken_by(self.state.status())
+        {
+            self.warn_of_late_loss(now);
         }
 
         let claim_liveness = |state: &JobState| {

@@ -126,6 +126,11 @@ impl PostgresPool {
         &self.shared.witness
     }
 
+    /// Returns the number of this process's next ticket.
+    pub fn next_ticket_number(&self) -> u64 {
+        self.shared.tickets.next_number()
+    }
+
     /// Returns the current server generation, a counter that advances when the database server
     /// fails. If it has advanced since the last call, this closes the idle connections.
     fn generation(&self) -> u64 {

@@ -79,6 +79,11 @@ impl TicketIssuer {
         )
     }
 
+    #[must_use]
+    pub fn next_number(&self) -> u64 {
+        self.numbers.lock().next.cast_unsigned()
+    }
+
     pub fn issue(self: &Arc<Self>) -> WriteTicket {
         let mut numbers = self.numbers.lock();
         let number = numbers.next;

@@ -297,6 +297,15 @@ impl EventStore for SqlStore {
         .await
     }
 
+    async fn last_event_number(&self, task: TaskId) -> StoreResult<u32> {
+        let query = "SELECT coalesce(max(number), 0) FROM task_events WHERE task = ?1";
+        let read = |row: &mut Row<'_>| row.take::<u32>();
+        self.read(transaction!(|sql| sql
+            .one(query, &values![task], read)
+            .await))
+            .await
+    }
+
     async fn event_previews(
         &self,
         task: TaskId,

@@ -52,6 +52,16 @@ pub(super) fn check_event(
             }
             judge_unverified_claim(state, effects, now, failover, *worker, action)
         }
+        JobEvent::CommitLost(loss)
+            if loss.commit == LostCommit::Unknown && state.has_unsettled_era() =>
+        {
+            if failover.evidence == NodeEvidence::LossCertain && state.active_claim().is_some() {
+                restart(state, effects, now, WORK_UNVERIFIED);
+            } else if let Some(entry) = &mut state.era {
+                entry.possible_loss_at = Some(failover.noticed_at());
+            }
+            Ok(())
+        }
         // The task was restarted, but its provider carries on without a claim.
         JobEvent::WorkerCall(_, None, _)
             if state.era.is_some_and(|entry| entry.has_restarted)
@@ -158,6 +168,8 @@ pub(super) fn apply_loss(
             claims::announce_revocation(state, effects, ClaimEndReason::Cancelled);
             ending::end(state, effects, now, TaskOutcome::cancelled(None), None);
         }
+        // Only the nodes' evidence can decide on this report, so `check_event` handles it.
+        LostCommit::Unknown => {}
         LostCommit::Input => fail(state, effects, now, INPUT_LOST),
         LostCommit::DirectOutput if has_no_worker_pool && !has_restarted => {
             let cause = format!("{WORK_LOST}, and {}", restore::CANNOT_RESTART_PROVIDER);
