@@ -1,5 +1,5 @@
-//! Decides about a worker's usage report. The worker either reports amounts that a task has used,
-//! such as tokens, or tries to *acquire* amounts before using them.
+//! Decides how to respond to a worker's usage report. The worker either reports amounts that a task
+//! has used, such as tokens, or tries to *acquire* (reserve) amounts before using them.
 //!
 //! The amounts count against the limit counters of the owner's rules. They also count against the
 //! budget of the task's *tree*, which consists of the task that has the budget (the root) and its
@@ -205,8 +205,9 @@ impl UsageReport {
         (self.foreign_owner.is_none() || may_spend).then_some(root)
     }
 
-    /// Decides about the report, and updates the counters and the tree accordingly. `is_duplicate`
-    /// says that the store has already counted a report with this id.
+    /// Decides whether the report is counted, has to wait or is refused, and updates the counters
+    /// and the tree's budget accordingly. `is_duplicate` says that the store has already counted a
+    /// report with this id.
     pub fn decide(
         &self,
         task: &Task,

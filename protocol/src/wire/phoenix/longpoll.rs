@@ -95,8 +95,11 @@ impl LongpollToken {
         (self.id.ct_eq(&presented.id) & self.secret.ct_eq(&presented.secret)).into()
     }
 
-    /// Returns the token to send with the response `number`. The number is mixed into the secret,
-    /// so that the token keeps the form that nodes of every release can parse and forward.
+    /// Returns the token to send with the response that has this number. The client presents the
+    /// token in its next poll, which proves that the response has arrived.
+    ///
+    /// The number is mixed into the secret instead of being appended. This keeps the token's format
+    /// unchanged, so nodes of every release can parse and forward the token.
     #[must_use]
     pub fn for_response(&self, number: u32) -> Self {
         let mut token = self.clone();
@@ -106,8 +109,8 @@ impl LongpollToken {
         token
     }
 
-    /// Returns the number of the response that `presented` was sent with. Returns `None` unless it
-    /// is this session's token for a response up to `last_sent`.
+    /// Returns the number of the response that carried the token `presented`. Returns `None` if the
+    /// token does not belong to this session, or if the number is higher than `last_sent`.
     #[must_use]
     pub fn response_number(&self, presented: &Self, last_sent: u32) -> Option<u32> {
         let mask = std::array::from_fn(|index| self.secret[index] ^ presented.secret[index]);
@@ -310,11 +313,12 @@ pub struct PollResponse {
     /// The payload of the last ping that was queued before this response's first message.
     ///
     /// The server uses pings to learn which messages a client has received, but a long-polling
-    /// client sends no pongs. The server answers this ping once the client has shown that it has
-    /// all earlier responses.
+    /// client sends no pongs. So the server answers this ping on the client's behalf, once the
+    /// client's polls prove that all earlier responses have arrived.
     pub ping_before: Option<Vec<u8>>,
     /// The payload of the last ping that was queued after one of this response's messages. The
-    /// server answers this ping once the client has shown that it has this response too.
+    /// server answers this ping on the client's behalf, once a poll proves that this response has
+    /// arrived too.
     pub ping_within: Option<Vec<u8>>,
 }
 

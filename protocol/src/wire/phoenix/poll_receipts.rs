@@ -1,12 +1,15 @@
 //! Tracks which responses a long-polling client has received.
 //!
 //! The server learns what a WebSocket client has read from the pongs that answer its pings. A
-//! long-polling client sends no pongs, and its next poll proves nothing by itself, because a proxy
-//! or a browser may repeat a poll whose response was lost. The server therefore numbers its
-//! responses, and puts the number into the session token that each response carries. A poll with
-//! that token shows that the response has arrived.
+//! long-polling client sends no pongs. Its next poll does not prove that the previous response
+//! arrived either, because a proxy or a browser may repeat a poll whose response was lost.
+//!
+//! The server therefore numbers its responses, and puts the number into the session token that each
+//! response carries. A poll with that token *confirms* that the response has arrived. Once all
+//! responses are confirmed, the server answers its own ping on the client's behalf.
 
-/// The client has shown a later response, but never an earlier one.
+/// The client has confirmed a response without confirming the one before it, so that earlier
+/// response was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResponseLost;
 
@@ -14,7 +17,7 @@ pub struct ResponseLost;
 pub struct PollReceipts {
     /// The number of the latest response, or 0 if none has been numbered.
     last_sent: u32,
-    /// The client has shown that it has every response up to this number.
+    /// The client has confirmed every response up to this number.
     last_received: u32,
     /// The payload of the newest ping that has not been answered on the client's behalf.
     unanswered_ping: Option<Vec<u8>>,
@@ -26,12 +29,12 @@ impl PollReceipts {
         self.last_sent
     }
 
-    /// Numbers a response that contains messages.
+    /// Assigns the next number to a response that contains messages.
     pub const fn record_response(&mut self) {
         self.last_sent = self.last_sent.saturating_add(1);
     }
 
-    /// Records a poll that presents the token of the response `number`.
+    /// Records a poll whose token confirms the response with this number.
     ///
     /// # Errors
     /// Fails if the client has missed an earlier response.
@@ -43,8 +46,8 @@ impl PollReceipts {
         Ok(())
     }
 
-    /// Records a ping that follows the messages of all responses so far. A pong also answers all
-    /// earlier pings, so only the newest is kept.
+    /// Records a ping that was queued after all the messages that have been sent so far. Only the
+    /// newest ping is kept, because its pong also answers all earlier pings.
     pub fn record_ping(&mut self, payload: Vec<u8>) {
         self.unanswered_ping = Some(payload);
     }

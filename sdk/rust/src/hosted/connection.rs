@@ -79,8 +79,9 @@ pub struct Closed {
 }
 
 impl Closed {
-    /// Clients do not reconnect after a code from 4000 up, so two live clients with the same id do
-    /// not replace each other forever.
+    /// Returns the close code and reason for a connection that a newer one with the same id has
+    /// replaced. Clients do not reconnect after a code of 4000 or higher. Otherwise, two live
+    /// clients with the same id would keep replacing each other.
     pub(crate) fn replaced() -> Self {
         Self {
             code: 4409,
@@ -380,8 +381,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Closes a connection that a newer connection with the same id has replaced. Muster is told
-    /// even if the connection is already closing, so that Muster sends no `closed` event.
+    /// Closes this connection because a newer connection with the same id has replaced it. The
+    /// `close` frame is sent even if the connection is already closing, because the frame tells
+    /// Muster not to send a `closed` event.
     pub(crate) fn close_as_replaced(&self) {
         self.mark_closed();
         let Closed { code, reason, .. } = Closed::replaced();

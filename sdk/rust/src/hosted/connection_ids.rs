@@ -1,8 +1,9 @@
 //! Tracks which connection holds each connection id.
 //!
 //! A client keeps its id when it reconnects, and its old connection may not have closed yet. The
-//! new connection then replaces the old one. Clients choose their ids, so a connection replaces
-//! only a connection of the same caller.
+//! new connection then replaces the old one. Clients choose their own ids, so two unrelated clients
+//! could use the same id. A connection therefore replaces another only if both have the same caller
+//! (the authenticated agent or user).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,8 +12,12 @@ use parking_lot::Mutex;
 
 use super::connection::Connection;
 
-/// Holds the connection for which `on_connect` has been called, and `on_close` has not. All of
-/// `on_close` runs under this lock, but `on_connect` only starts under the lock.
+/// The lock that orders the `on_connect` and `on_close` hooks for one connection id. It contains
+/// the *announced* connection: the one for which `on_connect` has been called, but `on_close` has
+/// not.
+///
+/// The lock is held for the whole of `on_close`. For `on_connect`, the lock is held only until the
+/// hook first waits.
 pub type AnnouncedConnection = Arc<tokio::sync::Mutex<Option<Connection>>>;
 
 #[derive(PartialEq, Eq, Hash)]
@@ -41,10 +46,11 @@ struct IdHolder {
     announced: AnnouncedConnection,
 }
 
-/// The result of a connection's claim to its id.
+/// The result of `ConnectionIds::claim`, with which a new connection tries to take its id.
 pub struct IdClaim {
-    /// The older of two connections with the same id. This is the claiming connection itself if a
-    /// newer connection was admitted first.
+    /// The connection that must close, if two connections have the same id. That is always the
+    /// older one. It can be the connection that was passed to `claim`, because a newer connection
+    /// may pass the `admit` hook first.
     pub replaced: Option<Connection>,
     pub announced: AnnouncedConnection,
 }
@@ -91,7 +97,8 @@ impl ConnectionIds {
         }
     }
 
-    /// Returns the lock of a connection's id, or `None` if no connection holds the id.
+    /// Returns the lock that orders the hooks for this connection's id, or `None` if no connection
+    /// holds the id.
     pub fn announced(&self, connection: &Connection) -> Option<AnnouncedConnection> {
         let holders = self.0.lock();
         Some(holders.get(&IdKey::of(connection))?.announced.clone())

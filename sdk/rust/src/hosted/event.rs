@@ -98,8 +98,9 @@ pub async fn handle<A: Agent>(
     if is_reported || error.is_panic() {
         report(agent, context, &error).await;
     }
-    // If a `closed` event has already removed the connection, that event frees the id after
-    // `on_close` has finished.
+    // The event has failed. If it was a `connect` or `closed` event, free the connection's id. A
+    // failed `connect` may find that a `closed` event has already removed the connection. In that
+    // case, the `closed` event frees the id, after `on_close` has finished.
     if let ("connect", Some(number)) = (frame.t.as_str(), frame.c)
         && let Some(connection) = context.remove_connection(number)
     {
@@ -211,7 +212,8 @@ async fn run_hook<A: Agent>(
     Ok(done)
 }
 
-/// Calls `on_connect` for a new connection, after `on_close` for the connection that it replaces.
+/// Calls `on_connect` for a new connection. If the new connection replaces an older one with the
+/// same id, `on_close` is called for the older connection first.
 async fn open_connection<A: Agent>(
     agent: &A,
     context: &Context<A>,
@@ -256,8 +258,9 @@ async fn open_connection<A: Agent>(
         return Ok(());
     }
 
-    // The hook starts under the lock, so that `on_close` cannot start first. The rest of the hook
-    // runs without the lock, because the hook may wait for the connection to close.
+    // Start `on_connect` while holding the lock, so that this connection's `on_close` cannot start
+    // first. Release the lock as soon as `on_connect` has to wait. The hook may be waiting for the
+    // connection to close, and `on_close` needs the lock.
     *announced = Some(connection.clone());
     let mut hook = pin!(agent.on_connect(context, connection, upgrade));
     let first_poll = poll_fn(|task_context| Poll::Ready(hook.as_mut().poll(task_context))).await;
@@ -268,7 +271,8 @@ async fn open_connection<A: Agent>(
     }
 }
 
-/// Calls `on_close`, unless the connection's id now stands for another connection.
+/// Calls `on_close`, unless a newer connection with the same id has replaced this connection. In
+/// that case, `open_connection` calls the hook.
 async fn close_connection<A: Agent>(
     agent: &A,
     context: &Context<A>,

@@ -479,7 +479,10 @@ class Attempt:
             note_acknowledgement(self.seen, fields)
 
     async def testify(self) -> None:
-        """Lets the server check that a database failover has lost none of this attempt's commits."""
+        """Tells the server which data this attempt knows to be stored (`seen`).
+
+        The server can then check that a database failover has lost none of that data.
+        """
         with suppress(MusterError):
             await self.send("renew", seen=self.seen)
 

@@ -59,7 +59,10 @@ class Claim(TypedDict):
 
 
 class Seen(TypedDict, total=False):
-    """The last things that the server has confirmed to an attempt. See testimony.py."""
+    """The newest data of each kind that the worker knows the server has stored.
+
+    After a database failover, the server checks that this data still exists. See testimony.py.
+    """
 
     chunk_key: str
     record_number: int

@@ -244,8 +244,9 @@ impl Api {
         Ok(items)
     }
 
-    /// Follows a list's cursors until at least `remaining` items have been read, and returns the
-    /// unparsed pages.
+    /// Reads pages of a list until at least `remaining` items have been read or the list ends, and
+    /// returns the pages unparsed. Each page has a cursor, which is the token for requesting the
+    /// next page.
     fn pages<'a>(
         &'a self,
         path: &'a str,

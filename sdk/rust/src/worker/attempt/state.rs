@@ -39,6 +39,8 @@ struct RecordOutcomeFields {
 
 pub struct AttemptState {
     pub replay: Replay,
+    /// The newest data of this attempt that the worker knows the server has stored. After a
+    /// database failover, the server checks that this data still exists.
     pub seen: Testimony,
     pub outcomes: Outcomes,
     pub children: ChildTracker,
