@@ -26,7 +26,7 @@ export const TUNNEL_URL = "muster:tunnel";
 export const RESTART = 1012;
 export const RESTART_REASON = "The Durable Object was restarted";
 
-/** How much a tunnel sends before it waits for Muster to confirm that it may continue. */
+/** After a tunnel has sent this much, it pauses until Muster lets it continue with a `tunnel_ready` frame. */
 const WINDOW = 1024 * 1024;
 /** Each message counts towards `WINDOW` with its length plus this fixed overhead. */
 const MESSAGE_WEIGHT = 1_024;
@@ -37,7 +37,7 @@ class Tunnel implements Sink {
   readonly #onClosed: () => void;
   readonly #unsent: (() => void)[] = [];
   #sentInWindow = 0;
-  /** Set while the tunnel waits for Muster's confirmation. */
+  /** Set while the tunnel is paused and waits for `tunnel_ready`. */
   #drained: Deferred | undefined;
   #isClosed = false;
 

@@ -20,8 +20,9 @@ use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
 /// takes a request to the server, which is not worthwhile for such a short sleep.
 const SHORT_SLEEP_MS: u64 = 2_000;
 
-/// Extends the task's default deadline if a wait of `ms` would come close to it. Returns false if
-/// the client set a deadline that is too early.
+/// Extends the task's default deadline if a wait of `ms` would end close to that deadline. A
+/// deadline that the client set is not extended, so this returns false if the wait would outlast
+/// it.
 pub(crate) async fn extend_deadline(attempt: &Attempt, ms: u64) -> Result<bool> {
     if ms <= SHORT_SLEEP_MS {
         return Ok(true);

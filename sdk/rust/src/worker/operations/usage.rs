@@ -23,8 +23,8 @@ use crate::worker::replay::scope::{Scope, Wait};
 /// *parked*, which means that it leaves the worker and is replayed later. A task that cannot be
 /// parked asks the server again at this interval.
 const SHORT_WAIT_MS: u64 = 2_000;
-/// While a step waits for budget, parallel branches may keep the task on its worker. The step then
-/// asks the server again at this interval.
+/// A step may be waiting for budget while parallel branches keep the task on its worker. In that
+/// case, the step asks the server again at this interval.
 const POLL_MS: u64 = 5_000;
 
 #[derive(Serialize)]

@@ -1,9 +1,10 @@
 //! Tracks the operations that have failed, and decides which of them the next try runs again. This
 //! module does no I/O.
 //!
-//! When the handler or a step fails, the cause may be an operation that failed inside it. Each such
-//! possible cause is called *blamed*. Blamed steps run again in the next try. Failures that the
-//! code caught and recovered from are replayed as they were.
+//! When the handler or a step fails, the cause may be an operation that failed inside it. An
+//! operation that may be the cause is said to be *blamed*, and blamed steps run again in the next
+//! try. If the code caught a failure and recovered from it, the next try replays that failure
+//! instead.
 //!
 //! This module also adjusts *marks*. A replay discards output that was already sent, until it
 //! reaches a certain operation, which is called the mark. The next try may take a different path
@@ -77,9 +78,10 @@ impl Failures {
         });
     }
 
-    /// Prepares the next try of the scope `outer`, which failed with `cause`. The failed steps that
-    /// the scope did not handle will run again, and the code after them may take another path.
-    /// Returns the keys of those steps, starting with the steps that raised `cause`.
+    /// Prepares the next try of the scope `outer` (the handler or a step), which failed with
+    /// `cause`. Steps that failed inside the scope will run again, unless the scope handled their
+    /// errors. The code after those steps may then take another path. Returns the keys of the steps
+    /// that will run again. The steps that raised `cause` come first.
     pub fn prepare_retry(
         &mut self,
         records: &mut Records,

@@ -93,8 +93,8 @@ impl RecordMatcher {
         Self { stem, ..matcher }
     }
 
-    /// Counts a new operation. `is_anchored` means that it begins directly after another operation
-    /// began or ended, so that a replay sees the same order.
+    /// Counts a new operation. `is_anchored` is true if the operation begins directly after another
+    /// operation began or ended. Such an operation begins at the same point in every replay.
     pub fn begin(&mut self, is_anchored: bool) {
         self.is_unordered |= self.open > 0 && !is_anchored;
         self.may_be_parallel |= self.open > 0 || !is_anchored;

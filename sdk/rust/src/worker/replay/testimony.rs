@@ -1,8 +1,11 @@
-//! Remembers the last things that the server has confirmed to an attempt.
+//! Lets the server check whether a database failover has lost any of a task's data.
 //!
-//! A database failover can lose the newest commits. The worker shows the server this testimony when
-//! it reconnects, or when the server asks. The attempt continues only if the database still has
-//! everything.
+//! A failover can lose the newest writes, even if the server has acknowledged them. So each attempt
+//! (one run of the handler) remembers the latest chunk, step record, child task, answer and event
+//! that it knows the server has stored. This summary is called the attempt's *testimony*.
+//!
+//! The worker sends the testimony when it reconnects, or when the server asks for it. The attempt
+//! continues only if the database still has everything that the testimony names.
 
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -53,15 +56,17 @@ pub struct PendingWrite {
 }
 
 impl Testimony {
-    /// Notes the events that a request's records have received. An event counts even if the request
-    /// fails.
+    /// Call this before sending a request. The request's step records may name events that the
+    /// handler has received. The highest event number goes into the testimony at once, because the
+    /// handler has those events even if the request fails.
     pub fn note_request(&mut self, request: &Value) -> PendingWrite {
         let fields: RequestFields<'_> = view(request);
         for record in &fields.records {
             self.event_number = self.event_number.max(record.event);
         }
 
-        // The server acknowledges an empty chunk without storing it.
+        // The server acknowledges an empty chunk without storing it. The testimony must not name
+        // such a chunk, because the chunk would seem to have been lost.
         let has_output = !fields.content.is_empty() || request.get("part").is_some();
         let chunk_key = fields.idempotency_key.filter(|_| has_output);
         PendingWrite {

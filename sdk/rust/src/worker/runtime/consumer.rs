@@ -45,13 +45,13 @@ struct SlotOffer<'a> {
     slots: usize,
     capabilities: [&'a str; 1],
     name: &'a str,
-    /// If this worker has run a task before, the server reserves the task for it for this long. The
-    /// field is null if tasks may go to any worker at once. It is omitted while the worker takes no
-    /// tasks.
+    /// How long the server reserves a task for this worker, if the worker has run that task before.
+    /// The field is null if tasks may go to any worker at once. It is omitted while the worker
+    /// takes no tasks.
     #[serde(skip_serializing_if = "Option::is_none")]
     sticky_ms: Option<Option<u64>>,
-    /// The handler versions whose step records this handler can replay. It is omitted for a raw
-    /// handler, which does not use step records.
+    /// The handler versions whose step records this handler can replay. The field is omitted for a
+    /// *raw* handler, which belongs to `muster connect` and does not use step records.
     #[serde(skip_serializing_if = "Option::is_none")]
     records: Option<RecordVersions<'a>>,
     /// The attempts that the worker is still running. If the server has assigned this worker a task
@@ -291,8 +291,12 @@ impl Consumer {
         Ok(())
     }
 
-    /// Returns the fields with which the server can check that a database failover has lost none of
-    /// the attempt's commits. A raw handler sends its own requests, so the worker cannot vouch for it.
+    /// Returns the request fields that hold an attempt's *testimony*, which names the latest data
+    /// that the attempt knows the server has stored. After a database failover, the server checks
+    /// that this data still exists.
+    ///
+    /// A raw handler has no testimony. It sends its own requests, so the worker does not know what
+    /// the server has stored for it.
     fn testimony(&self, attempt: &Attempt) -> Value {
         if self.options.is_raw {
             return json!({});
@@ -300,7 +304,9 @@ impl Consumer {
         json!({ "seen": attempt.state.lock().seen })
     }
 
-    /// Sends the testimony of each attempt. The server ends the claims that have lost commits.
+    /// Sends the testimony of each attempt, which the server asks for after a database failover. If
+    /// the database has lost data that an attempt names, the server takes the task away from that
+    /// attempt.
     fn testify(&self) {
         for attempt in self.attempts.borrow().iter().cloned() {
             let fields = self.testimony(&attempt);

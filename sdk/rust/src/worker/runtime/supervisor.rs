@@ -273,7 +273,8 @@ impl Supervisor<'_> {
             std::future::pending::<()>().await;
         }
 
-        // These waits cannot end soon, so keeping the slot would not save a replay.
+        // A wait for budget or for a long timer will not end soon, so keeping the slot would not
+        // save a replay.
         let awaits_budget = self
             .attempt
             .state
@@ -439,10 +440,10 @@ fn is_idle(state: &AttemptState) -> bool {
             && listeners().any(|listener| listener.scope == *key)
     };
     let awaits_backoff = |key: &String| replay.races.awaits_backoff(key);
-    // `working` has the operations that are not waiting. The task can be parked if there are none.
-    // It can also be parked if they are all held up in a race until another branch retries a step.
-    // Finally, it can be parked if they all just listen for messages while a child needs this
-    // task's slot.
+    // `working` has the operations that are not waiting, and the task can be parked if there are
+    // none. Two other cases also allow parking. In the first, all of these operations are held up
+    // in a race until another branch retries a step. In the second, they all just listen for
+    // messages, and a child needs this task's slot.
     let waits = replay.is_waiting()
         || (!replay.working.is_empty() && replay.working.iter().all(awaits_backoff))
         || (state.blocks_child() && replay.working.iter().all(listens));

@@ -89,7 +89,10 @@ export class Attempt {
   readonly hasEarlierOutput: boolean;
   /** True if a different worker ran the task's previous attempt, or the conversation's previous turn. */
   readonly hasMoved: boolean;
-  /** The last things that the server has confirmed to this attempt. */
+  /**
+   * The latest data that this attempt knows the server has stored. After a database failover, the server checks that
+   * this data still exists.
+   */
   readonly seen: Seen = {};
   readonly outcomes: Outcomes;
   readonly children = new Children(this);
@@ -118,7 +121,7 @@ export class Attempt {
   isDraining = false;
   /** When the handler's timeout passes, as a time of `performance.now()`. */
   timesOutAt = Infinity;
-  /** The timeout or uncaught exception that has ended this try of the task. */
+  /** The timeout or uncaught exception that made this attempt fail. */
   failure: Error | undefined;
   /** Runs a step's function inside the worker's middleware. */
   wrapStep: ((name: string, work: () => unknown) => unknown) | undefined;

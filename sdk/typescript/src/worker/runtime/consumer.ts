@@ -279,7 +279,9 @@ export class Consumer implements Transport, ChannelListener {
   onEvent(event: string, payload: AgentEvent & Partial<Claim> & { reason?: string }): void {
     this.#attemptsByTaskId.get(recipientTaskId(event, payload))?.onEvent(event, payload);
 
-    // A database failover may have lost commits. The server ends the claims that are affected.
+    // The server sends `work.verify` after a database failover, which may have lost recent writes. Each attempt replies
+    // with the latest data that it knows was stored (`seen`). If any of that data is missing from the database, the
+    // server ends the attempt's claim.
     if (event === "work.verify") {
       void Promise.allSettled([...this.#attempts].map((attempt) => attempt.send("renew", { seen: attempt.seen })));
     }

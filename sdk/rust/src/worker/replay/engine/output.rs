@@ -77,8 +77,8 @@ impl Replay {
             record.state.final_parts
         };
 
-        // A record's `marks` say how far the output is final. If the record has them, the stream
-        // already has all of the record's output.
+        // A record gets `marks` once its output is final. So if this record has marks, the stream
+        // already has all of its output.
         let missing = output.split_off(if record.marks.is_some() {
             output.len()
         } else {
