@@ -90,6 +90,7 @@ async def request_children(attempt: "Attempt", requests: list[ChildRequest]) -> 
     responses = (
         list(await attempt.api.request("POST", path, {"children": valid_requests})) if valid_requests else []
     )
+    # Remember the last child, so that the server can check that it still exists after a database failover.
     for response in responses:
         if child := response.get("child"):
             attempt.seen["child_id"] = child["id"]

@@ -18,6 +18,8 @@ from .._shared.errors import Conflict, Fatal, NotFound, ReplayDiverged, Retry, U
 from .._shared.parts import Part
 from .attempt import CheckAttempt, has_function
 
+# The conclusion about one task. "unchecked" means that the check was incomplete. "unserved" means that the
+# new code has no handler for the task. "resumed" means that the task woke up during the check.
 Verdict = Literal["ok", "diverges", "unchecked", "unserved", "resumed"]
 
 _NEW_VERSION_ADVICE = (

@@ -5,8 +5,8 @@ Each call is stored on the server as a *record*, first with the child's id and l
 A replay uses the record instead of creating the child again. The call also writes a `task` part to the
 parent's output stream, which shows the child's status to readers.
 
-The `await_turn_*` calls matter only inside `task.race`. They delay a branch of the race until no other branch
-can finish earlier.
+The `await_turn_*` calls matter only inside `task.race`. They make a branch of the race wait until it is
+certain that no other branch can finish before it.
 """
 
 import functools
@@ -241,8 +241,8 @@ class _MapRun:
     """Runs the children of one `task.map`.
 
     Each time the handler waits for more results, the map runs an operation called a *pull*, which returns a
-    batch of results. The map commits only during a pull, so the handler may write output and run other
-    operations between two results.
+    batch of results. The map commits (stores its records and makes the output so far permanent) only during a
+    pull. So the handler may write output and run other operations between two results.
     """
 
     def __init__(

@@ -131,6 +131,8 @@ pub async fn post_children(
         return Err(Error::coded("invalid_response", message));
     }
 
+    // Remember the last child, so that the server can check that it still exists after a database
+    // failover.
     let mut children = responses
         .iter()
         .filter_map(|response| response.child.as_ref());
