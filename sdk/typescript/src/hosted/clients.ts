@@ -113,7 +113,7 @@ export class Clients {
     const protocol = await agent.shouldSendProtocolMessages(connection, ctx);
     if (connection.readyState !== connection.OPEN) return;
 
-    // The id is claimed only now, so that a client that the hooks reject cannot replace another client.
+    // Take the id only after the access checks. Otherwise a client that is then rejected could replace another client.
     const { holder, replaced } = this.#ids.claim(connection, connectEvent);
     if (replaced) {
       this.#connections.delete(replaced.number);
@@ -139,11 +139,13 @@ export class Clients {
         holder.announced = connection;
         isAnnounced = true;
         connection.admit(protocol);
-        // The turn ends once `onConnect` has started, because that hook may wait for the connection to close.
+        // Do not await `onConnect` here. That hook may wait for the connection to close, and `runInTurn` would block
+        // all later hooks for this id in the meantime.
         connecting = Promise.resolve(agent.onConnect(connection, ctx));
       });
     } finally {
-      // A connection that never reached `onConnect` is unknown to `closed`, which frees the other ids.
+      // Normally, `closed` frees the id. But it ignores a connection that never reached `onConnect`, so free that
+      // connection's id here.
       if (!isAnnounced) this.#ids.release(connection);
     }
     await connecting;
@@ -186,7 +188,8 @@ export class Clients {
     const holder = this.#ids.get(connection);
     if (!holder) return this.#callOnClose(connection, code, reason, clean);
     await holder.runInTurn(async () => {
-      // If the id now stands for another connection, `onClose` would remove a live client from the agent's lists.
+      // A newer connection may have replaced this one. Calling `onClose` now would make the agent forget an id whose
+      // client is still connected.
       if (holder.announced !== connection) return;
       holder.announced = undefined;
       await this.#callOnClose(connection, code, reason, clean);

@@ -1,17 +1,18 @@
 // Tracks which connection holds each connection id.
 //
 // A client keeps its id when it reconnects, and its old connection may not have closed yet. The new connection then
-// replaces the old one. Clients choose their ids, so a connection replaces only a connection of the same caller.
+// replaces the old one. Clients choose their own ids, so one caller could pick the id of another. A connection
+// therefore replaces another only if both belong to the same caller.
 
 import type { Connection } from "./connection.js";
 
 /** The state of one connection id. */
 export class IdHolder {
-  /** The newest admitted connection with this id. */
+  /** The newest connection with this id that has passed the agent's access checks. */
   connection: Connection;
   /** The number of that connection's `connect` event, or 0 if it was already open when the instance started. */
   connectEvent: number;
-  /** The connection for which `onConnect` has been called, and `onClose` has not. */
+  /** The connection that the agent believes to be open: `onConnect` has been called for it, but `onClose` has not. */
   announced: Connection | undefined;
   #lastHook: Promise<void> | undefined;
 
@@ -41,15 +42,16 @@ export class ConnectionIds {
     return this.#holders.get(keyOf(connection));
   }
 
-  /** Records a connection that was admitted before the instance started. */
+  /** Records a connection that was already open when the instance started. */
   restore(connection: Connection): void {
     if (this.get(connection)) return;
     this.claim(connection, 0).holder.announced = connection;
   }
 
   /**
-   * Gives a newly admitted connection its id. `replaced` is the older of two connections with the same id, which is the
-   * claiming connection itself if a newer connection was admitted first.
+   * Assigns the id to a connection that has just passed the agent's access checks. If another connection has the same
+   * id, the older of the two is returned as `replaced`. Access checks can finish out of order, so the older one may be
+   * `connection` itself.
    */
   claim(connection: Connection, connectEvent: number): { holder: IdHolder; replaced?: Connection } {
     let holder = this.get(connection);

@@ -17,8 +17,8 @@ export const isCloseCode = (code: number) =>
   Number.isInteger(code) &&
   ((code >= 1000 && code <= 1003) || (code >= 1007 && code <= 1013) || (code >= 3000 && code <= 4999));
 
-// Clients do not reconnect after a code from 4000 up, so two live clients with the same id do not replace each other
-// forever.
+// Clients do not reconnect after a close code of 4000 or higher. With a lower code, two live clients with the same id
+// would keep reconnecting and replacing each other.
 /** @internal */
 export const REPLACED = { code: 4409, reason: "Replaced by a newer connection with the same id" };
 
@@ -178,7 +178,8 @@ export class Connection<State = unknown> {
     });
   }
 
-  // Muster is told even if the connection is already closing, so that Muster sends no `closed` event.
+  // Unlike `close`, this sends the frame even if the connection is already closing. The frame stops Muster from sending
+  // a `closed` event for the connection.
   /** @internal */
   closeAsReplaced(): void {
     this.#open = false;
