@@ -70,8 +70,8 @@ impl EstimatedTotal {
         self.added += amount;
     }
 
-    /// Subtracts an amount. The total never drops below the last count, because that count may have
-    /// been taken after the amount was removed from the store.
+    /// Subtracts an amount, but never takes the total below the last count. That count may have run
+    /// after the amount was removed from the store, and the amount must not be subtracted twice.
     pub const fn remove(&mut self, amount: u64) {
         self.added = self.added.saturating_sub(amount);
     }

@@ -65,10 +65,10 @@ impl HistoryTrimmer {
                     self.tail.drain(..oldest_length as usize);
                     self.has_lost_history = true;
                 }
-                // The current message exceeds the limit by itself. It may be one that was rejected
-                // earlier, because a chat page keeps a rejected message in its history and posts it
-                // again with every later request. Rejecting all of those requests would block the
-                // chat forever, so the message is dropped instead.
+                // The current message exceeds the limit by itself. A chat page keeps a rejected
+                // message in its history, and posts it again with every later request. Rejecting
+                // all of those requests would block the chat forever, so the message is dropped
+                // instead.
                 None if self.position == ListPosition::Inside && !self.tail.is_empty() => {
                     self.tail.clear();
                     self.is_dropping = true;

@@ -56,8 +56,9 @@ pub trait StickyWorkers: std::fmt::Debug + Send + Sync {
     fn is_connected(&self, worker: &LastWorker, capability: &str) -> bool;
 }
 
-/// Reports, without I/O, the newest database failover that may have lost commits. A batch asks
-/// while it runs, because its own first statement may be what reveals the failover.
+/// Reports, without I/O, the newest database failover that may have lost commits. The batch's own
+/// first statement may reveal a failover. The batch therefore calls this source while it runs,
+/// instead of receiving a fixed value beforehand.
 pub trait FailoverSource: std::fmt::Debug + Send + Sync {
     fn doubtful_failover(&self) -> Option<DoubtfulFailover>;
 }
@@ -126,7 +127,8 @@ pub struct Batch {
     pub may_store_last_worker: bool,
     pub sticky_workers: Option<Arc<dyn StickyWorkers>>,
     pub failovers: Option<Arc<dyn FailoverSource>>,
-    /// The oldest era of the database in which one of the events may have been submitted.
+    /// The oldest era in which any of the events may have been submitted. An *era* is a period of
+    /// the database's history between two failovers.
     pub events_era: u64,
     /// Whether the store may skip the tasks that another transaction has locked, instead of waiting
     /// for their locks.

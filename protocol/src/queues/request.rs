@@ -231,7 +231,8 @@ pub struct RenewRequest {
 }
 
 impl RenewRequest {
-    /// Removes and returns the worker's testimony about the task, if the request has one.
+    /// Removes and returns the field `seen`, together with the claim that it describes. The field
+    /// is the worker's *testimony*: its report of what the server has confirmed to it.
     pub fn take_testimony(&mut self, task_id: TaskId) -> Option<HeldClaim> {
         Some(HeldClaim {
             task_id,

@@ -1,8 +1,11 @@
-//! What a worker has seen of its task. After a database failover, the server looks for these things
-//! in the store, to find out whether the task has lost commits.
+//! A worker's *testimony* is its report of what the server has confirmed to it about a task, such
+//! as chunks, step records and answers. After a database failover, the server looks for the
+//! reported items in the store. If one is missing, the task has lost commits.
 //!
-//! A failover loses only the newest commits. If the last thing of each kind has survived, so have
-//! all the earlier ones.
+//! The testimony lists only the last item of each kind. That is enough, because a failover loses
+//! only the newest commits. If the last item has survived, so have all earlier ones.
+//!
+//! A *claim* is a worker's exclusive right to run a task, and an *attempt* is one numbered run.
 
 use serde::Deserialize;
 
@@ -38,14 +41,14 @@ pub struct HeldClaim {
 }
 
 impl HeldClaim {
-    /// Returns whether the worker has an attempt that the stored task does not know.
+    /// Returns whether the worker's attempt number is higher than the stored task's.
     #[must_use]
     pub fn is_ahead_of(&self, task: &Task) -> bool {
         let stored_attempt = task.queue.as_ref().map_or(0, |record| record.attempt);
         self.attempt.is_some_and(|attempt| attempt > stored_attempt)
     }
 
-    /// Returns whether the stored task lacks an answer or an event that must have arrived.
+    /// Returns whether the worker's report proves that the store has lost an answer or an event.
     #[must_use]
     pub fn proves_lost_input(&self, task: &Task) -> bool {
         let Some(waits) = task.queue.as_ref().map(|record| &record.waits) else {
@@ -60,7 +63,9 @@ impl HeldClaim {
             return true;
         }
 
-        // The worker has a later attempt, so the task was woken. Only input could have woken it.
+        // Suppose that the stored task waits only for answers or events, but the worker is already
+        // running a later attempt. An answer or event must then have woken the task, and the store
+        // has lost it.
         let reasons = waits.waiting_for();
         let is_input =
             |reason: &WaitingFor| matches!(reason, WaitingFor::Input | WaitingFor::Event);

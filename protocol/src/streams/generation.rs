@@ -1,8 +1,7 @@
-//! Protects readers from a database restore. After a restore, a stream may assign the same sequence
-//! numbers to different chunks, so a sequence number no longer identifies what a reader has seen. A
-//! restored stream therefore gets a new *generation* number. A reader can resume only if it
-//! presents the current generation. The same applies to a task that has lost commits in a failover
-//! of the database.
+//! Protects readers from a database restore, and from a database failover in which a task has lost
+//! commits. After either event, a stream may assign the same sequence numbers to different chunks,
+//! so a sequence number no longer identifies what a reader has seen. Such a stream therefore gets a
+//! new *generation* number. A reader can resume only if it presents the current generation.
 
 use crate::base::json::Json;
 

@@ -24,7 +24,7 @@ use crate::base::json;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 
-/// What comes after a reader's cursor.
+/// The result of reading the chunks after the last seq that a reader has received.
 #[derive(Debug, PartialEq, Eq)]
 pub enum LogRead<'a> {
     Chunks(Vec<&'a Chunk>),
@@ -62,8 +62,8 @@ pub struct StreamLog {
     /// A summary of the chunks. It is incomplete if some earlier chunks were never loaded into
     /// memory. See [`Self::is_summarised`].
     summary: StreamSummary,
-    /// The seq and checksum of the newest durable chunk, from the last time that such a chunk was
-    /// evicted.
+    /// The seq and checksum of the newest durable chunk, saved when that chunk is evicted from
+    /// memory. The value is not updated when later chunks become durable.
     evicted_checksum: Option<(u64, u32)>,
 }
 

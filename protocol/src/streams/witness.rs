@@ -1,8 +1,10 @@
-//! Lets a node prove that the store has lost chunks of a stream.
+//! Lets a node prove that the store has lost chunks of a stream. The node's record of the newest
+//! chunks that it knows to be committed is called its *witness*.
 //!
-//! If an asynchronous standby takes over, the database may lack its last commits. The stream then
-//! continues at an earlier sequence number (`seq`), and may already have given the lost numbers to
-//! other chunks. A seq alone therefore proves nothing, and a node also remembers a checksum.
+//! When the database fails over to an asynchronous standby, it may lose its last commits. The
+//! stream then continues at an earlier sequence number (`seq`), and gives the lost numbers to other
+//! chunks. Finding a seq in the store therefore does not prove that the original chunk survived, so
+//! the node also remembers the chunk's checksum.
 //!
 //! A stream only grows at its end, so it is enough to remember the newest committed chunk. If the
 //! store still has that chunk, it has all earlier ones.
@@ -22,8 +24,8 @@ pub enum ChunkFingerprint {
     Unknown,
     /// The checksum of the chunk's body.
     Body(u32),
-    /// The checksum of the chunk's idempotency key. A node that only forwards a chunk never sees
-    /// the stored body.
+    /// The checksum of the chunk's idempotency key. It is used by a node that only forwards the
+    /// chunk, because such a node never sees the stored body.
     Key(u32),
 }
 
@@ -87,8 +89,9 @@ impl StreamWitness {
     /// Returns whether the store has lost a chunk that this node knows of. `last_seq` is the end of
     /// the stored stream, and `stored` has some of its chunks.
     ///
-    /// The store must have been read after this witness was taken. A replaced chunk is noticed only
-    /// if `stored` includes the replacement.
+    /// The caller must build this witness first and read the store afterwards, because a chunk that
+    /// was committed after the read would seem lost. A replaced chunk is noticed only if `stored`
+    /// includes the replacement.
     #[must_use]
     pub fn is_contradicted_by(&self, last_seq: u64, stored: &[Chunk]) -> bool {
         self.marks().any(|mark| {

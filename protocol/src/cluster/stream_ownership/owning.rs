@@ -1,9 +1,9 @@
 //! The owner of a stream serves the followers, and hands the stream over when another node should
 //! own it. The parent module defines the terms.
 //!
-//! In a *handover*, the owner stops appending, waits for its pending appends, notifies its followers
-//! and becomes a follower itself. An owner that finds out that it was replaced does the same. The
-//! store then rejects the pending appends.
+//! In a *handover*, the owner stops appending, waits for its pending appends, notifies its
+//! followers and becomes a follower itself. An owner also starts a handover when it finds out that
+//! another node has replaced it. In that case, the store rejects the pending appends.
 
 use std::collections::BTreeMap;
 
@@ -123,8 +123,8 @@ impl<R> StreamOwnership<R> {
         }
     }
 
-    /// Confirms a subscription. If the follower wants chunks, also sends those that follow the seq
-    /// `after`, as far as they are still in memory.
+    /// Confirms a subscription with a `Following` message. If the follower wants chunks, also sends
+    /// the chunks with a seq above `after` that are still in memory.
     fn accept_follower(
         &mut self,
         node: NodeKey,
@@ -132,7 +132,8 @@ impl<R> StreamOwnership<R> {
         after: u64,
         situation: &StreamSituation<'_>,
     ) {
-        // The confirmation must cover every chunk that has been acknowledged.
+        // The reply tells the follower the stream's last visible seq. That seq must include every
+        // chunk that has been acknowledged, so the committed chunks are made visible first.
         self.reveal_committed();
         if let Role::Owner(owner) = &mut self.role {
             owner.subscriptions.insert(node.clone(), subscription);
@@ -234,8 +235,9 @@ impl<R> StreamOwnership<R> {
             owner.release_requests.remove(node);
         }
 
-        // The node may have claimed the stream unnoticed. An owner that never writes would not find
-        // out otherwise.
+        // That node may have claimed the stream without this node hearing of it. An owner normally
+        // finds out when the store rejects a write, but this owner may never write again. It
+        // therefore checks the store now.
         if !situation.has_ended {
             self.check_store();
         }
@@ -246,7 +248,8 @@ impl<R> StreamOwnership<R> {
         failure: WriteFailure,
         situation: &StreamSituation<'_>,
     ) {
-        // The store rejects the chunks of an ended task, which says nothing about ownership.
+        // The store rejects all chunks of an ended task, so this failure does not mean that another
+        // node owns the stream.
         if situation.has_ended {
             return;
         }

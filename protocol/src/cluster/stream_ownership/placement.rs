@@ -36,7 +36,8 @@ pub(super) struct Placement {
     is_move_due: bool,
     /// The node of the move that the store is recording.
     pending_move: Option<NodeKey>,
-    /// While the stored producer node is being read, the value that was in memory at the start.
+    /// Set while the producer node is being read from the store. Holds the value that
+    /// `producer_node` had when the read started.
     known_before_read: Option<Option<SmolStr>>,
     next_read_ms: u64,
 }
@@ -59,8 +60,8 @@ impl Placement {
         self.streak = None;
     }
 
-    /// Ends a read of the stored producer node. Returns whether its result may be used, which it
-    /// may not if a newer value has arrived during the read.
+    /// Ends a read of the stored producer node, and returns whether the result may be used. The
+    /// result is out of date if `producer_node` has changed during the read.
     pub fn finish_read(&mut self, now_ms: u64) -> bool {
         self.next_read_ms = now_ms + READ_INTERVAL_MS;
         self.known_before_read.take().as_ref() == Some(&self.producer_node)
@@ -178,7 +179,7 @@ impl<R> StreamOwnership<R> {
                 owner.phase = OwnerPhase::Serving;
                 self.effects.push_back(OwnershipEffect::RunDeferred);
             }
-            // A handover has overtaken the move.
+            // A handover started while the store was recording the move.
             _ => self.reconsider_owner(situation),
         }
     }
@@ -206,7 +207,8 @@ impl<R> StreamOwnership<R> {
         }
     }
 
-    /// `stored` can be `None` although this node knows of a move, if a failover has lost that move.
+    /// Adopts the producer node that was read from the store. A failover of the database can lose a
+    /// move, so `stored` may be `None` even if this node knows of a move.
     pub(super) fn on_producer_node_read(
         &mut self,
         stored: Option<SmolStr>,

@@ -1,8 +1,9 @@
 //! A follower takes over the stream by claiming it in the store. The parent module defines the
 //! terms.
 //!
-//! The follower first asks the other nodes to *release* the stream, so that the owner can commit its
-//! pending chunks before the store fences it. The follower waits for that only briefly.
+//! Once the follower has claimed the stream, the store rejects the old owner's writes. The follower
+//! therefore first asks the other nodes to *release* the stream, which lets the old owner commit
+//! its pending chunks. The follower waits only briefly for their replies.
 
 use super::following::FollowerPhase;
 use super::owning::Owner;
@@ -76,7 +77,8 @@ impl<R> StreamOwnership<R> {
         let FollowerPhase::Claiming { era } = follower.phase else {
             return;
         };
-        // The timer, which runs while there is no owner, repeats a claim that has failed.
+        // The claim has failed. A timer runs while the stream has no owner, and will repeat the
+        // claim.
         let Some(stored) = stored else {
             return follower.enter(FollowerPhase::Searching, situation.now_ms);
         };
@@ -94,7 +96,9 @@ impl<R> StreamOwnership<R> {
         self.effects.push_back(OwnershipEffect::CatchUpReaders);
         self.effects.push_back(OwnershipEffect::RunDeferred);
 
-        // A failover during the claim may have lost the claim, or chunks that the claim has read.
+        // A different era means that the database failed over during the claim. The failover may
+        // have lost the claim itself, or chunks that the claim has read. The stream therefore
+        // pauses until it has been compared with the store again.
         if era != situation.era {
             self.start_doubting();
         }

@@ -46,7 +46,7 @@ pub(super) fn phase_of(part: &StreamPart) -> Option<String> {
     RESPONSES.extra_fields(part).string("phase")
 }
 
-/// Guesses whether a streaming client supports retraction.
+/// Guesses whether a streaming client can discard text that it has already received.
 ///
 /// When a worker crashes, Muster *retracts* the worker's text: it closes the text's output item as
 /// empty and `incomplete`. A client that tracks items then discards the text. A client that only

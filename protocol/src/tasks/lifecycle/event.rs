@@ -295,9 +295,11 @@ pub enum JobEvent {
         /// not accepted the offer yet.
         is_unaccepted_handoff: bool,
     },
-    /// A witness reports that a database failover has lost one of the task's commits, or may have.
+    /// A database failover has lost one of the task's commits, or may have lost one. The report
+    /// comes from a *witness*, which is a node or a worker that saw the commit.
     CommitLost(TaskLoss),
-    /// In this era of the database, the store has everything that this attempt's worker has seen.
+    /// The server has checked that the store still has everything that this attempt's worker has
+    /// seen. `era` is the era of the check. Each database failover begins a new era.
     ClaimVerified {
         agent: AgentId,
         attempt: u32,

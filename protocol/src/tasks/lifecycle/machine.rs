@@ -64,7 +64,8 @@ impl JobState {
         self.apply_event_after(None, event, now, jitter)
     }
 
-    /// Like [`Self::apply_event`], for a job that may have lost commits in a database failover.
+    /// Like [`Self::apply_event`], but first checks the event against `doubtful_failover`. That is
+    /// the newest database failover that may have lost commits, if there is one.
     pub(super) fn apply_event_after(
         &mut self,
         doubtful_failover: Option<DoubtfulFailover>,

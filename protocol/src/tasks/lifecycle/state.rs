@@ -23,8 +23,8 @@ use crate::tasks::record::policy::JobPolicy;
 use crate::tasks::record::queue_record::{Lane, SenderSettings};
 use crate::tasks::record::waits::TaskWaits;
 
-/// After a restore from a backup or a lossy failover, attempt numbers jump by a multiple of this
-/// number.
+/// After a restore from a backup, or a database failover that may have lost commits, attempt
+/// numbers jump by a multiple of this number.
 pub(super) const RESTORE_ATTEMPT_GAP: u32 = 1_000;
 
 /// A job's phase. Only a `Queued` job is assigned to a worker, and only a `Claimed` job occupies
@@ -212,7 +212,8 @@ pub struct JobState {
     /// in order to skip attempt numbers that workers may still be using.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) attempt_floor: u32,
-    /// How the job was found after a database failover that may have lost commits.
+    /// Notes the condition in which the job was first loaded after a database failover that may
+    /// have lost commits. Each failover begins a new *era* of the database's history.
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) era: Option<EraEntry>,
 }
@@ -287,7 +288,9 @@ impl JobState {
         matches!(self.phase, JobPhase::Queued | JobPhase::BlockedByRule(_))
     }
 
-    /// Returns whether a claim from before a database failover may still have lost commits.
+    /// Returns whether the job still has to be checked for commits that a database failover has
+    /// lost. The job's era is *settled* once the claim from before the failover has been verified
+    /// or replaced, or the task has received a warning.
     pub(super) fn has_unsettled_era(&self) -> bool {
         self.era.is_some_and(|entry| !entry.is_settled)
     }

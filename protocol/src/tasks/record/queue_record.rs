@@ -267,11 +267,13 @@ pub struct QueueRecord {
     /// unnamed worker does not clear it. Use [`Self::last_worker`], which checks for that case.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub named_worker: Option<Box<LastWorker>>,
-    /// When the open task was last reset because of a restore from a backup or a lossy failover.
-    /// The task's stream may have reused sequence numbers since then.
+    /// When the open task was last reset, either after a restore from a backup or after a database
+    /// failover that may have lost commits. The task's stream may have reused sequence numbers
+    /// since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub restored_at: Option<Timestamp>,
-    /// When a database failover may have lost commits of the task, which continued nevertheless.
+    /// Set if a database failover may have lost some of the task's commits, but the task was
+    /// allowed to continue. The value is the time at which the possible loss was noticed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub possible_loss_at: Option<Timestamp>,
 }
