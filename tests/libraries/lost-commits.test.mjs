@@ -91,7 +91,7 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
   describe("together with the node", () => {
     const world = onCluster(ONE_NODE);
 
-    test("each library's worker reveals the loss, and a claim without a witness is not trusted", async (t) => {
+    test("each library's worker reveals the loss, and a task without a witness gets a warning", async (t) => {
       const { cluster, one: node } = world;
       const projects = await Promise.all(LANGUAGES.map((language) => Project.open(t, node, language)));
       const runs = await Promise.all(projects.map(beginTasks));
@@ -112,16 +112,14 @@ describe("a failover that loses commits", { concurrency: true, timeout: 400_000 
 
       const complete = ({ id }) =>
         node.request("PUT", `/api/v1/tasks/${id}/complete`, { key: raw.worker.key, body: { output: 1 } });
-      assert.equal((await complete(leased)).status, 409);
-      assert.equal((await raw.read(leased)).status, "pending");
-      await complete(direct);
-      assert.equal((await raw.read(direct)).error.type, "commits_lost");
+      const hasWarning = async (task) => (await raw.read(task)).possible_loss_at !== undefined;
+      await until("the task whose ending nobody remembers warns", () => hasWarning(ended), RECOVERY_MS);
 
-      const isJudged = async () => {
-        const { error, possible_loss_at } = await raw.read(ended);
-        return error?.type === "commits_lost" || possible_loss_at !== undefined;
-      };
-      await until("the task whose ending nobody remembers has failed or warns", isJudged, RECOVERY_MS);
+      // No node has survived, and a worker's evidence decides only about the worker's own tasks.
+      for (const task of [leased, direct]) {
+        assert.equal((await complete(task)).status, 200);
+        assert.ok(await hasWarning(task));
+      }
     });
   });
 

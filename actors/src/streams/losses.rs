@@ -162,9 +162,10 @@ impl StreamRegistry {
         Ok(false)
     }
 
-    fn save<T>(&self, cache: &Cache<TaskId, Saved<T>>, task: TaskId, seen: T) {
+    /// Saves what this node has seen. The mark defaults to the current one.
+    fn save<T>(&self, cache: &Cache<TaskId, Saved<T>>, task: TaskId, seen: T, mark: Option<u64>) {
         let store = &self.context.store;
-        let Some(mark) = store.commit_mark() else {
+        let Some(mark) = mark.or_else(|| store.commit_mark()) else {
             return;
         };
         if let Some(evicted) = cache.insert_evicting(task, Saved { seen, mark }) {
@@ -174,7 +175,7 @@ impl StreamRegistry {
 
     pub fn save_witness(&self, task: TaskId, witness: StreamWitness) {
         if witness.marks().next().is_some() {
-            self.save(&self.losses.saved_witnesses, task, witness);
+            self.save(&self.losses.saved_witnesses, task, witness, None);
         }
     }
 
@@ -208,8 +209,8 @@ impl StreamRegistry {
         });
     }
 
-    pub fn save_ending(&self, task: TaskId, status: TaskStatus) {
-        self.save(&self.losses.saved_endings, task, status);
+    pub fn save_ending(&self, task: TaskId, status: TaskStatus, mark: Option<u64>) {
+        self.save(&self.losses.saved_endings, task, status, mark);
     }
 
     /// Reports each of these endings of direct tasks that the store lacks. The tasks are read one

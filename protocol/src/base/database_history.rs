@@ -53,6 +53,8 @@ pub struct DatabaseHistory {
     pub is_awaiting_witnesses: bool,
     /// The newest era that began with a possible or certain loss, or 0 if there is none.
     pub last_lossy_era: u64,
+    /// Whether that era is over, and its loss was certain and had all witnesses.
+    pub was_last_loss_witnessed: bool,
 }
 
 impl DatabaseHistory {
@@ -97,6 +99,8 @@ pub struct HistoryRecord {
     has_testimony: bool,
     /// Whether a witness has lost more changes to tasks than it remembers.
     has_forgetful_witness: bool,
+    /// The newest past era whose loss was certain and had all witnesses.
+    witnessed_era: Option<u64>,
     last_report: Option<LossReport>,
     /// The newest loss that only a worker or a stream has seen.
     outside_report: Option<LossReport>,
@@ -113,6 +117,9 @@ impl HistoryRecord {
                 && !self.has_forgetful_witness,
             is_awaiting_witnesses: self.is_waiting && !self.awaited_witnesses.is_empty(),
             last_lossy_era: self.last_report.map_or(0, |report| report.era),
+            was_last_loss_witnessed: self
+                .last_report
+                .is_some_and(|report| Some(report.era) == self.witnessed_era),
         }
     }
 
@@ -140,6 +147,10 @@ impl HistoryRecord {
         }
         witnesses.sort_unstable();
         witnesses.dedup();
+
+        if self.loss == CommitLoss::Certain && self.history().has_all_witnesses {
+            self.witnessed_era = Some(self.era);
+        }
 
         self.era = now_ms.max(self.era.max(floor) + 1);
         self.began_at_ms = now_ms;
@@ -321,6 +332,7 @@ mod tests {
 
         assert_eq!(loss, CommitLoss::None);
         assert_eq!(record.history().last_lossy_era, NOW_MS);
+        assert!(record.history().was_last_loss_witnessed);
         assert!(record.recent_report(NOW_MS + 2_000).is_some());
         assert_eq!(record.recent_report(NOW_MS + REPORT_DURATION_MS), None);
     }

@@ -18,6 +18,8 @@ pub(super) struct CachedTask {
     pub outcome: Option<TaskOutcome>,
     /// Whether the task has changed and could not be reloaded.
     pub is_outdated: bool,
+    /// A point in the order of this node's commits that is soon after the task's ending.
+    pub ending_mark: Option<u64>,
 }
 
 impl CachedTask {
@@ -26,6 +28,7 @@ impl CachedTask {
             outcome: TaskOutcome::from_task(&record),
             record,
             is_outdated: false,
+            ending_mark: None,
         }
     }
 

@@ -39,6 +39,12 @@ impl LoadedStream {
         self.readers.drop_stalled(self.io.context(), now_ms);
         self.apply(OwnershipEvent::Tick);
 
+        // An ended stream stays loaded for minutes. A mark that was taken only at the unloading
+        // would make an old ending look recent enough to be lost.
+        if self.task.has_ended() && self.task.ending_mark.is_none() {
+            self.task.ending_mark = self.io.context().store.commit_mark();
+        }
+
         let idle_ms = now_ms.saturating_sub(self.active_at_ms);
         if idle_ms >= self.idle_ms_max() {
             self.unload_if_unused();
@@ -174,7 +180,7 @@ impl LoadedStream {
         let registry = &self.io.registry;
         let task = self.task.record.id;
         let status = self.task.record.status;
-        registry.save_ending(task, status);
+        registry.save_ending(task, status, self.task.ending_mark);
         // The era is read afterwards, because the check for a new era may have missed this ending.
         if !self.ownership.is_checked_in(registry.context.history.era()) {
             registry.check_endings_later(vec![(task, status)]);

@@ -41,9 +41,14 @@ impl DoubtfulFailover {
             CommitLoss::None if history.last_lossy_era == 0 => return None,
             // A lossless failover says nothing about the commits that an earlier failover lost.
             CommitLoss::None => {
+                let evidence = if history.was_last_loss_witnessed {
+                    NodeEvidence::Complete
+                } else {
+                    NodeEvidence::LossPossible
+                };
                 return Some(Self {
                     era: history.last_lossy_era,
-                    evidence: NodeEvidence::LossPossible,
+                    evidence,
                 });
             }
             CommitLoss::Undecided => NodeEvidence::Awaited,

@@ -284,10 +284,16 @@ fn a_lossless_failover_changes_nothing_and_hides_no_earlier_loss() {
         has_all_witnesses: true,
         is_awaiting_witnesses: false,
         last_lossy_era: 0,
+        was_last_loss_witnessed: false,
     };
     assert_eq!(DoubtfulFailover::find(history), None);
 
     history.last_lossy_era = 500;
     let earlier = DoubtfulFailover::find(history);
     assert_eq!(earlier.map(|failover| failover.era), Some(500));
+    assert_eq!(earlier.unwrap().evidence, NodeEvidence::LossPossible);
+
+    history.was_last_loss_witnessed = true;
+    let earlier = DoubtfulFailover::find(history).unwrap();
+    assert_eq!(earlier.evidence, NodeEvidence::Complete);
 }
