@@ -71,7 +71,7 @@ pub(super) fn take_from_worker(
     }
 }
 
-/// Separates the job's future attempts from those that the store has forgotten.
+/// Makes the job's future attempts use other numbers than the attempts that the store has lost.
 pub(super) fn skip_attempt_numbers(state: &mut JobState, restored_at: Timestamp) {
     // Workers may still have attempt numbers that were issued after the backup. Skip a range of
     // numbers, so that those are not issued again. The size of the range depends on the time of the
