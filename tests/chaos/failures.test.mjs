@@ -104,6 +104,22 @@ cases("streams", [
   ["a stream restarts without a failover", [...STREAM, ...RESTART.slice(0, 2)], "a task reset without cause"],
 ]);
 
+/** The failover loses nothing, but a killed node cannot say so. */
+const IN_DOUBT = [
+  ...STREAM,
+  { t: 5_000, e: "fault", id: 8, kind: "kill", nodes: ["n2"] },
+  ...changed(without(LOSS, { e: "loss" }), { e: "reported" }, { certain: false }),
+  ...RESTART.slice(0, 2),
+];
+
+cases("streams after a lossless failover", [
+  ["a node is dead, a possible loss is reported, and the reader starts over", IN_DOUBT],
+  ["nothing is reported", without(IN_DOUBT, { e: "reported" }), "a task reset without cause"],
+  ["every node is alive", without(IN_DOUBT, { kind: "kill" }), "a task reset without cause"],
+  ["the stream is newer", changed(IN_DOUBT, { e: "renewed" }, { t: 15_000 }), "a task reset without cause"],
+  ["the task fails", [...IN_DOUBT, ...ABORT], "a task reset without cause"],
+]);
+
 const job = (t) => [
   { t, e: "job", id: "j", since: t - 10, answer: "1 2 " },
   { t: t + 2_000, e: "worked", id: "j", attempt: 1 },

@@ -15,6 +15,8 @@ export const NOTICE_MS = 60_000;
 export const REPORTS = ["log", "metric", "alert"];
 /** The server also commits for a task shortly after its clients' last request, as when it packs chunks. */
 const AFTERMATH_MS = 5_000;
+/** A killed process still counts as a witness for this long after its last write. */
+const WITNESS_MS = 60_000;
 
 export const lossesOf = (sorted) => sorted.filter((event) => event.e === "loss");
 
@@ -56,6 +58,18 @@ function streamsOf(sorted) {
 }
 
 /**
+ * The spans of the database's faults that lacked a killed node's testimony, and were then reported as a possible loss. Even if
+ * nothing was lost, a reader of an older stream must start over.
+ */
+function doubtfulFailovers(sorted) {
+  const deaths = faultSpans(sorted, ({ kind }) => kind === "kill");
+  const doubts = sorted.filter(({ e, certain }) => e === "reported" && !certain);
+  return faultSpans(sorted, ({ kind }) => kind === "postgres").filter(
+    ([from, to]) => covered(from - WITNESS_MS, to, deaths) > 0 && doubts.some(({ t }) => t >= from),
+  );
+}
+
+/**
  * Checks the streams that were aborted or restarted. Returns the names of the streams that may lack acknowledged chunks, to which
  * the usual rules do not apply.
  */
@@ -63,6 +77,7 @@ export function checkBrokenStreams(context) {
   const { sorted, problems, planned, losses, at } = context;
   const broken = new Set();
   const streams = streamsOf(sorted);
+  const doubtful = doubtfulFailovers(sorted);
   for (const { t: plannedAt = 0, s, readers, local } of planned) {
     const stream = streams.get(s);
     if (!stream) continue;
@@ -74,7 +89,8 @@ export function checkBrokenStreams(context) {
       );
     const causes = losses.filter((loss) => crashes.includes(loss) || isAtWork(loss));
     const isUnwitnessed = crashes.some((loss) => isAtWork(loss) && (!local || local === loss.crashed));
-    const reset = stream.events.find(({ e }) => e === "aborted" || e === "restart");
+    const isInDoubt = (t) => doubtful.some(([from, to]) => plannedAt <= to && from <= t);
+    const reset = stream.events.find(({ e, t }) => e === "aborted" || (e === "restart" && !isInDoubt(t)));
     const abort = stream.events.find(({ e }) => e === "aborted");
     const isWarned = stream.events.some(({ e }) => e === "warned");
     if (abort || (isUnwitnessed && isWarned)) broken.add(s);
