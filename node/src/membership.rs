@@ -1,7 +1,9 @@
-//! Keeps this node's row in the cluster's registry up to date, from before the node links to other
-//! nodes until it has handed over its work. See `muster_protocol::cluster::registry`.
+//! Keeps this node's row in the *registry* up to date. The registry is a database table with one
+//! row for each running node (see `muster_protocol::cluster::registry`). The row is renewed from
+//! before the node links to other nodes, until the node has handed over its work.
 //!
-//! This is not a periodic job, because those jobs start later and stop earlier.
+//! The renewal is not one of the node's periodic jobs, because those jobs start too late and stop
+//! too early.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -45,7 +47,8 @@ impl Renewals {
 }
 
 async fn renew_until(nodes: Arc<ClusterNodes>, store: Arc<dyn Store>, stop: CancellationToken) {
-    // A renewal is never interrupted, because the write could then follow the deletion.
+    // Never interrupt a renewal. Its write could still arrive after the deletion below, and would
+    // recreate the row.
     while stop
         .run_until_cancelled(nodes.wait_for_renewal())
         .await

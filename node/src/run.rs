@@ -531,7 +531,8 @@ impl Node {
 async fn send_clients_away_while_broken(app: Arc<App>) {
     let me = app.core.cluster.me();
     let mut members = app.core.cluster.members();
-    // A node that has never been ready has only the clients that chose it, such as the console.
+    // Leave the connections alone until the node has been ready once. Until then, its only clients
+    // are those that chose this node on purpose, such as the console.
     if members.wait_for(|list| list.can_work(me)).await.is_err() {
         return;
     }

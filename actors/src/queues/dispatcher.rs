@@ -53,8 +53,10 @@ const HEARTBEAT_MS: i64 = 2_000;
 /// A node without a heartbeat for this long counts as dead.
 pub(super) const HEARTBEAT_TIMEOUT_MS: i64 = 10_000;
 /// How long a node assigns no waiting tasks after a database failover that may have lost commits.
-/// In that time, witnesses can end a task that has already run or was cancelled, and the nodes can
-/// prove a failover lossless, which spares the tasks a jump in their attempt numbers.
+///
+/// The pause gives the nodes and workers time to report which commits they saw. A report can end a
+/// task that looks unfinished in the store, but has already run or was cancelled. The reports can
+/// also prove that nothing was lost, and the tasks then need not skip attempt numbers.
 const SCAN_PAUSE_AFTER_FAILOVER_MS: i64 = 3_000;
 const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(250);
 
@@ -201,7 +203,9 @@ impl QueueDispatcher {
         // If the previous batch failed, it may still have committed claims that this node does not
         // know about.
         let last_batch_failed = std::mem::take(&mut workers.has_unconfirmed_batch);
-        // After a failover, the store may have claims whose ending it has lost.
+        // A failover may have lost the commit that ended a claim. The store then still has that
+        // claim, although this node has forgotten it. The *era* is a number that changes with each
+        // failover.
         let era = context.history.era();
         let events_era = std::mem::replace(&mut workers.era, era);
         let has_failed_over = events_era != era;

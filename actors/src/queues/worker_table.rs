@@ -127,7 +127,8 @@ pub(super) struct WorkerTable {
     pub renewals: HashMap<TaskId, StoredRenewal>,
     /// Whether a batch is in flight, or has ended with an unknown outcome.
     pub has_unconfirmed_batch: bool,
-    /// The era of the database in which the last batch was built. A failover begins a new era.
+    /// The database's era when the last batch was built. The *era* is a number that changes with
+    /// each failover.
     pub era: u64,
 }
 
@@ -406,8 +407,9 @@ impl WorkerTable {
         self.confirm_all_claims();
     }
 
-    /// Refuses the waiting calls whose chunks were checked before a database failover. The chunks
-    /// may be lost, so the workers must repeat these calls.
+    /// Refuses the waiting calls that need the worker's output chunks to be stored. Those chunks
+    /// were found in the store before a database failover, but the failover may have lost them. The
+    /// workers must therefore repeat these calls.
     pub fn refuse_calls_that_rely_on_chunks(&mut self) {
         for (task_id, event, reply) in std::mem::take(&mut self.pending_events) {
             if event.relies_on_stored_chunks() {
@@ -522,8 +524,9 @@ impl WorkerTable {
                 continue;
             }
 
-            // The task is gone, for example because a database failover has lost its creation. A
-            // worker that made the call learns this from the reply.
+            // The task is gone, for example because a database failover has lost the commit that
+            // created it. Revoke the claim, unless the event is the worker's own call. In that
+            // case, the reply tells the worker.
             if let Some(claim) = self.remove_claim(*task_id)
                 && !matches!(event, JobEvent::WorkerCall(..))
             {

@@ -15,8 +15,8 @@ use muster_protocol::realtime::namespace::HistoryRetention;
 /// A message gets its timestamp before it is stored, from the clock of a node. A message that was
 /// stored after a failover can therefore have a timestamp up to this much earlier.
 const TIMESTAMP_MARGIN_MS: i64 = 60_000;
-/// For how long after a failover a saved position may date from before it. This is longer than a
-/// saved position is valid.
+/// For this long after a failover, a subscription's saved position may have been saved before the
+/// failover. After that, all such positions have expired.
 const SAVED_POSITIONS_AFFECTED_MS: i64 = 15 * 60_000;
 
 /// A failover that may have lost messages.
@@ -26,7 +26,8 @@ pub(super) struct LossyFailover {
 }
 
 impl LossyFailover {
-    /// Returns the latest such failover, unless all messages from before it have expired.
+    /// Returns the latest failover that may have lost messages. Returns `None` if there was none,
+    /// or if all messages from before it have expired.
     pub fn affecting(
         history: DatabaseHistory,
         retention: HistoryRetention,

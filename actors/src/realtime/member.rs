@@ -64,9 +64,11 @@ struct MemberExtras {
 
 /// The messages that a subscriber must receive before live delivery starts.
 struct MemberCatchUp {
-    /// The position in the stored messages. The cursor's range ends where `buffer` begins.
+    /// Tracks which stored messages have been sent, and which are still to be sent. The unsent
+    /// range ends where `buffer` begins.
     cursor: DeliveryCursor,
-    /// Whether the subscriber was told `recovered: true`, so that no message may be skipped.
+    /// Whether the subscriber was told `recovered: true`. That reply promises that the replay skips
+    /// no message.
     is_promised_complete: bool,
     /// Messages published during the replay.
     buffer: Vec<Bytes>,
@@ -203,9 +205,11 @@ impl RoomMember {
         };
 
         let last_seq = match catch_up.cursor.check_page(range, seqs) {
-            // The caller reads the next page from the cursor's new position.
+            // The replay's position has moved while the page was being read. Drop the page, and let
+            // the caller read again from the new position.
             PageFit::Outdated => return WriteOutcome::Accepted,
-            // The reply to the client's next subscription reports the loss.
+            // Some messages have expired, although the client was promised all of them. Close the
+            // connection. When the client subscribes again, the reply reports the loss.
             PageFit::Incomplete(_) if catch_up.is_promised_complete => {
                 self.peer.socket().close(
                     CloseCode::Overloaded,

@@ -34,7 +34,8 @@ const ALL_NODES_TOPIC: &str = "v1-nodes";
 /// The topic for requests that older nodes (release 92300d0) cannot parse. Older nodes do not
 /// subscribe to this topic, so the sender does not wait for them to reply.
 const NEWER_NODES_TOPIC: &str = "v1-nodes-2";
-/// The same kind of topic, for the request that nodes of release 80a154e cannot parse.
+/// The topic for `SaveSilentConnections`, which nodes of release 80a154e cannot parse. Those nodes
+/// do not subscribe to this topic.
 const POSITIONS_TOPIC: &str = "v1-nodes-3";
 pub(super) const REQUEST_EVENT: &str = "ask";
 pub(super) const REPLY_EVENT: &str = "answer";
@@ -81,8 +82,8 @@ pub(super) enum NodeRequest {
     QuestionOpened(AppId),
     /// Reply with the number of connections that receive this channel through a pattern.
     CountPatterns(AppId, SmolStr),
-    /// Ping this peer's connections that have this subscription, and reply once the read positions
-    /// of the silent ones are stored.
+    /// Ping the peer's connections that have this subscription. If a connection does not answer,
+    /// save its read position. Reply once those positions are stored.
     SaveSilentConnections(AppId, SmolStr, SubscriptionKey),
 }
 

@@ -27,7 +27,8 @@ pub(super) struct ChannelPosition {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct StoredMessages {
     pub range: ChannelSpan,
-    /// Set if a failover may have given some seqs to other messages.
+    /// Set if a database failover may have lost messages, so that new messages reuse their seqs.
+    /// The value says which seqs cannot have been reused.
     pub certain_seqs: Option<CertainSeqs>,
 }
 
@@ -36,7 +37,8 @@ pub(super) struct StoredMessages {
 pub(super) struct ReplayRequest {
     /// The subscription's `since` or `last` option.
     pub from: Option<ReplayStart>,
-    /// The position that the same subscription had confirmed on an earlier connection.
+    /// The last message that the client is known to have received through the same subscription, on
+    /// an earlier connection.
     pub saved: Option<TakenPosition>,
 }
 
@@ -45,8 +47,9 @@ pub(super) struct ReplayRequest {
 pub(super) struct ReplayPlan {
     /// The replay starts after this seq.
     pub after: u64,
-    /// The seq to resume after if the client confirms nothing. If messages have expired, this seq
-    /// is before `after`, so that the next reply reports the loss again.
+    /// Where the next connection resumes if this one ends before the client has confirmed receiving
+    /// any message. If requested messages have expired, this seq is lower than `after`, so that the
+    /// next subscription's reply reports the loss again.
     pub resume_after: u64,
     pub position: ChannelPosition,
 }
@@ -81,7 +84,9 @@ impl ReplayRequest {
             .or(self.from);
         let (after, mut recovered) = replay_start(from, position, stored.range);
 
-        // The client's seq may be that of a lost message, whose successor the client would skip.
+        // A failover may have lost the message that the client saw last, and a new message may have
+        // the same seq. The client would skip that new message, so report the recovery as
+        // incomplete.
         if let (None, Some(ReplayStart::Since(seq))) = (saved, from)
             && stored
                 .certain_seqs
@@ -115,7 +120,9 @@ impl ReplayRequest {
         match self.saved {
             None => since,
             Some(saved) if saved.follows_planned_close => Some(saved.seq),
-            // The default start is not known here, so only 0 is sure not to be later.
+            // The stream must start at the saved position or at the requested start, whichever is
+            // earlier. Without `since`, the requested start is the stream's default, which is not
+            // known here. So use 0, which cannot skip a chunk.
             Some(saved) => Some(saved.seq.min(since.unwrap_or(0))),
         }
     }

@@ -1,6 +1,7 @@
 //! The position from which one subscription would resume on a new connection. The position is the
-//! sequence number (seq) of the last message that the client has confirmed. Writing a message to
-//! the connection does not move the position, because the connection may already be dead.
+//! sequence number (seq) of the last message that the client has confirmed. A client *confirms* a
+//! message by answering a ping that was sent after the message. Writing a message to the connection
+//! does not move the position, because the connection may already be dead.
 
 use std::sync::Arc;
 
@@ -30,7 +31,7 @@ enum SaveStatus {
     Ended,
 }
 
-/// How far a subscription had been sent at one moment.
+/// A snapshot of the last seq that was sent to a subscription.
 pub(super) struct SentPosition {
     pub point: Arc<ResumePoint>,
     /// This is `None` if the subscription is not being delivered.
@@ -52,10 +53,11 @@ impl SentPosition {
         self.last_sent.is_none() || self.last_sent == self.point.state.lock().confirmed_seq
     }
 
-    /// Records that the client has answered a ping that was sent after this moment.
+    /// Records that the client has answered a ping that was sent after this snapshot was taken.
     pub fn confirm(&self) {
         let mut state = self.point.state.lock();
-        // A late pong may confirm a seq that belongs to another message since a restart.
+        // If the numbering has restarted since the snapshot, the snapshot's seq now belongs to
+        // another message, and must not be confirmed.
         if state.restarts == self.restarts {
             state.confirmed_seq = self.last_sent.or(state.confirmed_seq);
         }

@@ -374,8 +374,8 @@ impl ChannelSubscriber<'_> {
             .then(|| subscription_key(socket, &request.name, request.options.from))
     }
 
-    /// Combines the request's options with the position that is saved under `resume_key`, which
-    /// uses up that position.
+    /// Takes the position that is saved under `resume_key`, and combines it with the request's
+    /// options. Taking a position uses it up.
     async fn take_replay_request(
         &self,
         request: &ChannelSubscribeRequest,
@@ -396,7 +396,8 @@ impl ChannelSubscriber<'_> {
         })
     }
 
-    /// Keeps the saved position of a subscription that could not start, for the client's next try.
+    /// Saves a taken position again after its subscription could not start, so that the client's
+    /// next try can use the position.
     fn put_back_position(&self, resume_key: Option<SubscriptionKey>, replay: ReplayRequest) {
         if let (Some(key), Some(saved)) = (resume_key, replay.saved) {
             let socket = self.peer.socket();
@@ -404,7 +405,8 @@ impl ChannelSubscriber<'_> {
         }
     }
 
-    /// Returns what the store has, if the channel has history, and what to replay.
+    /// Returns the range of the channel's stored messages, or `None` if the channel has no history.
+    /// Also returns the request that decides where the replay starts.
     async fn prepare_replay(
         &self,
         room: &Room,

@@ -17,13 +17,14 @@ use crate::tasks::access::TaskRequester;
 /// This rate stops a client that keeps sending invalid endings, which leave the task open.
 pub(crate) const EXEMPTIONS_PER_TASK: Rate = Rate::per_second(5, 20);
 
-/// How many lookups one credential may waste, for example on unknown tasks. Beyond this rate, an
-/// ending gets no lookup and no exemption. A first ending never counts towards this rate.
+/// How many store lookups one credential may waste, for example on unknown tasks. Beyond this rate,
+/// an ending gets no lookup and no exemption. A lookup that leads to an exemption is not wasted.
 pub(crate) const WASTED_LOOKUPS_PER_CREDENTIAL: Rate = Rate::per_second(50, 500);
 
-/// For this long after a task has ended, a party's lookups count only towards
-/// [`EXEMPTIONS_PER_TASK`]. A correct caller sends late endings too, such as a completion that
-/// crosses a cancellation.
+/// For this long after a task has ended, a lookup by one of the task's parties counts towards
+/// [`EXEMPTIONS_PER_TASK`], and is not wasted while that rate allows it. The reason is that correct
+/// callers send late endings too. For example, a worker may complete a task just as the client
+/// cancels it.
 const LATE_ENDING_MS: i64 = 60_000;
 
 /// Identifies the task that a request would end.
@@ -36,8 +37,9 @@ pub enum EndingTarget {
     Conversation(ConversationId),
 }
 
-/// Charges a wasted lookup when dropped, so that a request that is abandoned also pays. A charge
-/// in advance would reject a large batch of concurrent first endings.
+/// A store lookup in progress. If the lookup was wasted, dropping this value charges the
+/// credential, so an abandoned request pays too. The credential is not charged in advance, because
+/// a large batch of concurrent valid endings would then be rejected.
 struct Lookup<'a> {
     core: &'a Core,
     credential: CredentialId,

@@ -3,15 +3,16 @@
 //! chunk.
 //!
 //! In a cluster, only one node does this: the stream's *owner*. On every other node that uses the
-//! stream, the same actor runs as a *follower*. [`StreamOwnership`] decides which role this node has,
-//! and its module explains the design. The actor passes it events and performs its effects.
+//! stream, the same actor runs as a *follower*. [`StreamOwnership`] decides which role this node
+//! has, and its module explains the design. The actor passes it events and performs its effects.
 //!
 //! # Layout
 //! This file takes the commands from the inbox and routes them.
 //!
 //! * `scheduling` decides which thread does that, and `deferred` keeps the commands that must wait.
 //! * `effects` runs the state machine, and `io` makes the store calls that run in the background.
-//! * `appending` adds chunks, `storing` acknowledges them, and `server_parts` adds the server's own.
+//! * `appending` adds chunks, `storing` acknowledges them, and `server_parts` adds the server's
+//!   own.
 //! * `delivery`, `stalling` and `linger` serve the readers.
 //! * `cached_task` and `task_updates` keep a copy of the task, and `ending` ends or reassigns it.
 //! * `unloading` stops the actor.
@@ -81,7 +82,8 @@ pub(super) struct StreamArguments {
     pub registry: Arc<StreamRegistry>,
     pub head: CheckedHead,
     pub is_owner: bool,
-    /// The database's era before `head` was read.
+    /// The database's era before `head` was read. The *era* is a number that changes with each
+    /// failover.
     pub era: u64,
 }
 
@@ -128,7 +130,9 @@ impl LoadedStream {
     async fn run_pass(&mut self) {
         self.readers.linger(&self.io).await;
         let mut commands = self.io.handle.inbox.take();
-        // The facts are read after the commands, so the era covers every store result among them.
+        // Refresh the node's facts, which include the era, only after taking the commands. Some
+        // commands carry results from the store, and the era must be at least as new as those
+        // results.
         self.node.refresh();
         if commands.iter().any(StreamCommand::is_activity) {
             self.active_at_ms = self.io.now_ms();
@@ -199,7 +203,8 @@ impl LoadedStream {
                 other => {
                     // Earlier chunks are submitted first, to preserve the order.
                     self.submit_new_chunks().await;
-                    // The future is large, and would be copied with this function's for every batch.
+                    // The future is large, and would be copied with this function's for every
+                    // batch.
                     Box::pin(self.run_command(other)).await;
                 }
             }
@@ -281,7 +286,8 @@ impl LoadedStream {
     async fn run_command(&mut self, command: StreamCommand) {
         match command {
             StreamCommand::Emit { .. } => {}
-            // The committed chunks are revealed first, so a read has every acknowledged chunk.
+            // First make the committed chunks visible to readers, so that a read includes every
+            // chunk that has been acknowledged.
             StreamCommand::Attach { joining, after } => {
                 self.apply(OwnershipEvent::RevealCommitted);
                 self.delivery().attach(*joining, after);
@@ -342,7 +348,8 @@ impl LoadedStream {
     }
 
     fn on_node_changed(&mut self, node: NodeKey) {
-        // A lost message may have said that the task was erased.
+        // A message from that node may have been lost, and it may have said that the task was
+        // erased. So check the store.
         if self.task.has_ended() {
             self.io.check_erasure(&self.task.record);
         }

@@ -54,8 +54,8 @@ pub(super) struct StreamRegistry {
     pub losses: StreamLosses,
     /// Peer messages buffered while their stream opens.
     pub buffered_peer_messages: Mutex<HashMap<TaskId, Vec<ReceivedMessage>>>,
-    /// Limits the store reads that compare streams with the store, which all streams may start at
-    /// once.
+    /// Limits how many streams check their state against the store at once, because all streams may
+    /// start such a check at the same moment.
     pub check_permits: tokio::sync::Semaphore,
     pub number_counter: AtomicU64,
     pub settings: StreamSettings,
@@ -156,7 +156,8 @@ impl StreamRegistry {
     }
 
     /// Starts a stream's actor from the stream's stored state. If `is_owner` is false, the actor
-    /// first has to find the owner. `era` is the database's era before `head` was read.
+    /// first has to find the owner. `era` is the database's era before `head` was read. The *era*
+    /// is a number that changes with each failover.
     pub async fn start(
         self: &Arc<Self>,
         head: StreamHead,

@@ -149,7 +149,7 @@ pub enum OutputTarget {
 }
 
 /// Marks a route that can complete, fail or cancel a task, and says how a request names the task.
-/// The first ending of a task is exempt from the caller's rate limit.
+/// If the task is still open, such a request is exempt from the caller's rate limit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum EndingRoute {
     /// The path ends with `{task id}/{action}`.

@@ -6,9 +6,9 @@
 //! Fan-out, backpressure, slow readers and overload therefore work as for any other socket.
 //!
 //! A response is never resent, because a client that kept using its first token would receive the
-//! same messages forever. Instead, the token shows which responses the client has
-//! ([`muster_protocol::wire::phoenix::poll_receipts`]), and only those count as received. If the
-//! client has missed a response, the session ends.
+//! same messages forever. Instead, the token changes with the responses, so the token in a GET
+//! shows which responses have arrived ([`muster_protocol::wire::phoenix::poll_receipts`]). Only
+//! those count as received. If the client has missed a response, the session ends.
 //!
 //! After that, or after any failed GET, the JavaScript clients start a new session, and resume each
 //! stream from the last sequence number that they saw. If a client abandons a GET before the server
@@ -381,7 +381,8 @@ impl PollSession {
         Some(PollResponse::new(0).finish(LongpollStatus::NoMessages, &token))
     }
 
-    /// Answers the newest ping on the client's behalf, if the client has all output before it.
+    /// Answers the newest ping on the client's behalf, once the client has received all output that
+    /// was written before the ping.
     fn answer_ping(&self) {
         let pong = self.receipts.lock().take_pong();
         if let Some(pong) = pong {
@@ -393,7 +394,8 @@ impl PollSession {
 
     /// Records a response and its pings, and returns the token to send with the response.
     fn record_response(&self, response: &mut PollResponse) -> LongpollToken {
-        // Nothing needs a receipt before the client's first join, so the token stays the same.
+        // A new token lets the client prove that a response has arrived. No response needs that
+        // proof before the client's first join, so the token stays the same until then.
         let is_numbering = self.receipts.lock().last_sent() > 0;
         let needs_receipt =
             !response.is_empty() && (is_numbering || !self.socket.describe().topics.is_empty());

@@ -5,8 +5,9 @@
 //! if a publication is lost or its connection is full, and then catches up from the store. In both
 //! cases, the cursor decides what to send next, so the reader gets each item once and in order.
 //!
-//! The cursor records what was *sent*. Sending does not prove that the reader has an item, so a
-//! position may be saved only after the reader has confirmed it.
+//! The cursor records what was *sent*. Sending does not prove that the reader has an item. So a
+//! position may be saved for a later connection only after the reader has confirmed that the item
+//! arrived.
 
 /// The seqs that are greater than `after`, and at most `up_to`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

@@ -62,14 +62,16 @@ pub struct NodeFrameHeader {
     /// The number of the last frame that the sender has received in order.
     #[serde(default)]
     pub ack: u64,
-    /// Whether the sender is shutting down. Also set together with `cannot_work`, because older
-    /// releases avoid an owner only for this reason.
+    /// Whether the sender is shutting down. This is also set whenever `cannot_work` is, because
+    /// older releases know only this flag, and would otherwise choose the sender as an owner.
     #[serde(default)]
     pub draining: bool,
-    /// Whether the sender must not own anything (see [`super::standing`]).
+    /// Whether the sender must not own streams, hosted agents or periodic jobs (see
+    /// [`super::standing`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub cannot_work: bool,
-    /// The number of the sender's last renewal (see [`super::registry`]). Only heartbeats include
+    /// The sender regularly rewrites (renews) its row in the database's table of running nodes.
+    /// This is the number of its last renewal (see [`super::registry`]). Only heartbeats include
     /// this.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub renewal: Option<u64>,

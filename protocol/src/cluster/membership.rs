@@ -9,9 +9,11 @@
 //! A *peer* is another node of the cluster. A node is *reached by all* if every live node reports
 //! that it receives that node's frames.
 //!
-//! Silence does not show whether a peer is dead or only cut off. From the first call of
-//! [`ClusterMembership::begin_renewal`], the [registry](super::registry) in the database therefore
-//! decides which processes are admitted, which are expected, and whether this node can work.
+//! Silence does not show whether a peer is dead or only cut off. So each node also regularly
+//! rewrites (*renews*) its row in the [registry](super::registry), a database table of the running
+//! nodes. Once [`ClusterMembership::begin_renewal`] has been called, the registry decides which
+//! processes are admitted and which are expected. It also decides this node's *standing*, which
+//! says whether the node can work.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -414,8 +416,8 @@ impl ClusterMembership {
     }
 
     /// Records that the transport cannot reach a peer. The peer may only be reconnecting, so one
-    /// failure has no effect. If the peer stays unreachable for a whole heartbeat interval, it is
-    /// treated as refusing connections, and is soon declared down.
+    /// failure has no effect. If the peer is still unreachable at least half a heartbeat interval
+    /// later, it is treated as refusing connections, and is soon declared down.
     pub fn record_unreachable(&mut self, key: &NodeKey, now_ms: u64) {
         let heartbeat_ms = self.timing.heartbeat_ms;
         if let Some(peer) = self
@@ -525,8 +527,9 @@ impl ClusterMembership {
             }
         }
 
-        // An outage of Redis counts as an unresponsive address. That outage silences the peers of
-        // every node, so it says nothing about this node's network.
+        // If several peers vanish at once, this node's own network is probably at fault. That does
+        // not hold during a Redis outage, which silences the peers of every node. Such an outage
+        // shows here as an unresponsive address.
         contacts.have_all_vanished =
             contacts.up.is_empty() && vanished_count >= 2 && self.unresponsive_addresses == 0;
         contacts

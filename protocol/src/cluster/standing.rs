@@ -1,8 +1,10 @@
-//! Decides whether a node can work, from its links to the nodes in the [registry](super::registry).
+//! Decides a node's *standing*, which says whether the node can work. The decision depends on the
+//! node's links to the other nodes in the [registry](super::registry). The registry is a database
+//! table in which each running node regularly rewrites (*renews*) its own row.
 //!
 //! A node that cannot work is not ready, and owns no stream, hosted agent or periodic job. The
-//! decision affects only availability. The store's epochs keep the data correct while nodes
-//! disagree.
+//! decision affects only availability. The data stays correct while nodes disagree, because the
+//! store rejects the writes of a former owner.
 //!
 //! * A node starts to work once it is linked to every working node. If no node works, the node that
 //!   started first goes ahead, so a cluster can start from nothing.
@@ -23,7 +25,7 @@ pub enum Standing {
     Working,
     /// The node is cut off from working nodes that are certainly alive.
     Unlinked,
-    /// The node cannot reach the database, and the outage is not the database's.
+    /// The node cannot reach the database, although the database itself is up.
     WithoutStore,
 }
 
@@ -83,8 +85,8 @@ fn awaited_peers<'a>(me: &NodeKey, peers: &[RegisteredPeer<'a>]) -> Vec<Register
 
     let mut awaited = Vec::new();
     for peer in peers.iter().filter(|peer| peer.link != PeerLink::Linked) {
-        // An overdue peer has probably died. The peer delays this node only while this node has
-        // reached no other working node.
+        // An overdue peer has probably died. So wait for that peer only if this node has reached no
+        // other working node.
         let is_awaited = if has_working_peer {
             peer.is_working && !(peer.is_overdue && has_working_link)
         } else {
@@ -97,7 +99,7 @@ fn awaited_peers<'a>(me: &NodeKey, peers: &[RegisteredPeer<'a>]) -> Vec<Register
     awaited
 }
 
-/// Returns whether this node is cut off from a group that has the better right to continue.
+/// Returns whether this node must stop, because it is cut off from a group that takes precedence.
 fn is_outnumbered(me: &NodeKey, peers: &[RegisteredPeer<'_>]) -> bool {
     let working_peers = || peers.iter().filter(|peer| peer.is_working);
     let working_count = working_peers().count() + 1;
@@ -108,7 +110,8 @@ fn is_outnumbered(me: &NodeKey, peers: &[RegisteredPeer<'_>]) -> bool {
         .collect();
 
     for rival in working_peers().filter(|peer| peer.link == PeerLink::Broken) {
-        // Both ends of a link are consulted, because a node of an older release reports no losses.
+        // Check the `unheard` lists at both ends of a link, because a node of an older release
+        // always has an empty list.
         let rival_group: Vec<&NodeKey> = working_peers()
             .filter(|peer| peer.link == PeerLink::Broken)
             .filter(|peer| !rival.unheard.contains(peer.key) && !peer.unheard.contains(rival.key))

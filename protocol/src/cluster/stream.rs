@@ -79,15 +79,16 @@ pub enum StreamPeerMessage {
         /// When the task last changed. If the follower's copy of the task is older than this, the
         /// follower reads the task from the store again.
         updated_at: Timestamp,
-        /// The checksum of the chunk `from`, which shows a follower that the owner continues the
-        /// follower's own chunks. Older versions omit this field.
+        /// The checksum of the chunk `from`. The follower compares it with its own copy of that
+        /// chunk, to check that both nodes have the same output so far. Older versions omit this
+        /// field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         from_checksum: Option<u32>,
         /// The checksum of the chunk `last_seq`. Older versions omit this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         last_checksum: Option<u32>,
-        /// The era of the database in which the owner knows its chunks to be stored. Older versions
-        /// omit this field.
+        /// The database's era in which the owner knows that its chunks are stored. The *era* is a
+        /// number that changes with each failover. Older versions omit this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         era: Option<u64>,
     },

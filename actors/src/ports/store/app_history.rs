@@ -83,7 +83,7 @@ pub type SubscriptionKey = [u8; 16];
 pub struct SavedPosition {
     pub key: SubscriptionKey,
     pub connection: u64,
-    /// The number of the last message that the client has confirmed.
+    /// The number of the last message that the client is known to have received.
     pub seq: u64,
     pub expires_at: Timestamp,
 }

@@ -137,7 +137,8 @@ impl Room {
             .map_or(stored.range.last, |order| order.position());
         let plan = request.plan(position, stored);
         if let Some(mut member) = member {
-            // Only `restart_numbering` removes the buffer that `sync_with_store` has set up.
+            // `sync_with_store` has set up the buffer, so a missing buffer means that
+            // `restart_numbering` has run since then. This member must reconnect like the others.
             if state.reorder_buffer.is_none() {
                 close_after_lost_commits(&member);
             }

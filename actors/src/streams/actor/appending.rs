@@ -7,8 +7,8 @@
 //! * The `log` holds the stream's newest chunks in memory.
 //! * A task's *provider* is the agent that runs it. Only the provider may write chunks.
 //! * An *attempt* is one run of a queued task, and a `ChunkClaim` says which attempt sent a chunk.
-//!   Its `is_last` flag marks a flush request, which has no content. Its `resume` flag means that the
-//!   attempt continues the output of the earlier attempt instead of discarding it.
+//!   Its `is_last` flag marks a flush request, which has no content. Its `resume` flag means that
+//!   the attempt continues the output of the earlier attempt instead of discarding it.
 //! * A *checkpoint* is state that a worker saves, so that a later attempt can continue from it.
 //! * A *turn* is the task that answers one message of a conversation.
 
@@ -58,7 +58,8 @@ pub(super) struct ChunkWriter {
     /// The latest attempt that asked to continue the earlier output, or 0 if none has.
     resuming_attempt: u32,
     appended_at_ms: Option<u64>,
-    /// Whether a loss of chunks was still being reported when this was last checked.
+    /// Whether the store had lost chunks, and the task's queue had not been told yet. This is the
+    /// result of the last check.
     has_unreported_loss: bool,
 }
 
@@ -70,8 +71,9 @@ impl ChunkWriter {
         }
     }
 
-    /// Returns whether the store has lost chunks, and the worker that wrote them may still have its
-    /// claim. That worker's next chunks would follow a hole, so they must be rejected.
+    /// Returns whether the store has lost chunks, and the task's queue has not been told yet. Until
+    /// then, the worker that wrote the chunks may still be running the task. Its next chunks would
+    /// leave a hole in the output, so they must be rejected.
     pub fn awaits_loss_report(&mut self, io: &StreamIo) -> bool {
         if self.has_unreported_loss {
             self.has_unreported_loss = io.registry.has_unreported_loss(io.handle.task);
@@ -104,9 +106,9 @@ impl ChunkWriter {
         }
     }
 
-    /// Records an append that starts at `first_seq`. Returns the append's acknowledgements for local
-    /// workers, which the commit's callback sends. Those for other nodes stay here, because the
-    /// actor must send the chunks to those nodes first.
+    /// Records an append that starts at `first_seq`. Returns the append's acknowledgements for
+    /// local workers, which the commit's callback sends. Those for other nodes stay here, because
+    /// the actor must send the chunks to those nodes first.
     pub fn record_append(&mut self, first_seq: u64, now_ms: u64) -> Vec<(u64, ChunkAck)> {
         self.appended_at_ms = Some(now_ms);
         self.acks
@@ -187,8 +189,8 @@ impl ChunkAppender<'_> {
         match store.seqs_of_keys(self.task.record.id, &keys).await {
             Ok(found) => found.into_iter().collect(),
             Err(error) => {
-                // Without the lookup, accepting these chunks could create duplicates. Their keys are
-                // marked, so that the chunks are rejected and the producer retries.
+                // Without the lookup, accepting these chunks could create duplicates. Their keys
+                // are marked, so that the chunks are rejected and the producer retries.
                 tracing::error!(%error, "cannot look up idempotency keys");
                 keys.into_iter().map(|key| (key, LOOKUP_FAILED)).collect()
             }

@@ -32,7 +32,8 @@ impl LoadedStream {
         is_retry: bool,
         reply: TaskReply,
     ) {
-        // The task must not complete with the chunks that remain after a loss.
+        // If the store has lost some of the task's chunks, the output is incomplete. The task must
+        // not complete with that output.
         let is_completion = matches!(
             request,
             StreamRequest::Finish {

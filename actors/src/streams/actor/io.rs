@@ -1,8 +1,9 @@
-//! A stream's messages to other nodes, and the store calls that it runs in the background. The result
-//! of such a call returns to the stream's actor as a command.
+//! A stream's messages to other nodes, and the store calls that it runs in the background. The
+//! result of such a call returns to the stream's actor as a command.
 //!
-//! A stream's *head* is its stored state and newest chunks. A *witness* is the newest chunk that this
-//! node knows to be committed.
+//! A stream's *head* is its stored state and newest chunks. A *witness* is the newest chunk that
+//! this node knows to be committed. Comparing a head with the witness shows whether a database
+//! failover has lost chunks. The *era* is a number that changes with each failover.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -242,8 +243,8 @@ impl StreamIo {
         });
     }
 
-    /// Fills `result` with chunks from the store, and replies with it. `era` is the database's era
-    /// in which the rest of `result` is known to be right.
+    /// Fills `result` with chunks from the store, and replies with it. The rest of `result` is
+    /// valid only in `era`, so the read fails if the database's era has changed.
     pub fn complete_read(
         &self,
         range: ChunkRange,

@@ -117,7 +117,8 @@ impl LoadedStream {
             StoreError::Fenced => WriteFailure::Fenced,
             _ => WriteFailure::Uncertain,
         };
-        // The store also fences the chunks of a task that the work queue has ended.
+        // `Fenced` can mean that another node has taken over the stream. It can also mean that the
+        // work queue has ended the task, so reload the task to find out.
         if failure == WriteFailure::Fenced && self.task.record.queue.is_some() {
             self.reload_task().await;
         }

@@ -68,7 +68,7 @@ pub(super) struct ChannelFeed {
 struct StreamDelivery {
     /// Whether the subscriber is on the receiving side of this stream.
     is_receiver: bool,
-    /// The position, in the order in which the chunks arrived.
+    /// Tracks which chunks have been sent. It counts the chunks in their order of arrival.
     cursor: DeliveryCursor,
     /// Whether the stream's completion was sent.
     is_complete: bool,
@@ -505,7 +505,8 @@ impl ChannelFeed {
         feed_state: &mut ChannelFeedState,
         direction: ChannelDirection,
     ) {
-        // The events of an ended subscription are dropped, although its connection may stay open.
+        // A closed subscription drops its events, although its connection may stay open. Activity
+        // on that connection would therefore not prove that the event has arrived.
         if self.subscriber.is_closed() {
             return;
         }

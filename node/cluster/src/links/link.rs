@@ -187,7 +187,8 @@ impl LinkActor {
 
         let report = LivenessReport {
             key: key.clone(),
-            // A node that cannot work sets `draining` only for the sake of older releases.
+            // A node that cannot work also sets `draining`, because older releases do not know
+            // `cannot_work`. That node is not really shutting down, so ignore its `draining` flag.
             draining: header.draining && !header.cannot_work,
             goodbye: header.goodbye,
             cannot_work: header.cannot_work,
@@ -279,10 +280,10 @@ impl LinkActor {
         self.send_queued();
     }
 
-    /// Returns whether an announcement shows the liveness of its sender.
+    /// Returns whether an announcement counts as proof that its sender is up.
     ///
-    /// A node on a Redis replica receives the announcements of nodes that cannot hear it. If those
-    /// announcements kept their senders up, the node would never notice that it is isolated.
+    /// If this node is connected to a Redis replica, it receives the announcements of nodes that
+    /// cannot hear it. If it counted those nodes as up, it would never notice that it is isolated.
     fn is_announcement_trusted(&self, header: &NodeFrameHeader) -> bool {
         let fallback = self.nodes.fallback.as_ref();
         let may_be_one_way = fallback.is_some_and(|fallback| fallback.may_be_one_way());

@@ -16,8 +16,8 @@
 //! sequence numbers only increase, so the recipient can detect and drop an envelope that is
 //! replayed or arrives out of order.
 //!
-//! An envelope does not say which secret was used. While the secret is being replaced, the recipient
-//! tries both secrets on a sender's first envelope, and remembers the key that worked.
+//! An envelope does not say which secret was used. While the secret is being replaced, the
+//! recipient tries both secrets on a sender's first envelope, and remembers the key that worked.
 //!
 //! The frame itself names the node that sent it, and any process that knows the secret is trusted.
 //! Certificates, which tie a peer to a node name, apply only to direct connections.
@@ -225,7 +225,7 @@ impl EnvelopeOpener {
         let key = match &sender {
             Some(sender) => sender.key.clone(),
             None => {
-                // The trial uses a copy, because a failed decryption overwrites its input.
+                // Try the key on a copy, because a failed decryption overwrites its input.
                 let fits = |key: &LessSafeKey| decrypt(key, &mut ciphertext.to_vec()).is_some();
                 let secondary_key = self
                     .secondary_secret

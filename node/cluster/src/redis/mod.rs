@@ -8,8 +8,8 @@
 //! session with each node then resends the lost frames.
 //!
 //! A failover can leave a connection open to a server that is no longer the primary. So on every
-//! heartbeat, a node asks its server for its role, and asks the Sentinels, if there are any, for the
-//! primary. The node moves as soon as a new connection reaches the new primary. Until then, the
+//! heartbeat, a node asks its server for its role, and asks the Sentinels, if there are any, for
+//! the primary. The node moves as soon as a new connection reaches the new primary. Until then, the
 //! node keeps using the old server, where it can still reach the other nodes that have not moved.
 //!
 //! The outgoing queue is bounded (`limits.cluster_redis_queue_bytes_max`), and its contents are
@@ -461,14 +461,15 @@ impl RedisTransportState {
         connected_address: &ConnectionAddr,
         inbound: &Arc<dyn FrameReceiver>,
     ) -> Result<Option<RedisConnection>, String> {
-        // The role alone is not enough, because a replaced primary calls itself a primary until
-        // the Sentinels have reconfigured it.
+        // Look up the address even if the server says that it is a primary. A replaced primary
+        // keeps saying so until the Sentinels have reconfigured it.
         let address = self.server.current_address().await?;
         if address == *connected_address && !self.is_on_replica() {
             return Ok(None);
         }
 
-        // An unchanged address, such as a DNS name, may lead a new connection to another server.
+        // Connect even if the address is unchanged, because a DNS name, for example, may now lead
+        // to another server.
         let connection = self.connect(address, inbound).await?;
         let is_primary = connection.role == Some(ServerRole::Primary);
         Ok(is_primary.then_some(connection))

@@ -16,7 +16,7 @@ pub enum ServerRole {
 
 /// Returns the server's role, or `None` if the server does not say.
 ///
-/// The question is `HELLO`, because an access control list can forbid `ROLE` and `INFO`.
+/// This uses the `HELLO` command, because an access control list can forbid `ROLE` and `INFO`.
 pub async fn ask_role(commands: &mut MultiplexedConnection) -> Option<ServerRole> {
     let reply = redis::cmd("HELLO")
         .arg(3)

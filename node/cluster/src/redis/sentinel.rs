@@ -170,8 +170,8 @@ impl Sentinels {
         Ok(Self { client })
     }
 
-    /// Returns the address from the first Sentinel that names a server which confirms that it is
-    /// a primary.
+    /// Returns the primary's address. The Sentinels are asked in turn, until one names a server
+    /// that really reports itself as a primary.
     pub async fn find_primary(&self) -> RedisResult<ConnectionAddr> {
         let client = self.client.current();
         let mut client = client.lock().await;

@@ -46,7 +46,8 @@ pub struct Replication {
     pub is_synchronous: bool,
     /// The number of connected standbys and other receivers of the write-ahead log.
     pub standbys: u64,
-    /// How many of them are known not to confirm commits. Only a role with `pg_monitor` can tell.
+    /// How many of those standbys are known to be asynchronous, so that commits do not wait for
+    /// them. Only a role with `pg_monitor` can see this.
     pub asynchronous_standbys: u64,
 }
 

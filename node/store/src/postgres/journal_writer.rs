@@ -6,8 +6,8 @@
 //! A write is a single statement, and is safe to retry. The rows of a journal are numbered, so a
 //! retry can see whether its row has already been inserted.
 //!
-//! A journal is written only during the run of the database server in which it was opened, because
-//! a promoted standby may have missed some of the journal's changes.
+//! A journal is written only until the database server restarts or is replaced, because a promoted
+//! standby may have missed some of the journal's changes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -115,7 +115,8 @@ impl JournalWriter {
             };
             match outcome {
                 InsertOutcome::Inserted => {
-                    // If the server has changed meanwhile, look for the row on the new server.
+                    // Recording the commit fails if the database server has changed meanwhile. The
+                    // loop then runs again, and finds or inserts the row on the new server.
                     if self.pool.witness().record(mark, commit).is_ok() {
                         break;
                     }

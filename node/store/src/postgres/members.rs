@@ -1,4 +1,5 @@
-//! Stores the registry of a cluster's running nodes (see `muster_protocol::cluster::registry`).
+//! Stores the *registry*, a table with one row for each running node of a cluster. Each node
+//! regularly rewrites (*renews*) its own row. See `muster_protocol::cluster::registry`.
 
 use muster_actors::ports::store::StoreResult;
 use muster_protocol::base::node_key::NodeKey;

@@ -71,8 +71,9 @@ pub struct PostgresDatabase {
     /// A separate pool, so that chunk appends and task queue transactions do not wait for slow
     /// reads.
     pub(crate) append_pool: Arc<PostgresPool>,
-    /// The connection that renews this node's row in the registry. Requests cannot occupy that
-    /// connection, so a busy node stays in its cluster. With a limit of three, this is `pool`.
+    /// The connection that renews this node's row in the registry (the table of running nodes).
+    /// Requests cannot occupy that connection, so a busy node stays in its cluster. If the node may
+    /// open only three connections, this is the same pool as `pool`.
     pub(crate) registry_pool: Arc<PostgresPool>,
     pub(crate) appends: AppendQueue,
     pub(crate) contention: LockContention,
@@ -333,7 +334,9 @@ impl PostgresDatabase {
 
     pub(crate) async fn close(&self) {
         self.appends.close().await;
-        // If this fails, a failover within the next minute is reported as a possible loss.
+        // Record that this node has stopped writing. If that fails, the other nodes still expect
+        // this node to check its commits after a failover. A failover within the next minute is
+        // then reported as a possible loss.
         let signing_off = Box::pin(self.history.sign_off(&self.pool));
         drop(tokio::time::timeout(SIGN_OFF_TIMEOUT, signing_off).await);
         self.pool.close();

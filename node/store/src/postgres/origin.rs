@@ -9,11 +9,12 @@
 //! | Failover, point-in-time recovery | stays | rises | stays |
 //! | `pg_upgrade` | stays | starts at 1 | changes |
 //!
-//! Older releases read and write the row too, so it has exactly four numbers. The remaining facts
-//! are in a [`Lineage`], which is stored with the history record.
+//! Older releases read and write the row too, so it must keep exactly four numbers. The remaining
+//! facts are in a [`Lineage`], which is stored with the record of the database's failovers. A
+//! *timeline* is PostgreSQL's number for one branch of the database's history.
 //!
-//! These facts can only suggest a restore. The nodes that kept running can refute the suggestion,
-//! as [`super::history`] describes.
+//! These facts can only suggest a restore, not prove it. The nodes that kept running can show that
+//! there was none, as [`super::history`] describes.
 
 use serde::{Deserialize, Serialize};
 
@@ -127,7 +128,8 @@ impl Origin {
         sql.execute(&write, &values![timeline]).await.map(drop)
     }
 
-    /// Returns whether an earlier check has suspected a restore, from which no node has recovered.
+    /// Returns whether an earlier check has suspected a restore, and no node has run the recovery
+    /// yet.
     pub fn is_restore_suspected(&self) -> bool {
         self.stored
             .is_some_and(|stored| stored.transaction_id == SUSPECTED_RESTORE)

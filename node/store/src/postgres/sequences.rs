@@ -5,7 +5,8 @@ use muster_actors::ports::store::StoreError;
 
 use crate::sql::{Sql, SqlFailure, values};
 
-/// More numbers than a standby can plausibly have missed.
+/// How many numbers to skip after a failover. This is more than a standby can plausibly have
+/// missed.
 const MISSED_NUMBERS_MAX: u64 = 100_000_000;
 /// The sequence `writers` has only 34 bits, and issues few numbers, so it skips fewer.
 const MISSED_WRITERS_MAX: u64 = 100_000;
@@ -24,7 +25,8 @@ pub async fn may_be_behind(sql: &Sql<'_>) -> Result<bool, SqlFailure> {
     sql.exists(&query, &[]).await
 }
 
-/// Advances each sequence past the numbers in the stored rows. This reads the whole table `streams`.
+/// Advances each sequence past the numbers in the stored rows. This reads the whole table
+/// `streams`.
 pub async fn catch_up(sql: &Sql<'_>) -> Result<(), SqlFailure> {
     if !may_advance(sql).await? {
         let problem = "the database's sequences must be advanced after the move, but Muster's role may not \
@@ -32,7 +34,8 @@ pub async fn catch_up(sql: &Sql<'_>) -> Result<(), SqlFailure> {
         return Err(StoreError::Unavailable(problem.into()).into());
     }
 
-    // No claim may draw the epoch 1, which belongs to streams that are stored with their owner.
+    // The sequence must never issue the epoch 1. That epoch is reserved for streams that already
+    // have an owner when they are created.
     let highest_epoch = "SELECT greatest(max(epoch), 1) FROM streams";
     for (sequence, highest_stored) in [
         ("message_seqs", HIGHEST_MESSAGE_SEQ),

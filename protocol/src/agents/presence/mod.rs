@@ -197,9 +197,9 @@ pub struct TopicPresence {
 }
 
 impl TopicPresence {
-    /// Returns the rank for a new connection of a key. The rank is above the ranks of all the key's
-    /// connections that this node knows, whatever the clocks say. The time in `unix_ms` only orders
-    /// connections on nodes that do not receive each other's metas for this topic.
+    /// Returns the rank for a new connection of a key. Whatever the clocks say, the new rank is
+    /// higher than that of every connection of the key that this node knows. The time `unix_ms`
+    /// matters only between nodes that do not receive each other's metas for this topic.
     #[must_use]
     pub fn next_rank(&self, key: &str, unix_ms: u64) -> u64 {
         let newest_rank = self.metas_of(key).last().map_or(0, |meta| meta.rank);

@@ -1,8 +1,11 @@
 //! Compares a node's memory of a stream with the store. The parent module defines the terms.
 //!
-//! A check finds two things: that another node has claimed the stream, and that the store has lost
-//! committed chunks. After a failover, the stream is *in doubt* until a check has passed, and neither
-//! reads nor writes meanwhile. A failover that lost nothing causes only that short pause.
+//! A check can find two problems: another node has claimed the stream, or the store has lost
+//! committed chunks. To detect a loss, the check looks for the *witness*, which is the newest chunk
+//! that this node knows to be committed.
+//!
+//! A database failover starts a new *era*. The stream is then *in doubt* until a check has passed,
+//! and all reads and writes wait. A failover that lost nothing causes only that short pause.
 
 use super::{OwnershipEffect, Role, StoredStream, StreamOwnership, StreamSituation};
 use crate::streams::witness::StreamWitness;
@@ -77,8 +80,9 @@ impl<R> StreamOwnership<R> {
 
     /// Starts a check, which replaces any check in flight.
     pub(super) fn check_store(&mut self) {
-        // A pending append may have been committed before the failover, and its chunks may have been
-        // acknowledged. The witness covers those chunks only once the append has finished.
+        // A pending append may have been committed before the failover, and its chunks may have
+        // been acknowledged. The witness includes those chunks only once the append has finished,
+        // so the check must wait until then.
         if self.checks.is_in_doubt && self.pending_appends > 0 {
             return;
         }
@@ -118,14 +122,17 @@ impl<R> StreamOwnership<R> {
             self.effects.push_back(OwnershipEffect::RunDeferred);
         }
 
-        // If this node has learned of another epoch during the check, the stored one may be older.
+        // If this node has learned of another epoch during the check, the epoch that the check has
+        // read may be outdated.
         let is_outdated = self.epoch != check.epoch;
         if is_outdated || stored.has_ended || situation.has_ended || stored.epoch == self.epoch {
             return;
         }
 
-        // The stored epoch is lower than this node's if a failover has lost a claim. Adopting an
-        // epoch means trusting its owner, so the check must have covered all that this node knows.
+        // The stored epoch can also be lower than this node's, if a failover has lost a claim. By
+        // adopting the stored epoch, a follower trusts that epoch's owner. That is safe only if the
+        // check covered every chunk that this node knows, so the witness must not have changed
+        // meanwhile.
         if self.witness() == check.witness && !self.is_owner() {
             self.epoch = stored.epoch;
         }

@@ -19,7 +19,8 @@ pub struct StreamSituation<'a> {
     /// Monotonic time.
     pub now_ms: u64,
     pub members: &'a ClusterMembers,
-    /// The database's era. It must be at least the era of every store result in the event.
+    /// The database's era, a number that rises with each failover. If the event carries a result
+    /// from the store, this era must be at least as new as that result.
     pub era: u64,
     /// Whether the task has ended, according to this node's copy of the task.
     pub has_ended: bool,
@@ -42,7 +43,8 @@ pub struct StoredStream {
     pub newest_chunks: Vec<Chunk>,
     pub producer_node: Option<SmolStr>,
     pub has_ended: bool,
-    /// Whether the store contradicts the witness for which it was read.
+    /// Whether the store has lost chunks. This is found by comparing the stored stream with the
+    /// witness, which is the newest chunk that this node knows to be committed.
     pub has_lost_chunks: bool,
 }
 
@@ -177,8 +179,8 @@ pub enum OwnershipEffect<R> {
     Unload,
     /// Unload the stream and fail its clients, because memory may no longer match the store.
     Close,
-    /// The store has lost chunks that this node has delivered or acknowledged. Report the loss, tell
-    /// the readers to start over, and unload the stream.
+    /// The store has lost chunks that this node has delivered or acknowledged. Report the loss,
+    /// tell the readers to start over, and unload the stream.
     ChunksLost,
 }
 

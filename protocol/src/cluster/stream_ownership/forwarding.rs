@@ -1,5 +1,6 @@
 //! A follower forwards its clients' requests to the stream's owner, in order. If the owner changes,
-//! the follower resends the requests that have no response yet. The parent module defines the terms.
+//! the follower resends the requests that have no response yet. The parent module defines the
+//! terms.
 //!
 //! Resending is safe. Every forwarded chunk has an idempotency key, and a resent request to end or
 //! reassign the task is marked as a retry.
@@ -121,7 +122,8 @@ impl<R> StreamOwnership<R> {
         }
     }
 
-    /// Remembers an acknowledged chunk. This node may be the only witness that survives a failover.
+    /// Remembers an acknowledged chunk, so that this node can look for the chunk in the store after
+    /// a failover. The owner may die in the failover, and then no other node may know of the chunk.
     fn witness_acknowledgement(&mut self, request: &StreamRequest, seq: u64) {
         let StreamRequest::Emit { chunk, .. } = request else {
             return;

@@ -3,20 +3,23 @@
 //! [`OwnershipEvent`], and queues the [`OwnershipEffect`]s that its caller must perform.
 //!
 //! One node is the stream's *owner*. It gives each chunk a sequence number (`seq`) and writes the
-//! chunk to the store. Every other node is a *follower*. A follower receives each chunk once for all
-//! of its readers, and forwards its clients' requests to the owner.
+//! chunk to the store. Every other node is a *follower*. A follower receives each chunk once for
+//! all of its readers, and forwards its clients' requests to the owner.
 //!
 //! A node becomes the owner by *claiming* the stream in the store, which raises the stream's
-//! *epoch*. The store rejects ("fences") writes with another epoch. That alone prevents two writers.
-//! The messages between nodes only spare clients the errors that fencing causes.
+//! *epoch*. The store rejects ("fences") writes with another epoch. That alone prevents two
+//! writers. The messages between nodes only spare clients the errors that fencing causes.
 //!
 //! An owner may have been replaced without knowing it, so only committed chunks become visible.
-//! Otherwise, the next owner could give the same seqs to other chunks, and readers would not notice.
+//! Otherwise, the next owner could give the same seqs to other chunks, and readers would not
+//! notice.
 //!
-//! A failover of the database starts a new *era*, and may lose committed chunks. Each node therefore
-//! compares the store with its own *witness*, the newest chunk that it knows to be committed.
+//! A failover of the database starts a new *era*, and may lose committed chunks. Each node
+//! therefore compares the store with its own *witness*, the newest chunk that it knows to be
+//! committed.
 //!
-//! The *producer node* is the node that receives the worker's chunks, and is the preferred owner.
+//! The *producer node* is the node that receives the worker's chunks, and is the preferred owner. A
+//! node's *replica* is its copy of the stream in memory.
 //!
 //! # Layout
 //! * `owning` serves the followers, and hands the stream over.
@@ -277,7 +280,8 @@ impl<R> StreamOwnership<R> {
         &self.replica
     }
 
-    /// Gives access to the replica, to evict chunks and, if [`Self::may_write`], to append chunks.
+    /// Gives access to the replica. The caller may always evict chunks, but may append chunks only
+    /// if [`Self::may_write`] is true.
     pub fn replica_mut(&mut self) -> &mut StreamReplica {
         &mut self.replica
     }

@@ -126,8 +126,11 @@ impl ClientPush<'_> {
         PushReply::Later
     }
 
-    /// Moves the claims that a worker still holds to its socket, unless a database failover has
-    /// lost their commits. Returns the tasks that the worker has lost.
+    /// Moves the claims that a worker still holds to its socket. Returns the tasks that the worker
+    /// has lost.
+    ///
+    /// A database failover may have lost some of these tasks' commits. So the worker's report of
+    /// each claim is first compared with the store.
     async fn resume_claims(
         self,
         worker: &WorkerHandle,
@@ -265,8 +268,10 @@ impl AgentChannel {
                     let received = tokio::select! {
                         received = events.recv() => received,
                         Ok(()) = history.changed() => {
-                            // Ask the worker what it has seen, because a node that did not survive
-                            // the failover may have served some of the worker's requests.
+                            // The database may have failed over and lost commits. Ask the worker
+                            // which of its writes were acknowledged. The nodes may not know all of
+                            // them, because a node that served the worker may have died in the
+                            // failover.
                             let loss = history.borrow_and_update().loss;
                             let empty = Json::empty_object();
                             if loss >= CommitLoss::Possible

@@ -80,7 +80,8 @@ pub struct ClusterNodes {
     membership: Mutex<ClusterMembership>,
     members: watch::Sender<Arc<ClusterMembers>>,
     peers: Mutex<BTreeMap<SmolStr, Arc<RemoteNode>>>,
-    /// Asks for an early renewal of this node's row in the registry.
+    /// Asks for an early renewal. The *registry* is a database table with one row for each running
+    /// node. In a *renewal*, a node rewrites its own row and reads the other rows.
     renewal_wanted: Notify,
     next_epoch: AtomicU64,
     has_left: AtomicBool,

@@ -1,5 +1,9 @@
-//! Connects the links to the registry of nodes in the database. The node's binary does the reads
-//! and writes, and `muster_protocol::cluster::registry` makes the decisions.
+//! Connects the links to the *registry*, a database table with one row for each running node. In a
+//! *renewal*, a node rewrites its own row and reads the other rows. A node's *standing* says
+//! whether the node can work in the cluster.
+//!
+//! The node's binary does the reads and writes, and `muster_protocol::cluster::registry` makes the
+//! decisions.
 
 use std::time::Duration;
 
@@ -12,8 +16,9 @@ use super::ClusterNodes;
 
 /// The shortest time between two renewals, however many unknown processes appear.
 const RENEWAL_PAUSE_MIN_MS: u64 = 100;
-/// How long a handshake waits for the registry. A node of an older release is confirmed by its next
-/// write, which normally takes up to two seconds.
+/// How long a handshake waits for the registry to show that the other node uses the same database.
+/// For a node of an older release, this shows only with that node's next write, which normally
+/// takes up to two seconds.
 const LOOKUP_TIMEOUT_MS: u64 = 3_000;
 const LOOKUP_POLL: Duration = Duration::from_millis(10);
 

@@ -33,9 +33,10 @@ impl Pooler {
     /// Inserts the session settings after BEGIN. Returns `None` if `statements` does not start with
     /// BEGIN.
     ///
-    /// A pooler can switch to another server without closing the node's connections. The settings
-    /// therefore divide by zero on any server other than `server`. The error aborts the transaction,
-    /// including the statements that have already been sent after BEGIN.
+    /// A pooler can switch to another server without closing the node's connections. To detect
+    /// that, the settings include a check that divides by zero on any server other than `server`.
+    /// The error aborts the transaction, including the statements that have already been sent after
+    /// BEGIN.
     pub fn with_settings(&self, statements: &str, server: Option<&ServerName>) -> Option<String> {
         let rest = statements.strip_prefix("BEGIN")?;
         let server_check = server.map_or_else(String::new, |ServerName { started_at, .. }| {

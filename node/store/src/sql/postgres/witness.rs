@@ -1,13 +1,17 @@
-//! Remembers this process's newest commits, and the database server that confirmed them. When a
-//! pool reaches another server, the commits are looked for there before any other statement runs.
+//! Finds out whether a database failover has lost commits of this process. The *witness* remembers
+//! the process's newest commits, and the database server that confirmed them (reported them as
+//! committed). When a pool reaches another server, those commits are looked for there before any
+//! other statement runs. That search is called an *inspection*.
 //!
-//! A standby or a backup always has a prefix of its primary's commits. So if a commit has survived,
-//! every commit that was confirmed before it began has survived too, and need not be remembered.
-//! The remaining commits overlapped in time, so there are about as many as there are connections.
+//! A standby or a backup always has all of its primary's commits up to some point. Suppose that
+//! commit A was confirmed before commit B began. If B has survived, so has A, so only B is
+//! remembered. The remembered commits therefore all overlapped in time, and there are about as many
+//! of them as there are connections.
 //!
-//! A commit is recognised by a row that it has inserted anyway. Comparing positions in the
-//! write-ahead log would need a further statement after each commit, and that position would include
-//! other clients' writes, which even a synchronous standby may lack.
+//! A commit is recognised by a row that it has inserted anyway. The alternative would be to compare
+//! positions in the write-ahead log. But reading the position would need a further statement after
+//! each commit. The position would also include other clients' writes, which even a synchronous
+//! standby may lack.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -21,7 +25,7 @@ use crate::sql::failure::SqlFailure;
 /// for equality.
 pub const SERVER_START_TIME: &str = "extract(epoch FROM pg_postmaster_start_time())::text";
 
-/// One database in one run of one server.
+/// Identifies one database on one server, until that server restarts.
 #[derive(Debug, PartialEq, Eq)]
 pub struct ServerName {
     /// The value of [`SERVER_START_TIME`].
@@ -56,7 +60,7 @@ pub struct WitnessMark {
 }
 
 impl WitnessMark {
-    /// Returns the mark for a commit that may be older than the borrowing of the connection.
+    /// Returns the mark to use for a commit that may have begun before the connection was borrowed.
     #[must_use]
     pub const fn for_earlier_commit(self) -> Self {
         Self {
@@ -104,7 +108,8 @@ impl<C> fmt::Debug for Witness<C> {
 }
 
 impl<C> Witness<C> {
-    /// From now on, has every server other than `server` inspected before it is used.
+    /// Starts to watch for a change of server. From now on, any server other than `server` is
+    /// inspected before it is used.
     pub fn watch(&self, server: ServerName, inspector: Box<dyn ServerInspector<C>>) {
         let mut state = self.state.lock();
         if self.inspector.set(inspector).is_ok() {

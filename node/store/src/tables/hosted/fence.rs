@@ -1,8 +1,12 @@
 //! Stops this node's hosted agents from saving after the database has lost the node's commits.
 //!
-//! An instance saves only the pages of its SQLite database that have changed. Saving them on top of
-//! older pages would corrupt that database. The instance's epoch does not prevent this, because the
-//! claim may have survived. A rejected instance is claimed again, and loads its stored state.
+//! An *instance* is one named hosted agent. Before it runs, its node *claims* it, which gives it a
+//! new, higher *epoch*. The store normally rejects a save only if the save's epoch is outdated.
+//!
+//! An instance saves only the pages of its SQLite database that have changed. If earlier saves were
+//! lost, saving on top of the older pages would corrupt that database. The epoch does not prevent
+//! this, because the claim itself may have survived. So the node rejects (*fences*) the epochs of
+//! all its earlier claims. A rejected instance is claimed again, and loads its stored state.
 
 use muster_protocol::base::time::Timestamp;
 use parking_lot::Mutex;
