@@ -49,7 +49,7 @@ async fn wasted_lookups_throttle_a_credential_but_first_and_late_endings_do_not(
     let node = TestNode::start().await;
     let old_task = node.submit(json!({})).await;
     node.cancel(old_task).await;
-    node.advance(MINUTE).await;
+    node.advance(2 * MINUTE).await;
     let just_ended_task = node.submit(json!({})).await;
     node.cancel(just_ended_task).await;
     let open_task = node.submit(json!({})).await;
