@@ -11,12 +11,29 @@ const SEEDS = { embedded: [179, 232, 267, 298, 374, 29585, 90373], postgres: [27
 /** These have cleanups, a drain and two sticky workers. Either worker may get a new task. */
 const LONG_RUNNING_SEEDS = { embedded: [9666, 19648], postgres: [24960] };
 
+/** The vote ends after the call beside it, so a retry from that call keeps the vote and waits for the vote's result again. */
+const RETRY_BESIDE_VOTE = {
+  seed: 0,
+  language: "python",
+  setup: { seller: "python" },
+  handler: [
+    {
+      id: "all1",
+      kind: "all",
+      body: [
+        { id: "vote2", kind: "vote", abstains: true },
+        { id: "call3", kind: "call", body: [{ id: "step4", kind: "step" }] },
+      ],
+    },
+    { id: "step5", kind: "step", fault: "fatal" },
+  ],
+  actions: [{ kind: "skip" }, { kind: "reach", op: "step5" }, { kind: "retry", task: "main", from: "call3" }],
+};
+const WRITTEN = { embedded: [RETRY_BESIDE_VOTE], postgres: [] };
+
 test("generated scenarios keep the guarantees", async (t) => {
   const run = ([shape, seeds]) =>
-    runBatch(
-      [...seeds, ...LONG_RUNNING_SEEDS[shape]].map((seed) => generate(seed)),
-      shape,
-    );
+    runBatch([...[...seeds, ...LONG_RUNNING_SEEDS[shape]].map((seed) => generate(seed)), ...WRITTEN[shape]], shape);
   const batches = await Promise.all(Object.entries(SEEDS).map(run));
   for (const result of batches.flatMap(({ results }) => results)) {
     const { scenario, shape, error, violations, log } = result;

@@ -13,6 +13,7 @@
 
 use std::collections::{HashMap, HashSet};
 
+use super::event::DEAL_PREFIX;
 use crate::step_records::record::{StepKind, StepRecord, StepStatus};
 
 /// The facts about a stored event that the decision needs.
@@ -71,6 +72,13 @@ impl RetryComparison<'_> {
     /// Returns whether the callback may have been caused by a step that the retry runs again. That
     /// step will cause a new callback, so the retry must not receive the old one.
     fn is_stale(&self, callback: &EventSummary) -> bool {
+        // The event of a negotiation or a vote is stored like a callback, but the server never
+        // sends that event again. A retry that opens a new deal waits for another name, so the old
+        // event cannot mislead that retry.
+        if callback.name.starts_with(DEAL_PREFIX) {
+            return false;
+        }
+
         let is_repeated = |record: &StepRecord| !self.inherited_numbers.contains(&record.number);
         let mut candidates = self.steps_with_access_to_url(&callback.name);
         match self.repeated_receivers.get(&callback.number) {
@@ -147,6 +155,10 @@ mod tests {
     /// Whether a retry that keeps so many of these sequential operations withholds the one
     /// callback.
     fn is_withheld(operations: &[&str], kept: usize) -> bool {
+        is_event_withheld("done", operations, kept)
+    }
+
+    fn is_event_withheld(event_name: &str, operations: &[&str], kept: usize) -> bool {
         let record = |(number, name): (u32, &&str)| StepRecord {
             number,
             began: number - 1,
@@ -164,7 +176,7 @@ mod tests {
         let records: Vec<StepRecord> = (1..).zip(operations).map(record).collect();
         let callback = EventSummary {
             number: 1,
-            name: "done".into(),
+            name: event_name.into(),
             is_callback: true,
             has_body: true,
         };
@@ -182,6 +194,17 @@ mod tests {
             &["first", "check", "url of done", "receive"],
             1
         ));
+    }
+
+    #[test]
+    fn the_event_of_a_deal_comes_again_although_other_work_is_repeated() {
+        let name = format!("{DEAL_PREFIX}1");
+        let without_receiver = ["vote", "render"];
+        let with_receiver = ["vote", "render", "receive"];
+        assert!(is_withheld(&with_receiver, 1));
+        assert!(!is_event_withheld(&name, &with_receiver, 1));
+        assert!(is_withheld(&without_receiver, 0));
+        assert!(!is_event_withheld(&name, &without_receiver, 0));
     }
 
     #[test]
