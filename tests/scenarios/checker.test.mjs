@@ -385,6 +385,22 @@ test("G3: cleanups complete in reverse order, and see how their task ended", () 
   assert.match(running("failed", { status: "cancelled" }), /did not complete$/);
 });
 
+test("G3: a cleanup may expire only if no worker was there until its deadline", () => {
+  const expiring = (days, before, between = []) => {
+    const times = { created_at: new Date(0).toISOString(), completed_at: new Date(days * DAY_MS).toISOString() };
+    const seen = (fields) => ({ ...settled(A), cleanups: [cleanup("X", "defer1", { ...times, ...fields })] });
+    const [queued, expired] = [{ status: "pending" }, { status: "failed", error: { type: "deadline_exceeded" } }];
+    return verdict([op("defer1")], [printed("defer1"), before, seen(queued), between, seen(expired), FINISHED]);
+  };
+  const [away, back, deploy] = ["away", "back", "deploy"].map((kind) => ({ type: "action", kind }));
+  assert.equal(expiring(8, away), "");
+  assert.match(expiring(4, away), /did not complete$/);
+  assert.match(expiring(8, { ...away, seller: true }), /did not complete$/);
+  assert.match(expiring(8, [], away), /did not complete$/);
+  for (const returned of [back, deploy, { type: "finishing" }])
+    assert.match(expiring(8, away, returned), /did not complete$/);
+});
+
 test("G1: a kill may cut a step short, but a drain may not", () => {
   const cut = line("effect", "A", "step1", "x", { worker: "a" });
   const after = (type) =>

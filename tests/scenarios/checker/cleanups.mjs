@@ -1,6 +1,6 @@
 // G1 and G3 for cleanups: each one that is due is submitted exactly once, and no other is submitted.
 
-import { DEFERS, isOpen } from "../lib/scenario.mjs";
+import { DAY_MS, DEFAULT_DEADLINE_DAYS, DEFERS, isOpen } from "../lib/scenario.mjs";
 import { violation } from "./history.mjs";
 
 /** The cleanup tasks that had been seen up to an entry, each in its latest state. Retention deletes them later. */
@@ -55,6 +55,28 @@ export function* submissions(history) {
   }
 }
 
+/** Whether the scenario was keeping the agent's own workers away at the time of an entry. */
+function areWorkersAway(history, { index }) {
+  const movesWorkers = ({ type, kind, seller }) =>
+    type === "finishing" || (["away", "back", "deploy"].includes(kind) && !seller);
+  const last = history.all("action", "finishing").findLast((entry) => entry.index < index && movesWorkers(entry));
+  return last?.kind === "away";
+}
+
+/** A cleanup has the default deadline, so a cleanup rightly expires if no worker is there for that whole time. */
+function expiredWithoutWorker(history, cleanup) {
+  if (cleanup.error?.type !== "deadline_exceeded") return false;
+  if (Date.parse(cleanup.completed_at) - Date.parse(cleanup.created_at) < DEFAULT_DEADLINE_DAYS * DAY_MS) return false;
+
+  for (const snapshot of history.all("settled")) {
+    const seen = snapshot.cleanups?.find(({ id }) => id === cleanup.id);
+    if (!seen) continue;
+    if (!areWorkersAway(history, snapshot)) return false;
+    if (!isOpen(seen)) return true;
+  }
+  return false;
+}
+
 export function* runs(history) {
   const [end] = history.all("finished");
   if (!end) return;
@@ -63,6 +85,7 @@ export function* runs(history) {
   const placeOf = ({ op }) => history.operations.indexOf(history.operation(op));
   const isSequential = ({ op }) => !history.operation(op).around.some(({ kind }) => kind === "all");
   for (const cleanup of cleanups) {
+    if (expiredWithoutWorker(history, cleanup)) continue;
     const [report, task] = [reportOf(cleanup), history.tasks.get(cleanup.of)];
     if (cleanup.status !== "completed" || !report) {
       yield violation("G3 a cleanup did not complete", end, `${cleanup.op}: ${cleanup.error?.type ?? cleanup.status}`);

@@ -1,9 +1,7 @@
 // G5 and G10: work ends, and fails only for a reason that the scenario has given it.
 
-import { DAY_MS, hasUsedAgreement, isOpen, PLANNED } from "../lib/scenario.mjs";
+import { DAY_MS, DEFAULT_DEADLINE_DAYS, hasUsedAgreement, isOpen, PLANNED } from "../lib/scenario.mjs";
 import { violation } from "./history.mjs";
-
-const DEFAULT_DEADLINE_DAYS = 7;
 
 function badValueBefore(history, entry, task) {
   const line = history

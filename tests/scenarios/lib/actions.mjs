@@ -245,15 +245,29 @@ function cannotPay(run, task) {
   return isOverPaidBudget(task) && run.tasks.some((one) => one.id === task.retry_of && isOverPaidBudget(one));
 }
 
+/** Whether a task and the tasks below it have used a whole budget themselves. */
+function hasUsedWholeBudget(run, task) {
+  const isInTree = (one) => one === task || (one && isInTree(parentOf(run, one)));
+  let tokens = 0;
+  for (const usage of run.log.filter(({ type }) => type === "usage")) {
+    if (isInTree(run.tasks.find(({ id }) => id === usage.task))) tokens += usage.tokens;
+  }
+  return tokens >= BUDGET_TOKENS;
+}
+
 /**
- * After a cleanup, the user starts over. Work that needs two skips then passes its deadline every time, so the user gives up
- * once a new start has expired and was cleaned up too.
+ * After a cleanup, the user starts over. Work that needs two skips or more than one budget then fails every time, so the user
+ * gives up once a new start has run out of time or tokens and was cleaned up too.
  */
-function cannotMeetDeadline(run, task) {
+function cannotFinishInOneRun(run, task) {
   const hasStartedOver = run.log.some(({ created, from }) => created === task.id && from === "start");
   const endedWithIt = (one) => one === task || (one && canBeRetried(one) && endedWithIt(parentOf(run, one)));
-  const wasCleanedUp = run.cleanups.some(({ of }) => endedWithIt(run.tasks.find(({ id }) => id === of)));
-  return task.error?.type === "deadline_exceeded" && hasStartedOver && wasCleanedUp;
+  // Retention can delete a cleanup before its task, so the log is the only complete list of cleanups.
+  const cleanups = run.log.flatMap((entry) => entry.cleanups ?? []);
+  const wasCleanedUp = cleanups.some(({ of }) => endedWithIt(run.tasks.find(({ id }) => id === of)));
+  const hasExpired = task.error?.type === "deadline_exceeded";
+  const hasSpentBudget = task.error?.type === "budget_spent" && hasUsedWholeBudget(run, task);
+  return (hasExpired || hasSpentBudget) && hasStartedOver && wasCleanedUp;
 }
 
 /** Does the next thing that the work needs from outside. Returns false if there is none. */
@@ -264,7 +278,7 @@ async function advance(run) {
   else if (mustRetryAtOnce(run, last)) await run.act({ kind: "stop" });
   else if (open.some((task) => task.waiting_for?.includes("time"))) await run.act({ kind: "skip" });
   else if (open.length > 0) return false;
-  else if (last && canBeRetried(last) && !wasTried() && !cannotPay(run, last) && !cannotMeetDeadline(run, last)) {
+  else if (last && canBeRetried(last) && !wasTried() && !cannotPay(run, last) && !cannotFinishInOneRun(run, last)) {
     run.note("continuing", { task: last.id });
     // Some retries are accepted, and then fail with the advice to name an earlier step. Others only replay a failure that
     // the handler has caught before it raised an error of its own.

@@ -29,6 +29,7 @@ export const DAY_MS = 86_400_000;
 export const SKIP_MS = 4 * DAY_MS;
 /** A schedule with this interval is due once in each skip, and is not too late to run at its end. */
 export const SCHEDULE_MS = SKIP_MS - 3_600_000;
+export const DEFAULT_DEADLINE_DAYS = 7;
 export const BUDGET_TOKENS = 2;
 export const USER = "ada";
 export const ROOT = "main";

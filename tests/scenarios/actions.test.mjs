@@ -1,0 +1,39 @@
+// What the simulated user does next, on states that are written by hand.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { ACTIONS } from "./lib/actions.mjs";
+import { BUDGET_TOKENS, ROOT } from "./lib/scenario.mjs";
+
+/** Whether the user retries a task that has failed with a spent budget, and whose child has used `tokens`. */
+async function retriesSpentTask({ from, tokens, cleanups }) {
+  const requests = [];
+  const run = {
+    tasks: [
+      { id: "B", handler: ROOT, status: "failed", retry_of: "A", error: { type: "budget_spent" } },
+      { id: "C", handler: "call1", status: "completed", parent_task_id: "B" },
+    ],
+    log: [
+      { type: "usage", task: "A", tokens: BUDGET_TOKENS },
+      { type: "retry", task: "A", created: "B", from },
+      { type: "settled", cleanups },
+      { type: "usage", task: "C", tokens },
+    ],
+    note: () => ({}),
+    ok: async () => [],
+    async request(route) {
+      requests.push(route);
+      return { ok: true, data: { id: "D" } };
+    },
+  };
+  await ACTIONS.advance(run);
+  return requests.includes("POST /tasks/B/retry");
+}
+
+test("the user gives up only on a new start that has spent a whole budget and was cleaned up", async () => {
+  const hopeless = { from: "start", tokens: BUDGET_TOKENS, cleanups: [{ of: "B" }] };
+  assert.equal(await retriesSpentTask(hopeless), false);
+  assert.equal(await retriesSpentTask({ ...hopeless, from: undefined }), true);
+  assert.equal(await retriesSpentTask({ ...hopeless, tokens: BUDGET_TOKENS - 1 }), true);
+  assert.equal(await retriesSpentTask({ ...hopeless, cleanups: [] }), true);
+});
