@@ -42,6 +42,24 @@ export async function trips() {
   );
 }
 
+/** Measures each binary in turn on three nodes. The ratio compares the first binary with each of the others. */
+export async function compareBuilds(binaries) {
+  for (const task of Object.keys(INPUTS)) {
+    const all = await inTurns(binaries, (system, binary) => {
+      process.env.TEST_MUSTER_BIN = binary;
+      return taskRate(system, { task, rule: "both rules", nodes: 3, load: NEAR });
+    });
+    console.table(
+      binaries.map((binary, n) => ({
+        task,
+        binary,
+        ...cellsOf(all[n]),
+        ratio: shown(all[0].perSecond / all[n].perSecond),
+      })),
+    );
+  }
+}
+
 export async function rules() {
   const goals = { "both rules": atLeast(0.8), "fleet-wide rate": atLeast(0.6) };
   for (const shape of [1, 3].flatMap((nodes) => [8, 1].map((owners) => ({ nodes, owners })))) {
