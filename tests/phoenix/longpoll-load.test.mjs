@@ -96,7 +96,7 @@ describe("long-polling under load", () => {
     }
   });
 
-  test("GETs that overtake each other share the messages: each comes once, and in order within an answer", async () => {
+  test("GETs that overtake each other repeat no message, and lose none unless the session ends", async () => {
     const server = await start({ set: [LONG, ...ROOMY] });
     const { user, provider, task } = await cast(server);
     const topic = `task_stream:${task.id}`;
@@ -111,12 +111,22 @@ describe("long-polling under load", () => {
         emitted += 20;
       }
     })();
-    const statuses = {};
+
+    // The node cannot tell an overtaken response from a lost one, so it may end the session at any time.
+    const over = new AbortController();
+    let overtaken = 0;
+    let hasEnded = false;
     const polling = range(1, 4).map(async () => {
-      while (seen.length < total) {
-        const { body } = await poller.get();
-        statuses[body.status] = (statuses[body.status] ?? 0) + 1;
-        const seqs = body.messages
+      while (!over.signal.aborted) {
+        const answer = await poller.get({ signal: over.signal }).catch((error) => {
+          if (!over.signal.aborted) throw error;
+        });
+        if (!answer) return;
+        const { status, messages } = answer.body;
+        if (status === 204) overtaken += 1;
+        if (status === 410) hasEnded = true;
+
+        const seqs = (messages ?? [])
           .map((text) => JSON.parse(text))
           .filter((message) => message[3] === "stream.chunk")
           .map((message) => message[4].seq);
@@ -125,16 +135,22 @@ describe("long-polling under load", () => {
           seqs.toSorted((a, b) => a - b),
         );
         seen.push(...seqs);
+        if (hasEnded || seen.length >= total) over.abort();
       }
-      // Whoever still waits is overtaken by this one, which is given up.
-      await poller.get({ signal: AbortSignal.timeout(200) }).catch(() => {});
     });
     await Promise.all([emitting, ...polling]);
-    assert.deepEqual(
-      seen.sort((a, b) => a - b),
-      range(1, total),
-    );
-    assert.ok(statuses[200] > 1 && statuses[204] > 1, JSON.stringify(statuses));
+    assert.equal(new Set(seen).size, seen.length, "no chunk comes twice");
+    assert.ok(overtaken > 0, "the GETs did overtake each other");
+
+    // A new session continues before the first chunk that is missing.
+    const firstMissing = range(1, total).find((seq) => !seen.includes(seq));
+    if (firstMissing === undefined) return;
+    assert.ok(hasEnded, "the client is told that its session has ended");
+    const next = await Poller.open(server, "/socket/hirer/longpoll", { api_key: user.token });
+    await next.push(topic, "phx_join", { after_seq: firstMissing - 1 });
+    const resumed = () => next.events(topic, "stream.chunk").map(({ seq }) => seq);
+    await next.until("the last chunk", () => resumed().includes(total));
+    assert.deepEqual(resumed(), range(firstMissing, total));
   });
 
   test("a flood of POSTs waits for the client to take its replies, and loses none", async () => {
