@@ -120,6 +120,22 @@ cases("streams after a lossless failover", [
   ["the task fails", [...IN_DOUBT, ...ABORT], "a task reset without cause"],
 ]);
 
+/** The node is back before the failover, but its earlier process cannot testify. */
+const EARLIER_KILL = [
+  { t: 2_000, e: "fault", id: 8, kind: "kill", nodes: ["n2"] },
+  { t: 4_000, e: "over", id: 8 },
+];
+
+cases("streams after a lossy failover that follows a kill", [
+  ["a stream that was idle fails", [...STREAM, ...EARLIER_KILL, ...LOSS, ...ABORT]],
+  [
+    "seqs are reused before the task fails",
+    [...FAILED, ...EARLIER_KILL, ...REUSED],
+    "a hole in a stream",
+    "a seq reused without a restart",
+  ],
+]);
+
 const job = (t) => [
   { t, e: "job", id: "j", since: t - 10, answer: "1 2 " },
   { t: t + 2_000, e: "worked", id: "j", attempt: 1 },

@@ -57,15 +57,20 @@ function streamsOf(sorted) {
   return streams;
 }
 
+/** Whether a node was killed during this span or so shortly before it that the cluster waits for the node's testimony. */
+function lacksWitness(sorted, from, to) {
+  const deaths = faultSpans(sorted, ({ kind }) => kind === "kill");
+  return covered(from - WITNESS_MS, to, deaths) > 0;
+}
+
 /**
  * The spans of the database's faults that lacked a killed node's testimony, and were then reported as a possible loss. Even if
  * nothing was lost, a reader of an older stream must start over.
  */
 function doubtfulFailovers(sorted) {
-  const deaths = faultSpans(sorted, ({ kind }) => kind === "kill");
   const doubts = sorted.filter(({ e, certain }) => e === "reported" && !certain);
   return faultSpans(sorted, ({ kind }) => kind === "postgres").filter(
-    ([from, to]) => covered(from - WITNESS_MS, to, deaths) > 0 && doubts.some(({ t }) => t >= from),
+    ([from, to]) => lacksWitness(sorted, from, to) && doubts.some(({ t }) => t >= from),
   );
 }
 
@@ -78,17 +83,19 @@ export function checkBrokenStreams(context) {
   const broken = new Set();
   const streams = streamsOf(sorted);
   const doubtful = doubtfulFailovers(sorted);
+  const lossesWithoutWitness = losses.filter(({ from, to, crashed }) => crashed || lacksWitness(sorted, from, to));
   for (const { t: plannedAt = 0, s, readers, local } of planned) {
     const stream = streams.get(s);
     if (!stream) continue;
     // A provider without a library vouches for nothing, so after a crash nobody can tell which of these tasks lost a chunk.
-    const crashes = losses.filter(({ to, crashed }) => crashed && plannedAt <= to);
+    const crashes = lossesWithoutWitness.filter(({ to }) => plannedAt <= to);
     const isAtWork = (loss) =>
       [...stream.chunks.values()].some(
         ({ sentAt, ackedAt }) => affecting([loss], sentAt, ackedAt ?? Infinity).length > 0,
       );
     const causes = losses.filter((loss) => crashes.includes(loss) || isAtWork(loss));
-    const isUnwitnessed = crashes.some((loss) => isAtWork(loss) && (!local || local === loss.crashed));
+    // A node that was killed before the loss began cannot have seen a lost chunk, so that node excuses no hole.
+    const isUnwitnessed = crashes.some((loss) => loss.crashed && isAtWork(loss) && (!local || local === loss.crashed));
     const isInDoubt = (t) => doubtful.some(([from, to]) => plannedAt <= to && from <= t);
     const reset = stream.events.find(({ e, t }) => e === "aborted" || (e === "restart" && !isInDoubt(t)));
     const abort = stream.events.find(({ e }) => e === "aborted");
