@@ -402,14 +402,22 @@ async fn connections_that_join_and_vanish_leave_nothing() {
     const AT_ONCE: u64 = 200;
     let siege = Siege::lay("connection storms", &[]).await;
     let topic = format!("agent:{}", siege.agent.id);
+    let join_and_vanish = |siege: &Siege| {
+        let mut open = siege.sockets(AT_ONCE);
+        for socket in &mut open {
+            socket.send(&text(&format!(r#"["1","1","{topic}","phx_join",{{}}]"#)));
+        }
+        open.into_iter().for_each(Raw::reset);
+    };
+
+    // The first joins allocate memory that the node keeps for all later joins. That memory is no
+    // leak, so the measurement starts after a first storm.
+    join_and_vanish(&siege);
+    until(&siege.node, "muster_sockets", 0).await;
     siege
         .attack(AT_ONCE * SOCKET_BYTES + NODE_BYTES, |siege| {
             for _ in 0..sized(3, 5) {
-                let mut open = siege.sockets(AT_ONCE);
-                for socket in &mut open {
-                    socket.send(&text(&format!(r#"["1","1","{topic}","phx_join",{{}}]"#)));
-                }
-                open.into_iter().for_each(Raw::reset);
+                join_and_vanish(siege);
                 siege.until_attackers_are_gone();
             }
         })
