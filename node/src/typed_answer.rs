@@ -1,7 +1,7 @@
 //! Reads what a person has typed as the answer to a task's question, in a terminal or in the
 //! console.
 
-use muster_protocol::base::schema_input;
+use muster_protocol::base::schema_input::{self, ScalarSchema};
 use serde_json::{Value, json};
 
 /// Parses a line as the answer to a question. Returns `None` if the line is not a valid answer. The
@@ -20,5 +20,8 @@ pub fn read_answer(question: &Value, line: &str) -> Option<Value> {
     if schema.is_null() && question["kind"] == "input" {
         return Some(line.into());
     }
-    schema_input::parse_for_schema(schema, line)
+    match ScalarSchema::of(schema) {
+        Some(scalar) => scalar.parse(line),
+        None => schema_input::parse_for_schema(schema, line),
+    }
 }

@@ -4,8 +4,11 @@
 //! The validation covers only types, enums, required fields and the bounds of numbers. Other
 //! keywords are ignored, because the worker does the final validation.
 
+mod scalars;
+
 use serde_json::Value;
 
+pub use self::scalars::ScalarSchema;
 use super::charset::without_byte_order_mark;
 
 /// These constants limit the work of one validation. Without them, a schema that refers to itself

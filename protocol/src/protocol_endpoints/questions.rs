@@ -137,7 +137,7 @@ pub fn text_answer(question: &TaskQuestion, text: &str) -> TaskAnswer {
     let json = json.or_else(|| question.coerce_value(&Json::from_value(text)));
     json.map_or_else(
         || value_answer(question, text),
-        |json| value_answer(question, &json),
+        |json| value_answer(question, &question.converted_answer(&json)),
     )
 }
 

@@ -84,7 +84,11 @@ impl<'a> QuestionLog<'a> {
     fn parse_answer(&self, message: &ChatMessage) -> Option<(usize, TaskAnswer)> {
         let asked = self.find_question(answered_question(message)?)?;
         let part = message.parts.first()?;
-        let value = part.get("output").or(part.get("value")).cloned();
+        // A repeated answer is compared with the stored answer, which has been converted.
+        let value = part
+            .get("output")
+            .or(part.get("value"))
+            .map(|value| asked.question.converted_answer(value));
         let question = asked.question.id.clone();
         Some((
             asked.index,

@@ -286,6 +286,12 @@ pub enum JobEvent {
     OutputRejected(AgentId, String),
     /// The assignment for this attempt never reached its worker.
     Undelivered(u32),
+    /// The worker reports that it has not begun the attempt that was assigned to this socket, and
+    /// never will.
+    NeverBegan {
+        socket: u64,
+        attempt: u32,
+    },
     /// This agent is no longer allowed to run the job.
     Disqualify(AgentId),
     /// The store was restored from a backup at this time, and the task was open in that backup.

@@ -168,7 +168,10 @@ fn route_event(
         }
 
         (
-            JobEvent::SocketAlive(..) | JobEvent::SocketLost { .. } | JobEvent::NodeLost { .. },
+            JobEvent::SocketAlive(..)
+            | JobEvent::SocketLost { .. }
+            | JobEvent::NodeLost { .. }
+            | JobEvent::NeverBegan { .. },
             _,
         ) => {
             sockets::apply(state, effects, now, jitter, event);
@@ -227,7 +230,7 @@ fn route_event(
             questions::apply_client_answers(state, effects, now, request, *respondent)?;
         }
         (JobEvent::Message(message, authority, sender), _) => {
-            questions::apply_client_message(state, effects, now, message, authority, sender);
+            questions::apply_client_message(state, effects, now, message, authority, sender)?;
         }
         (JobEvent::InputProvided, Some(claim)) if state.input_needed => {
             state.input_needed = false;

@@ -365,6 +365,7 @@ impl JobState {
             JobEvent::End(..)
             | JobEvent::Disqualify(_)
             | JobEvent::Undelivered(_)
+            | JobEvent::NeverBegan { .. }
             | JobEvent::CommitLost(_)
             | JobEvent::Restored { .. } => true,
             _ => false,

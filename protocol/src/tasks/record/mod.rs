@@ -9,6 +9,7 @@
 //!   [`progress`] define the other values in the record.
 
 pub mod amounts;
+mod answer_values;
 pub mod budget;
 pub mod charges;
 pub mod cleanup;

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::json::{Json, given};
-use crate::base::schema_input;
+use crate::base::schema_input::{self, ScalarSchema};
 use crate::limit;
 use crate::limits::{Limits, check_document};
 use crate::streams::part::{PartKind, StreamPart};
@@ -26,7 +26,7 @@ pub enum QuestionKind {
     Approval,
     /// The result of a call that the client runs.
     Tool,
-    /// Any JSON, which the worker checks.
+    /// Any JSON.
     Input,
 }
 
@@ -82,7 +82,8 @@ pub struct TaskQuestion {
     /// The text to show to a person.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prompt: Option<String>,
-    /// A JSON Schema of the value.
+    /// A JSON Schema of the value. If it allows only booleans, numbers or listed choices, the server converts or rejects
+    /// an answer that does not match. Any other mismatch adds a warning to the task.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schema: Option<Json>,
     /// The answer to use if the question expires. Without a default, expiry fails the task.
@@ -127,8 +128,8 @@ impl TaskQuestion {
         self.to != Some(Respondent::Owner) || respondent == Respondent::Owner
     }
 
-    /// Returns whether the value is a valid answer. Only an approval is checked here, and its
-    /// answer must be a boolean. The worker validates the answers to all other questions.
+    /// Returns whether the value suits the question's kind, which requires a boolean for an
+    /// approval. [`Self::checked_answer`] also checks the schema.
     #[must_use]
     pub fn accepts_value(&self, value: &Json) -> bool {
         self.kind != QuestionKind::Approval || value.parse::<bool>().is_ok()
@@ -144,6 +145,10 @@ impl TaskQuestion {
             Some(schema) => schema.parse().unwrap_or_default(),
             None => return Some(raw_value.clone()),
         };
+        if self.kind != QuestionKind::Approval && ScalarSchema::of(&schema).is_some() {
+            return self.checked_answer(raw_value).ok();
+        }
+
         let value: Value = raw_value.parse().ok()?;
         let text = match &value {
             _ if schema_input::fits(&schema, &value) => return Some(raw_value.clone()),

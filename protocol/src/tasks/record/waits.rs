@@ -329,7 +329,6 @@ impl TaskWaits {
         status: TaskStatus,
     ) -> Result<(), Refusal> {
         for (index, answer) in answers.iter().enumerate() {
-            let invalid = |field, message| Err(invalid_item("answers", index, field, message));
             match (
                 self.question(&answer.question),
                 self.answer_fingerprints.get(&answer.question),
@@ -345,7 +344,10 @@ impl TaskWaits {
                         status.as_str(),
                     ));
                 }
-                (None, _) => return invalid("question", QUESTION_NOT_ASKED_MESSAGE),
+                (None, _) => {
+                    let message = QUESTION_NOT_ASKED_MESSAGE;
+                    return Err(invalid_item("answers", index, "question", message));
+                }
                 _ if self.has_expired(&answer.question) => {
                     return Err(Refusal::with_message(
                         ErrorCode::TaskNotActive,
@@ -359,15 +361,14 @@ impl TaskWaits {
                          the agent that submitted the task, or that agent's owner, can answer",
                     ));
                 }
-                (Some(question), _)
-                    if answer
-                        .value
-                        .as_ref()
-                        .is_some_and(|value| !question.accepts_value(value)) =>
-                {
-                    return invalid("value", "must be true or false for an approval");
+                (Some(question), _) => {
+                    if let Some(value) = &answer.value
+                        && let Err(expected) = question.checked_answer(value)
+                    {
+                        let message = format!("must be {expected}");
+                        return Err(invalid_item("answers", index, "value", &message));
+                    }
                 }
-                (Some(_), _) => {}
             }
         }
 

@@ -166,10 +166,22 @@ pub(super) fn record_failed_attempt(
     });
 }
 
-/// Prevents the claim's worker from claiming this job again before `until`.
+/// Excludes the claim's worker from this job, and gives its agent a strike. An agent with too many
+/// strikes cannot claim public tasks for a while.
 pub(super) fn exclude_worker(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    claim: JobClaim,
+    until: Timestamp,
+) {
+    exclude_without_strike(state, now, claim, until);
+    effects.push(JobEffect::Strike(claim.agent));
+}
+
+/// Prevents the claim's worker from claiming this job again before `until`.
+pub(super) fn exclude_without_strike(
+    state: &mut JobState,
     now: Timestamp,
     claim: JobClaim,
     until: Timestamp,
@@ -181,10 +193,6 @@ pub(super) fn exclude_worker(
     });
     excluded.truncate(EXCLUDED_WORKERS_MAX - 1);
     excluded.insert(0, (claim.agent, claim.socket, until));
-
-    // Give the agent a strike. An agent with too many strikes cannot claim public tasks for a
-    // while.
-    effects.push(JobEffect::Strike(claim.agent));
 }
 
 /// Schedules the next try after a failed attempt, or fails the job if no try is left.

@@ -106,6 +106,9 @@ pub(super) fn apply_client_answers(
 
 /// Uses a client's message as the answer to the oldest open `input` question. If there is no such
 /// question, the message becomes a steering message, which is an extra instruction for the worker.
+///
+/// # Errors
+/// Fails if the question needs a boolean, a number or a choice, and the message is none of those.
 pub(super) fn apply_client_message(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
@@ -113,13 +116,18 @@ pub(super) fn apply_client_message(
     message: &TaskMessage,
     authority: &AnswerPermissions,
     sender: &SenderSettings,
-) {
+) -> Result<(), Refusal> {
     let question = state
         .waits
         .text_questions()
         .find(|question| authority.may_answer(question));
     if let Some(question) = question {
         let text = Json::from_value(&message.content);
+        if let Err(expected) = question.checked_answer(&text) {
+            let reason = format!("the task is waiting for an answer, which must be {expected}");
+            return Err(Refusal::invalid(reason).with_detail("question", &question.id));
+        }
+
         let answer = TaskAnswer {
             question: question.id.clone(),
             value: Some(question.coerce_value(&text).unwrap_or(text)),
@@ -134,10 +142,11 @@ pub(super) fn apply_client_message(
     }
 
     effects.push(JobEffect::MessageReceived(Box::new(message.clone())));
+    Ok(())
 }
 
 /// Closes a question with an answer, and wakes the task if its wait is over. Does nothing if the
-/// question is not open.
+/// question is not open. Every answer passes through here, so this is where its value is converted.
 pub(super) fn apply_answer(
     state: &mut JobState,
     effects: &mut Vec<JobEffect>,
@@ -158,9 +167,14 @@ pub(super) fn apply_answer(
         ..
     } = waits.open_questions.remove(index);
     let descendant = question.task_id;
+    // The fingerprint is taken before the conversion, so that it matches a repeat of the request.
     waits
         .answer_fingerprints
         .insert(answer.question.clone(), answer.fingerprint());
+
+    let mut answer = answer.clone();
+    answer.value = answer.value.map(|value| question.converted_answer(&value));
+    let answer = &answer;
 
     // After an outage, the server notices an expired question late. Record the time at which the
     // question actually expired, because the handler may depend on which of several waits ended

@@ -4,7 +4,8 @@
 //! A *job* is a queue entry, usually a task. The `load` says how many jobs the worker was running
 //! when it was lost. That number later decides whether this job is blamed for a crash.
 
-use super::failures;
+use super::claims;
+use super::failures::{self, EXCLUSION_MS};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{JobEffect, JobEvent};
 use crate::tasks::lifecycle::state::{ClaimLiveness, JobState};
@@ -48,6 +49,18 @@ pub(super) fn apply(
             claim.liveness = ClaimLiveness::Grace(until);
             claim.load = load;
             state.claim = Some(claim);
+        }
+        // A failover may have lost the attempt's ending. The worker has then forgotten an attempt
+        // that it did run, so its report proves nothing.
+        JobEvent::NeverBegan { socket, attempt }
+            if claim.socket == Some(socket)
+                && attempt == state.attempt
+                && !state.has_unsettled_era() =>
+        {
+            // The server may still consider the socket open, and would assign the job to it again.
+            failures::exclude_without_strike(state, now, claim, now.plus_ms(EXCLUSION_MS));
+            let message = "did not begin the task".to_owned();
+            claims::release(state, effects, now, claim, Some(message));
         }
         _ => {}
     }
