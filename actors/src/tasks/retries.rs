@@ -218,6 +218,9 @@ impl TaskRetries {
                     .check_callback_urls(&original, submission.inheritance.as_deref()),
             )
             .await?;
+        } else {
+            let inheritance = submission.inheritance.as_deref();
+            Box::pin(self.checks.check_approvals(&original, inheritance)).await?;
         }
 
         let retry = match (original.conversation_if_turn(), parent) {

@@ -18,7 +18,8 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::step_records::record::{StepKind, StepRecord, StepStatus};
 use muster_protocol::tasks::events::redelivery::callback_name;
 use muster_protocol::tasks::record::{Task, TaskStatus};
-use muster_protocol::tasks::steps::retry::InheritedRecords;
+use muster_protocol::tasks::steps::approvals;
+use muster_protocol::tasks::steps::retry::{InheritedRecords, RetryRequest};
 
 use crate::context::Context;
 use crate::ports::store::{StoreResult, if_found};
@@ -117,6 +118,65 @@ impl RetryChecks {
     async fn is_open(&self, task: TaskId) -> StoreResult<bool> {
         let stored = if_found(self.context.store.task_without_input(task).await)?;
         Ok(stored.is_some_and(|task| !task.status.is_final()))
+    }
+
+    /// Rejects a retry that would act on an approval from before the task was cancelled.
+    pub(super) async fn check_approvals(
+        &self,
+        original: &Task,
+        inheritance: Option<&InheritedRecords>,
+    ) -> Result<(), Refusal> {
+        let (TaskStatus::Cancelled, Some(inheritance)) = (original.status, inheritance) else {
+            return Ok(());
+        };
+
+        let store = &self.context.store;
+        let records = store.step_outlines(original.id).await?;
+        let mut earliest = approvals::first_inherited(&records, inheritance);
+        for (number, descendant) in store.descendants_with_approvals(original.id).await? {
+            let Ok(index) = records.binary_search_by_key(&number, |record| record.number) else {
+                continue;
+            };
+
+            let call = &records[index];
+            let is_earlier = earliest.is_none_or(|record| call.number < record.number);
+            if is_earlier
+                && !inheritance.dropped.contains(&number)
+                && self.would_reuse_approval(call, descendant).await?
+            {
+                earliest = Some(call);
+            }
+        }
+
+        earliest.map_or(Ok(()), |record| Err(approvals::old_approval_error(record)))
+    }
+
+    /// Returns whether a retry that inherits `call` would act on an approval of this descendant.
+    async fn would_reuse_approval(
+        &self,
+        call: &StepRecord,
+        descendant: TaskId,
+    ) -> StoreResult<bool> {
+        let store = &self.context.store;
+        let Some(task) = if_found(store.task_without_input(descendant).await)? else {
+            return Ok(false);
+        };
+
+        match task.status {
+            TaskStatus::Completed => Ok(!approvals::is_background_call(call)),
+            // A failed child is continued with all of its approvals.
+            TaskStatus::Failed => Ok(true),
+            // The descendant was cancelled with its ancestor, or is about to be. If it cannot be
+            // continued at all, none of its approvals is used.
+            _ => {
+                let records = store.step_outlines(descendant).await?;
+                let plan =
+                    RetryRequest::default().plan(descendant, TaskStatus::Cancelled, &records);
+                Ok(plan.ok().flatten().is_some_and(|inheritance| {
+                    approvals::first_inherited(&records, &inheritance).is_some()
+                }))
+            }
+        }
     }
 
     /// Rejects a retry that would share a callback URL with an earlier retry that is still open.

@@ -57,6 +57,9 @@ pub trait StepStore: Send + Sync + 'static {
     /// steps started still belong to the earlier task. Given the retry `task`, this returns the
     /// child that the inherited step `number` started.
     async fn former_child(&self, task: TaskId, number: u32) -> StoreResult<Option<TaskId>>;
+    /// Finds the descendants of `task` that have an answered approval, by following the child ids
+    /// in step records. Each descendant comes with the number of `task`'s record that leads to it.
+    async fn descendants_with_approvals(&self, task: TaskId) -> StoreResult<Vec<(u32, TaskId)>>;
     /// Returns whether a step record of one of these tasks refers to this child.
     async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool>;
     /// Returns whether `worker` has inherited the task `child`. When a task is retried, the retry

@@ -6,6 +6,7 @@
 //! * [`versions`] decides which workers may continue a task.
 //! * [`children`] defines the request that creates many child tasks.
 //! * [`retry`] decides which records a retry inherits.
+//! * [`approvals`] keeps the retry of a cancelled task from acting on an old approval.
 //! * [`view`] presents steps to people.
 //!
 //! # How records are stored
@@ -22,6 +23,7 @@
 //! The server does not write an answer or a child's result to the record that waits for it.
 //! Instead, the server adds that outcome and its time whenever the record is read.
 
+pub mod approvals;
 pub mod children;
 mod handled_failures;
 pub mod retry;

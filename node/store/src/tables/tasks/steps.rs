@@ -347,6 +347,22 @@ impl StepStore for SqlStore {
             .await
     }
 
+    async fn descendants_with_approvals(&self, task: TaskId) -> StoreResult<Vec<(u32, TaskId)>> {
+        // `UNION` ends the recursion even if a worker has written child ids that form a cycle.
+        let query = "WITH RECURSIVE reached (call_number, descendant) AS (
+                SELECT number, coalesce(child, former_child) FROM steps WHERE task = ?1 AND kind = 'call'
+                UNION SELECT reached.call_number, coalesce(s.child, s.former_child)
+                FROM reached JOIN steps s ON s.task = reached.descendant WHERE s.kind = 'call')
+            SELECT call_number, descendant FROM reached WHERE (SELECT 1 FROM steps s
+                WHERE s.task = reached.descendant AND s.kind = 'approval' AND s.status = 'completed' LIMIT 1) IS NOT NULL
+            ORDER BY call_number";
+        let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+        self.read(transaction!(|sql| sql
+            .many(query, &values![task], read)
+            .await))
+            .await
+    }
+
     async fn is_recorded_child(&self, parents: Vec<TaskId>, child: TaskId) -> StoreResult<bool> {
         let query = "SELECT 1 FROM steps WHERE task = ANY(?1) AND (child = ?2 OR former_child = ?2) LIMIT 1";
         self.read(transaction!(|sql| sql
