@@ -3,6 +3,7 @@
 
 use std::sync::LazyLock;
 
+use muster_protocol::tasks::record::warnings::{KNOWN_CODES, OTHER_CODE};
 use muster_protocol::wire::websocket::CloseCode;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -64,6 +65,15 @@ pub fn histogram(first: f64, buckets: u16) -> Histogram {
     Histogram::new(exponential_buckets(first, 2.0, buckets))
 }
 
+/// Returns counters that all start at zero, so that a rate also shows a code's first warning.
+fn warning_counters() -> Family<Label, Counter> {
+    let counters = Family::<Label, Counter>::default();
+    for code in KNOWN_CODES.iter().copied().chain([OTHER_CODE]) {
+        counters.get_or_create(&[("code", code)]).inc_by(0);
+    }
+    counters
+}
+
 metrics! {
     /// Metrics of sockets, channels, streams and presence.
     pub struct Metrics {
@@ -73,6 +83,8 @@ metrics! {
         pub instances_waiting: Gauge = "agent_instances_waiting",
             "Instances of this node that wait for a host";
         pub work_events: Family<Label, Counter> = "work_events", "Work queue events, by kind";
+        pub task_warnings: Family<Label, Counter> = "task_warnings", "Warnings stored with tasks, by code",
+            warning_counters();
         pub work_rounds: Counter = "work_rounds", "Work queue transactions";
         pub joins: Gauge = "joins", "Joined topics now";
         pub joins_total: Family<Label, Counter> = "join_attempts", "Joins by outcome";

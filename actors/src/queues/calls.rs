@@ -285,11 +285,14 @@ impl TaskCalls {
         caller: ClaimCaller,
         task_id: TaskId,
         attempt: Option<u32>,
-        action: WorkerAction,
+        mut action: WorkerAction,
     ) -> Result<JobEvent, Refusal> {
-        if let WorkerAction::Wait(wait) = &action {
+        if let WorkerAction::Wait(wait) = &mut action {
             self.state.context.upgrades.require(Feature::Waits).await?;
             self.check_wait(task_id, wait).await?;
+            if !wait.warnings.is_empty() {
+                wait.worker_owner = self.state.context.store.agent(caller.agent).await?.owner;
+            }
         }
 
         if action.must_follow_stored_chunks() {

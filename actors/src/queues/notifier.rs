@@ -147,6 +147,11 @@ impl BatchNotifier {
                         writes.bytes(),
                     ),
                     JobEffect::DeadLetter => state.count_metric("dead_letter"),
+                    JobEffect::Warned(warning) => {
+                        let warnings = &state.context.metrics.task_warnings;
+                        let label = [("code", warning.metric_label())];
+                        warnings.get_or_create(&label).inc();
+                    }
                     _ => {}
                 }
 

@@ -458,6 +458,7 @@ impl EndUser {
 pub fn without_backend_fields(mut task: Task) -> Task {
     if let Some(record) = &mut task.queue {
         record.schedule = None;
+        record.warnings.clear();
     }
 
     let input = if task.has_chat_input() {

@@ -404,11 +404,9 @@ impl<'a> Assigner<'a> {
         )
         .ok()?;
 
-        job.state.version = chosen_worker
-            .filter
-            .records
-            .as_ref()
-            .and_then(|reader| reader.version);
+        let replay_support = chosen_worker.filter.records.as_ref();
+        job.state.version = replay_support.and_then(|reader| reader.version);
+        job.state.is_strict = replay_support.is_some_and(|reader| reader.strict);
         if let Some(name) = &chosen_worker.filter.name {
             job.record_worker_change(chosen_worker.worker.agent, name, previous_worker.as_ref());
             if batch.may_store_last_worker {

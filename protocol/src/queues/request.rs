@@ -31,6 +31,7 @@ use crate::tasks::record::options::{DELAY_MS_RANGE, LEASE_MS_RANGE, check_range,
 use crate::tasks::record::policy::DEADLINE_MS_MAX;
 use crate::tasks::record::progress::Percent;
 use crate::tasks::record::questions::{TaskQuestion, check_questions};
+use crate::tasks::record::warnings::NewWarning;
 use crate::tasks::steps::versions::ReplaySupport;
 
 /// Maximum slots per connection.
@@ -225,6 +226,9 @@ pub struct RenewRequest {
     /// (`up_to`). If the total has increased, the difference is paid in the same transaction that
     /// stores the `records`.
     charged: Option<Amount>,
+    /// Warnings to store with the task. A task keeps the first 3 of each code, and 16 in all. Each text is cut to 500
+    /// characters.
+    warnings: Option<Vec<NewWarning>>,
     /// The last things that the server has confirmed to this attempt. If a database failover has
     /// lost one of them, the claim ends. Otherwise, the claim is known to be intact.
     seen: Option<WorkerTestimony>,
@@ -280,6 +284,7 @@ impl RenewRequest {
             steps: StepWrites::from_request(self.records, self.logs, limits)?.map(Arc::new),
             needs_ms: check_range("needs_ms", self.needs_ms, 0..=SLEEP_MS_MAX)?,
             charged: self.charged,
+            warnings: NewWarning::check_all(self.warnings.unwrap_or_default())?,
             ..WaitRequest::new(WorkerAction::Renew(report))
         };
         let action = build_action(

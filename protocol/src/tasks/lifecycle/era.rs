@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::base::database_history::{CommitLoss, DatabaseHistory};
 use crate::base::time::Timestamp;
+use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{Task, TaskStatus};
 
 /// What the nodes' testimony says about the tasks that no witness has named.
@@ -113,6 +114,16 @@ pub enum LostCommit {
     Cancellation,
     /// Anything or nothing. The task has no claim, and nobody can tell what it has lost.
     Unknown,
+}
+
+/// Returns the warning for a task that may have lost commits, and has not been stopped.
+pub(super) fn possible_loss_warning(now: Timestamp) -> TaskWarning {
+    TaskWarning::from_server(
+        "possible_loss",
+        "A database failover may have lost some of the task's progress or output.",
+        "Check the task's output and effects, and run the task again if they are incomplete.",
+        now,
+    )
 }
 
 /// Returns whether a failover has lost an ending with the status `seen`, and the stored task does

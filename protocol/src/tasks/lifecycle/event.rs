@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::era::TaskLoss;
 use super::suspects::WorkerLoad;
 use crate::base::amount::Amount;
-use crate::base::ids::{AgentId, TaskId};
+use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::{DAY_MS, Timestamp};
@@ -35,6 +35,7 @@ use crate::tasks::record::questions::{
     AnswerPermissions, AnsweredBy, AnswersRequest, Respondent, TaskAnswer, TaskQuestion,
 };
 use crate::tasks::record::queue_record::{Lane, SenderSettings};
+use crate::tasks::record::warnings::{NewWarning, TaskWarning};
 use crate::tasks::record::{TaskMessage, TaskOutcome};
 
 /// A worker's connection.
@@ -114,6 +115,9 @@ pub struct WaitRequest {
     pub wakes_on_steering: bool,
     /// The new total that the worker charges for a task that is paid by usage.
     pub charged: Option<Amount>,
+    pub warnings: Vec<NewWarning>,
+    /// The owner of the worker's agent, who may read the warnings. It is set only if there are any.
+    pub worker_owner: Option<UserId>,
     pub cleanup: Option<Arc<CleanupChange>>,
 }
 
@@ -134,6 +138,8 @@ impl WaitRequest {
             until_any: None,
             wakes_on_steering: false,
             charged: None,
+            warnings: Vec::new(),
+            worker_owner: None,
             cleanup: None,
         }
     }
@@ -525,6 +531,8 @@ pub enum JobEffect {
     AllowedByRules,
     /// These tasks had stopped because this task's budget was spent. They may now continue.
     Resumed(Vec<TaskId>),
+    /// The task gets this warning. The job drops the effect if the warning is a repeat.
+    Warned(Box<TaskWarning>),
     /// Add this entry to the task's output stream.
     Part(ServerPart),
     Checkpoint(NewCheckpoint),

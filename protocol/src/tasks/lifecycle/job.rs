@@ -19,13 +19,14 @@ mod assignment;
 mod queue_position;
 mod records;
 mod sticky_worker;
+mod warnings;
 
 use std::sync::Arc;
 
 use serde::Deserialize;
 use smol_str::SmolStr;
 
-use super::era::{DoubtfulFailover, EraEntry};
+use super::era::{DoubtfulFailover, EraEntry, possible_loss_warning};
 use super::event::{ClaimEndReason, JobEffect, JobEvent, Signal, WaitRequest, WorkerAction};
 use super::machine::{DEADLINE_EXCEEDED, INPUT_EXPIRED, claim_lost};
 use super::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
@@ -506,6 +507,7 @@ impl Job {
         {
             record.possible_loss_at = Some(now);
             self.update_task(&[], now);
+            self.warn(possible_loss_warning(now), now);
         }
     }
 
@@ -591,11 +593,12 @@ impl Job {
         // Mix in the job's id, so that jobs which fail in the same transaction are retried at
         // different times.
         let job_jitter = jitter ^ self.id.as_bytes()[15];
-        let (effects, result) = self
-            .state
-            .apply_event_after(self.failover, event, now, job_jitter);
+        let (mut effects, result) =
+            self.state
+                .apply_event_after(self.failover, event, now, job_jitter);
         self.has_claim_liveness_changed |= liveness_before != claim_liveness(&self.state);
 
+        self.store_warnings(&mut effects);
         if !effects.is_empty() || self.is_record_outdated() {
             self.update_task(&effects, now);
             self.update_record(&effects);

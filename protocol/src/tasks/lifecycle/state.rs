@@ -197,6 +197,10 @@ pub struct JobState {
     /// The handler version that the newest claim's worker declared.
     #[serde(default, skip_serializing_if = "is_default")]
     pub version: Option<u32>,
+    /// Whether the newest claim's worker wants the task to fail instead of getting a warning about
+    /// a repeated, skipped or unpaid effect.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_strict: bool,
     /// How many of the task's steps had completed when an attempt last ended. It is `None` if the
     /// task had no step records.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -239,6 +243,7 @@ impl JobState {
             steered_by: None,
             cancellation: None,
             version: None,
+            is_strict: false,
             completed_steps: None,
             fair_tag: None,
             restored_at: None,

@@ -5,8 +5,8 @@
 //! * [`Task`] is the record, [`TaskRequest`] creates a task, and [`TaskView`] is what clients see.
 //! * [`queue_record`], [`policy`], [`links`] and [`waits`] define the data that only a queued task
 //!   has.
-//! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`] and
-//!   [`progress`] define the other values in the record.
+//! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`],
+//!   [`progress`] and [`warnings`] define the other values in the record.
 
 pub mod amounts;
 mod answer_values;
@@ -35,6 +35,7 @@ mod timeline;
 pub mod trigger;
 mod view;
 pub mod waits;
+pub mod warnings;
 
 pub use self::errors::{error_reason, error_type, underlying_error};
 pub use self::request::TaskRequest;

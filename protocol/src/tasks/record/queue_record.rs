@@ -25,6 +25,7 @@ use super::questions::Respondent;
 use super::tags::Tags;
 use super::trigger::Trigger;
 use super::waits::TaskWaits;
+use super::warnings::TaskWarning;
 use crate::agents::capability::normalized;
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, AgreementId, TaskId, TeamId, UserId};
@@ -276,6 +277,9 @@ pub struct QueueRecord {
     /// allowed to continue. The value is the time at which the possible loss was noticed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub possible_loss_at: Option<Timestamp>,
+    /// The task's warnings, oldest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<TaskWarning>,
 }
 
 /// The progress of a handoff, in which one agent offers a task to another. The recipient's workers
@@ -325,6 +329,7 @@ impl QueueRecord {
             named_worker: None,
             restored_at: None,
             possible_loss_at: None,
+            warnings: Vec::new(),
         })
     }
 

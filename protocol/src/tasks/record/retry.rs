@@ -60,6 +60,7 @@ impl QueueRecord {
             named_worker: None,
             restored_at: None,
             possible_loss_at: None,
+            warnings: Vec::new(),
             retry_of: Some(task),
             attempt: 0,
             tries: 0,

@@ -16,7 +16,9 @@ use super::queue_record::{Priority, QueueRecord, ScheduledBy};
 use super::tags::Tags;
 use super::trigger::Trigger;
 use super::waits::WaitingFor;
+use super::warnings::{WarningAuthor, WarningView};
 use super::{NOBODY, Task, TaskStatus, error_reason};
+use crate::agents::audience::Viewer;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, AgreementId, ConversationId, HiringId, TaskId};
 use crate::base::json::Json;
@@ -136,6 +138,11 @@ pub struct TaskView<'a> {
     /// although nobody could confirm that its output is complete.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub possible_loss_at: Option<Timestamp>,
+    /// The task's warnings, oldest first. If no connected worker may claim the task, `GET /tasks/{id}` adds a warning
+    /// whose code begins with `no_worker`.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub warnings: Vec<WarningView>,
     /// True if a task with the request's `key` already existed. That task is returned unchanged.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
@@ -151,11 +158,28 @@ fn expired_questions(record: &QueueRecord) -> BTreeMap<String, Timestamp> {
 }
 
 impl Task {
+    /// Returns the task's client as a viewer.
+    #[must_use]
+    pub const fn client_viewer(&self) -> Viewer {
+        Viewer {
+            agent: Some(self.client),
+            owner: self.client_owner,
+        }
+    }
+
+    /// Returns the stored warnings. `may_read` says whether the reader may see an author's text.
+    #[must_use]
+    pub fn warnings(&self, may_read: impl Fn(WarningAuthor) -> bool) -> Vec<WarningView> {
+        let stored = self.queue.iter().flat_map(|record| &record.warnings);
+        stored.map(|warning| warning.view(&may_read)).collect()
+    }
+
     /// Returns the view for the client and the client's owner.
     #[must_use]
     pub fn client_view(&self) -> TaskView<'_> {
         TaskView {
             max_price: self.max_price,
+            warnings: self.warnings(|author| author.trusts(&self.client_viewer())),
             ..self.view()
         }
     }
@@ -252,6 +276,9 @@ impl Task {
             version: queue.and_then(QueueRecord::version),
             failed_step: error.as_ref().and_then(failed_step),
             possible_loss_at: queue.and_then(|queue| queue.possible_loss_at),
+            warnings: self.warnings(|author| {
+                [author.agent, NOBODY].contains(provider) && author.trusts(&self.client_viewer())
+            }),
             existed: false,
         }
     }

@@ -17,6 +17,9 @@ pub struct ReplaySupport {
     /// Other versions whose tasks the worker can continue; at most 16.
     #[serde(default)]
     pub continues: Vec<u32>,
+    /// Whether the server fails a task instead of warning that the task may have repeated or skipped an effect.
+    #[serde(default)]
+    pub strict: bool,
 }
 
 impl ReplaySupport {

@@ -227,6 +227,7 @@ async fn erase_tasks(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailu
         record.links.conversation = None;
         record.waits.answer_fingerprints.clear();
         record.schedule = None;
+        record.warnings.clear();
         record.is_erased = true;
     }
 

@@ -49,6 +49,7 @@ pub(super) fn begin(
     // Reset the fields that describe the previous attempt.
     state.output_rejection = None;
     state.version = None;
+    state.is_strict = false;
     state.waits.was_budget_raised = false;
     state.waits.has_new_steering = false;
     state.settle_era();

@@ -10,7 +10,9 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
-use crate::tasks::lifecycle::era::{DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss};
+use crate::tasks::lifecycle::era::{
+    DoubtfulFailover, LostCommit, NodeEvidence, TaskLoss, possible_loss_warning,
+};
 use crate::tasks::lifecycle::event::{
     ClaimEndReason, JobEffect, JobEvent, ProgressReport, WorkerAction, WorkerIdentity,
 };
@@ -59,6 +61,7 @@ pub(super) fn check_event(
                 restart(state, effects, now, WORK_UNVERIFIED);
             } else if let Some(entry) = &mut state.era {
                 entry.possible_loss_at = Some(failover.noticed_at());
+                effects.push(JobEffect::Warned(Box::new(possible_loss_warning(now))));
             }
             Ok(())
         }
@@ -122,6 +125,15 @@ fn judge_unverified_claim(
 
     if must_stop {
         restart(state, effects, now, WORK_UNVERIFIED);
+        return Err(refusal_after_loss(state));
+    }
+
+    let warning = possible_loss_warning(now);
+    effects.push(JobEffect::Warned(Box::new(warning.clone())));
+    if state.is_strict {
+        let outcome = TaskOutcome::failed(warning.strict_stop_error());
+        claims::announce_revocation(state, effects, ClaimEndReason::Released);
+        ending::end(state, effects, now, outcome, None);
         return Err(refusal_after_loss(state));
     }
 

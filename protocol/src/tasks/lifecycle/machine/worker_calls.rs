@@ -18,6 +18,7 @@ use crate::tasks::lifecycle::event::{
     ClaimEndReason, JobEffect, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity,
 };
 use crate::tasks::lifecycle::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
+use crate::tasks::record::warnings::WarningAuthor;
 use crate::tasks::record::{TaskOutcome, TaskStatus};
 
 /// How long a claim stays alive after each call from a worker whose socket has closed.
@@ -337,6 +338,14 @@ impl IncomingCall {
         if let Some(writes) = &request.steps {
             effects.push(JobEffect::Steps(claim.agent, writes.clone()));
             questions::withdraw_for_worker(state, effects, now, writes);
+        }
+
+        let author = WarningAuthor {
+            agent: claim.agent,
+            owner: request.worker_owner,
+        };
+        for warning in &request.warnings {
+            effects.push(JobEffect::Warned(Box::new(warning.to_stored(author, now))));
         }
 
         if let Some(needs_ms) = request.needs_ms {

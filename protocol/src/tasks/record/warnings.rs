@@ -1,0 +1,230 @@
+//! The warnings that are stored with a task. A warning reports something that Muster has noticed
+//! but cannot judge, such as a step that may have been repeated. It has a stable code, a sentence
+//! and a remedy.
+//!
+//! Either the server or a worker raises a warning. A worker's text is as private as its log, so
+//! only the worker's owner and the operator see that text. Other readers see the code.
+//!
+//! A *strict* worker fails the task instead of continuing after a warning about a repeated, skipped
+//! or unpaid effect. The worker's library does that for its own warnings, and the server does it for
+//! the server's warnings.
+
+#[cfg(test)]
+mod tests;
+
+use serde::{Deserialize, Serialize};
+
+use crate::agents::audience::{AgentAudience, Viewer};
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, UserId};
+use crate::base::json::{Json, LossyString};
+use crate::base::text::truncate_middle;
+use crate::base::time::Timestamp;
+
+/// The error type of a task that a warning has stopped, because its worker is strict.
+pub const STRICT_STOP: &str = "strict_stop";
+
+/// The codes that have a series of their own in the metric. A worker may send any other code.
+pub const KNOWN_CODES: &[&str] = &[
+    "agent_not_found",
+    "answer_mismatch",
+    "background_error",
+    "child_input_changed",
+    "cleanup_failed",
+    "cleanup_started_early",
+    "cleanup_withdrawn",
+    "memory_conflict",
+    "option_ignored",
+    "output_not_replayed",
+    "output_not_taken_back",
+    "possible_loss",
+    "run_state_changed",
+    "step_after_failure",
+    "step_not_replayed",
+    "summary_unusable",
+    "usage_missing",
+];
+/// The metric's label for all codes that are not in [`KNOWN_CODES`].
+pub const OTHER_CODE: &str = "other";
+
+/// The workers and the server each have these allowances, so a worker cannot displace a warning of
+/// the server. The limits are low because every change of a task rewrites its warnings.
+const WARNINGS_MAX: usize = 16;
+const WARNINGS_PER_CODE_MAX: usize = 3;
+const CODE_BYTES_MAX: usize = 64;
+const TEXT_CHARS_MAX: usize = 500;
+
+const HIDDEN_MESSAGE: &str = "The task's worker reported a warning.";
+const HIDDEN_REMEDY: &str = "The worker's owner can read the details with `muster task show`.";
+
+/// A warning about a task, as its worker sends it.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, utoipa::ToSchema)]
+pub struct NewWarning {
+    /// A stable name of up to 64 lowercase letters, digits and underscores.
+    code: String,
+    /// What happened. A warning with the same code and message as an earlier one is dropped.
+    message: LossyString,
+    /// What to do about it.
+    remedy: LossyString,
+}
+
+impl NewWarning {
+    /// Validates the warnings of a request, and drops those that no task could store.
+    pub fn check_all(mut warnings: Vec<Self>) -> Result<Vec<Self>, Refusal> {
+        warnings.truncate(WARNINGS_MAX);
+        for warning in &mut warnings {
+            if !is_valid_code(&warning.code) {
+                let message = format!(
+                    "each `code` must begin with a letter, and have at most {CODE_BYTES_MAX} lowercase \
+                     letters, digits and underscores"
+                );
+                return Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "warnings",
+                    message,
+                ));
+            }
+            warning.message.0 = to_short_line(&warning.message.0);
+            warning.remedy.0 = to_short_line(&warning.remedy.0);
+        }
+        Ok(warnings)
+    }
+
+    #[must_use]
+    pub fn to_stored(&self, author: WarningAuthor, at: Timestamp) -> TaskWarning {
+        TaskWarning {
+            code: self.code.clone(),
+            message: self.message.0.clone(),
+            remedy: self.remedy.0.clone(),
+            at,
+            author: Some(author),
+        }
+    }
+}
+
+fn is_valid_code(code: &str) -> bool {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
+    code.len() <= CODE_BYTES_MAX
+        && code.starts_with(|first: char| first.is_ascii_lowercase())
+        && code.bytes().all(is_allowed)
+}
+
+/// Shortens a text and removes its control characters. The text may contain names that users have
+/// chosen, and must not imitate other lines in a terminal or a log.
+fn to_short_line(text: &str) -> String {
+    truncate_middle(text, TEXT_CHARS_MAX).replace(char::is_control, " ")
+}
+
+/// The agent whose worker raised a warning, and that agent's owner at the time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WarningAuthor {
+    pub agent: AgentId,
+    pub owner: Option<UserId>,
+}
+
+impl WarningAuthor {
+    /// Returns whether the viewer is the author, the author's owner or another agent of that owner.
+    #[must_use]
+    pub fn trusts(self, viewer: &Viewer) -> bool {
+        AgentAudience::Owner.includes(self.agent, self.owner, viewer)
+    }
+}
+
+/// A warning, as it is stored in its task's queue record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TaskWarning {
+    code: String,
+    message: String,
+    remedy: String,
+    at: Timestamp,
+    /// `None` if the server raised the warning.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    author: Option<WarningAuthor>,
+}
+
+impl TaskWarning {
+    /// Creates a warning whose text every party to the task may read.
+    #[must_use]
+    pub fn from_server(
+        code: &'static str,
+        message: impl Into<String>,
+        remedy: &str,
+        at: Timestamp,
+    ) -> Self {
+        Self {
+            code: code.to_owned(),
+            message: to_short_line(&message.into()),
+            remedy: to_short_line(remedy),
+            at,
+            author: None,
+        }
+    }
+
+    /// Returns whether a task that has the `stored` warnings should store this one too. A repeat is
+    /// not stored, so a replay may report its warnings again.
+    #[must_use]
+    pub fn fits_beside(&self, stored: &[Self]) -> bool {
+        let mut count = 0;
+        let mut same_code_count = 0;
+        for other in stored {
+            if other.author.is_some() != self.author.is_some() {
+                continue;
+            }
+            if other.code == self.code && other.message == self.message {
+                return false;
+            }
+            count += 1;
+            same_code_count += usize::from(other.code == self.code);
+        }
+
+        count < WARNINGS_MAX && same_code_count < WARNINGS_PER_CODE_MAX
+    }
+
+    /// Returns the warning's label in the metric. Workers choose their codes, but cannot add series.
+    #[must_use]
+    pub fn metric_label(&self) -> &'static str {
+        let known_code = KNOWN_CODES.iter().find(|code| **code == self.code);
+        known_code.copied().unwrap_or(OTHER_CODE)
+    }
+
+    /// Returns the error of a task that this warning stops.
+    #[must_use]
+    pub fn strict_stop_error(&self) -> Json {
+        Json::from_value(&serde_json::json!({
+            "type": STRICT_STOP,
+            "message": format!("{} {}", self.message, self.remedy),
+            "details": { "warning": self.code },
+        }))
+    }
+
+    /// Returns the warning for a reader. `may_read` says whether the reader may see an author's text.
+    #[must_use]
+    pub fn view(&self, may_read: impl Fn(WarningAuthor) -> bool) -> WarningView {
+        let (message, remedy) = if self.author.is_none_or(may_read) {
+            (self.message.as_str(), self.remedy.as_str())
+        } else {
+            (HIDDEN_MESSAGE, HIDDEN_REMEDY)
+        };
+
+        WarningView {
+            code: self.code.clone(),
+            message: message.to_owned(),
+            remedy: remedy.to_owned(),
+            at: self.at,
+        }
+    }
+}
+
+/// Something about a task that may need attention.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, utoipa::ToSchema)]
+#[schema(as = TaskWarning)]
+pub struct WarningView {
+    /// A stable name, such as `step_after_failure`.
+    pub code: String,
+    /// What happened. If another owner's worker raised the warning, this is a generic sentence.
+    pub message: String,
+    /// What to do about it.
+    pub remedy: String,
+    /// When the warning was first raised.
+    pub at: Timestamp,
+}
