@@ -9,7 +9,7 @@
 //!   holds the tasks that are addressed to one agent, or the messages of one consumer group
 //!   (subscribers that share the messages of a realtime channel).
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ use muster_protocol::base::ids::{AgentId, CredentialId, TaskId};
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limits::Limit;
 use muster_protocol::queues::matching::WorkFilter;
-use muster_protocol::queues::request::{ClaimRef, WorkRequest};
+use muster_protocol::queues::request::{ClaimRef, UnbegunWorkRequest, WorkRequest};
 use muster_protocol::tasks::lifecycle::event::{ClaimEndReason, JobEvent, WorkerAction};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::queue_record::Lane;
@@ -85,6 +85,12 @@ impl WorkerHandle {
             agent: self.agent,
             worker_id: Some(self.id),
         }
+    }
+
+    /// Returns the text by which the worker can name its socket in [`Workers::release_unbegun`].
+    #[must_use]
+    pub fn connection(&self) -> String {
+        self.id.to_string()
     }
 
     /// Looks up the lanes from which this worker's agent may claim tasks that match `filter`.
@@ -277,6 +283,44 @@ impl Workers {
     #[must_use]
     pub fn register(&self, agent: AgentId) -> (WorkerHandle, mpsc::Receiver<WorkerEvent>) {
         self.add(agent, true)
+    }
+
+    /// Returns a socket's claims to their queues without using a try, except the claims whose
+    /// handlers have begun. An assignment may lie unread in a blocked or broken socket, so the
+    /// worker cannot name the tasks itself. The socket may belong to any node.
+    ///
+    /// # Errors
+    /// Fails if the connection is malformed, or if the store fails.
+    pub async fn release_unbegun(
+        &self,
+        agent: AgentId,
+        request: &UnbegunWorkRequest,
+    ) -> Result<Vec<TaskId>, Refusal> {
+        let socket = request.socket_id()?;
+        let begun_ids: HashSet<TaskId> = request.holding.iter().map(|task| task.task_id).collect();
+        let store = &self.state.context.store;
+        let claims = store.claims_of_socket(agent, socket).await?;
+        let events = claims
+            .into_iter()
+            .filter(|(task_id, _)| !begun_ids.contains(task_id))
+            .map(|(task_id, attempt)| (task_id, JobEvent::NeverBegan { socket, attempt }))
+            .collect();
+
+        let mut released_ids = Vec::new();
+        for result in self.calls.apply_all(events).await {
+            match result {
+                // The event is ignored if the claim has moved to a newer socket in the meantime.
+                Ok((job, attempt)) => {
+                    if job.state.attempt > attempt || job.state.claim.is_none() {
+                        released_ids.push(job.id);
+                    }
+                }
+                Err(refusal) if refusal.code.retryable() => return Err(refusal),
+                Err(_) => {}
+            }
+        }
+
+        Ok(released_ids)
     }
 
     fn count_waiting_request(

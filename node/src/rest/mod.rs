@@ -244,6 +244,7 @@ fn task_routes(routes: Routes) -> Routes {
         .endpoint_with(endpoints!(queues::claim_one), CLAIM)
         .endpoint(endpoints!(queues::renew))
         .endpoint(endpoints!(queues::release))
+        .endpoint(endpoints!(queues::release_unbegun))
         .endpoint(endpoints!(queues::dead_letters))
         .endpoint(endpoints!(queues::retry))
         .endpoint_with(endpoints!(bulk::act_on_tasks), ALLOWS_OPERATOR)

@@ -105,6 +105,33 @@ impl ReadyRequest {
     }
 }
 
+/// Returns the tasks that were assigned to a worker's socket, but that the worker has not begun.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+pub struct UnbegunWorkRequest {
+    /// The `connection` from the reply to `work.ready` on that socket.
+    pub connection: String,
+    /// The tasks to keep. The list must include every task whose handler has begun.
+    pub holding: Vec<BegunTask>,
+}
+
+/// A task whose handler has begun.
+#[derive(Debug, Deserialize, utoipa::ToSchema)]
+pub struct BegunTask {
+    pub task_id: TaskId,
+}
+
+impl UnbegunWorkRequest {
+    /// Returns the id of the socket.
+    pub fn socket_id(&self) -> Result<u64, Refusal> {
+        self.connection.parse().map_err(|_| {
+            invalid_field(
+                "connection",
+                "must be the `connection` from a reply to `work.ready`",
+            )
+        })
+    }
+}
+
 /// Validates the fields that socket and HTTP requests share, and builds the worker's filter.
 fn build_filter(
     capabilities: Option<Vec<String>>,

@@ -173,6 +173,13 @@ pub trait WorkStore: Send + Sync + 'static {
     /// that are addressed to one agent are left out.
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>>;
 
+    /// Returns the tasks that an agent has claimed on this socket, each with its attempt number.
+    async fn claims_of_socket(
+        &self,
+        agent: AgentId,
+        socket: u64,
+    ) -> StoreResult<Vec<(TaskId, u32)>>;
+
     /// Records that a member has joined its team's channel. Returns `true` the first time.
     async fn record_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool>;
 

@@ -19,7 +19,9 @@ use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::queues::request::{LeaseRequest, ReleaseRequest, RenewRequest, WorkRequest};
+use muster_protocol::queues::request::{
+    LeaseRequest, ReleaseRequest, RenewRequest, UnbegunWorkRequest, WorkRequest,
+};
 use muster_protocol::queues::view::QueueView;
 use muster_protocol::tasks::lifecycle::event::{JobEvent, WorkerIdentity};
 use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
@@ -211,6 +213,29 @@ pub async fn release(
     Body(release): Body<ReleaseRequest>,
 ) -> ApiResult {
     ApiResponse::ok(&release_task(&app, &caller, id, release).await?)
+}
+
+/// The tasks that went back to their queues.
+#[derive(Serialize, ToSchema)]
+pub struct ReleasedTasks {
+    pub released: Vec<TaskId>,
+}
+
+/// Returns a socket's tasks to their queues if their handlers have not begun. This does not count as a failed try.
+///
+/// Use this endpoint when a worker's socket is blocked or closed, and may hold assignments that the worker has not read.
+/// The worker must not begin those tasks afterwards. A claim that has moved to a newer socket is not affected.
+#[utoipa::path(post, path = "/api/v1/work/release", request_body = UnbegunWorkRequest,
+    responses((status = 200, body = Envelope<ReleasedTasks>), ErrorResponses))]
+pub async fn release_unbegun(
+    app: State,
+    caller: Caller,
+    Body(request): Body<UnbegunWorkRequest>,
+) -> ApiResult {
+    let agent = caller.acting_agent()?.id;
+    let workers = &app.core.queues.workers;
+    let released = workers.release_unbegun(agent, &request).await?;
+    ApiResponse::ok(&ReleasedTasks { released })
 }
 
 /// Lists the caller's tasks that ran out of tries or time and were not retried, newest first.

@@ -128,6 +128,11 @@ pub struct TaskView<'a> {
     pub schedule: Option<&'a ScheduledBy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_of: Option<TaskId>,
+    /// The tasks that this task retries, directly or through earlier retries, oldest first. The first id is therefore the
+    /// same in every retry. At most the 100 newest are listed.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    #[schema(required = false)]
+    pub earlier_task_ids: Vec<TaskId>,
     /// The handler version that a worker needs in order to continue the task.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<u32>,
@@ -215,6 +220,9 @@ impl Task {
             queue,
         } = self;
 
+        let mut earlier_task_ids: Vec<TaskId> = self.earlier_tasks().collect();
+        earlier_task_ids.reverse();
+
         let queue = queue.as_deref();
         TaskView {
             id: *id,
@@ -273,6 +281,7 @@ impl Task {
             is_instruction: self.is_instruction(),
             schedule: self.schedule(),
             retry_of: queue.and_then(|queue| queue.retry_of),
+            earlier_task_ids,
             version: queue.and_then(QueueRecord::version),
             failed_step: error.as_ref().and_then(failed_step),
             possible_loss_at: queue.and_then(|queue| queue.possible_loss_at),

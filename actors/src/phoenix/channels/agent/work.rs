@@ -451,7 +451,7 @@ impl AgentChannel {
             None => Ok(Vec::new()),
         };
         if let Ok(lost_task_ids) = &lost_task_ids {
-            let mut reply = json!({ "lost": lost_task_ids });
+            let mut reply = json!({ "lost": lost_task_ids, "connection": worker.connection() });
             if reads_records {
                 reply["records"] = true.into();
             }

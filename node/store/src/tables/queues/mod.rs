@@ -364,6 +364,18 @@ impl WorkStore for SqlStore {
             .await
     }
 
+    async fn claims_of_socket(
+        &self,
+        agent: AgentId,
+        socket: u64,
+    ) -> StoreResult<Vec<(TaskId, u32)>> {
+        self.read(transaction!(|sql| workers::claims_of_socket(
+            sql, agent, socket
+        )
+        .await))
+            .await
+    }
+
     async fn record_team_worker(&self, team: TeamId, agent: AgentId) -> StoreResult<bool> {
         const EXISTS: &str = "SELECT 1 FROM team_workers WHERE agent = ?1 AND team = ?2";
         const INSERT: &str =

@@ -22,6 +22,7 @@ use smol_str::SmolStr;
 
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::agents::{COLUMNS, read_agent};
+use crate::tables::json_markers;
 use crate::tables::tasks::damaged;
 use crate::tables::tasks::jobs::locks::IN_PROGRESS;
 
@@ -139,6 +140,32 @@ pub async fn claims_of(
         Ok((row.take()?, row.take()?, row.take()?))
     })
     .await
+}
+
+/// Returns the tasks that an agent has claimed on this socket, each with its attempt number.
+pub async fn claims_of_socket(
+    sql: &Sql<'_>,
+    agent: AgentId,
+    socket: u64,
+) -> Result<Vec<(TaskId, u32)>, SqlFailure> {
+    // The text search only preselects rows, because an agent's other sockets may hold many claims.
+    let query = format!(
+        "SELECT id, state FROM work WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND {}",
+        json_markers::preselect("state", "?2")
+    );
+    let read = |row: &mut Row<'_>| {
+        let id = row.take()?;
+        Ok((id, damaged::read_work_state(row.cell()?, id)?))
+    };
+    let socket_text = socket.to_string();
+    let values = [Value::ids([agent]), socket_text.as_str().into()];
+    let jobs: Vec<(TaskId, JobState)> = sql.many(&query, &values, read).await?;
+
+    Ok(jobs
+        .into_iter()
+        .filter(|(_, job)| job.claim.is_some_and(|claim| claim.socket == Some(socket)))
+        .map(|(id, job)| (id, job.attempt))
+        .collect())
 }
 
 pub async fn count_claims(

@@ -24,6 +24,7 @@ use crate::tasks::record::questions::{
 };
 use crate::tasks::record::queue_record::SenderSettings;
 use crate::tasks::record::waits::OpenQuestion;
+use crate::tasks::record::warnings::TaskWarning;
 
 /// Opens the questions that were not asked before. `questions` must not mix the task's own
 /// questions with copies of a descendant's questions.
@@ -175,6 +176,10 @@ pub(super) fn apply_answer(
     let mut answer = answer.clone();
     answer.value = answer.value.map(|value| question.converted_answer(&value));
     let answer = &answer;
+    let is_mismatch = |value: &Json| question.is_mismatch(value);
+    if descendant.is_none() && answer.value.as_ref().is_some_and(is_mismatch) {
+        effects.push(mismatch_warning(&question, now));
+    }
 
     // After an outage, the server notices an expired question late. Record the time at which the
     // question actually expired, because the handler may depend on which of several waits ended
@@ -205,6 +210,16 @@ pub(super) fn apply_answer(
         state.input_needed = false;
         parking::wake(state, effects);
     }
+}
+
+fn mismatch_warning(question: &TaskQuestion, now: Timestamp) -> JobEffect {
+    JobEffect::Warned(Box::new(TaskWarning::from_server(
+        "answer_mismatch",
+        format!("The answer to '{}' does not match its schema.", question.id),
+        "Validate the answer in the handler. Muster converts or rejects only the answers that people give to a \
+         boolean, number or enum schema.",
+        now,
+    )))
 }
 
 /// Closes a question that no longer needs an answer, by answering it with `reason` as the error.
