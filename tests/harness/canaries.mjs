@@ -86,6 +86,7 @@ export async function plantTurn(fleet, who, word) {
   await act(worker, "renew", claim, {
     records: [{ number: 1, revision: 1, ...names, result: word("stepresult"), output: [word("stepoutput")] }],
     logs: [{ id: "1", at_ms: 1, level: "info", message: word("logline") }],
+    warnings: [{ code: "planted", message: word("warning"), remedy: word("remedy") }],
   });
   const child = await delegate(worker, claim, { input: word("childinput") });
   await write(worker, await worker.next(), word("childtoken"));

@@ -7,13 +7,13 @@
 //! Each node replies with its *part* of the list. `LiveList::Pools` is the list of connected
 //! workers. A node is `suspect` if it has missed heartbeats.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use muster_protocol::admin::live::{NodePage, RowKey};
 use muster_protocol::admin::{ListFilter, LiveList};
-use muster_protocol::base::ids::{ConnectionId, UserId};
+use muster_protocol::base::ids::{AgentId, ConnectionId, UserId};
 use muster_protocol::base::json::Json;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -29,6 +29,8 @@ const ALL_NODES_TOPIC: &str = "admin-nodes";
 /// The topic for requests that older nodes cannot parse. Older nodes do not subscribe to this
 /// topic, so the sender does not wait for them to reply.
 const NEWER_NODES_TOPIC: &str = "admin-nodes-2";
+/// Like `NEWER_NODES_TOPIC`, for the request that was added after it.
+const AGENT_POOLS_TOPIC: &str = "admin-nodes-3";
 const REQUEST: &str = "request";
 const REPLY: &str = "reply";
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -47,6 +49,25 @@ pub(super) enum ClusterQuery {
         id: ConnectionId,
         user: Option<UserId>,
     },
+    /// Lists the workers that these agents have for one capability. A row's key is its agent's id.
+    AgentPools {
+        capability: String,
+        agents: HashSet<AgentId>,
+    },
+}
+
+impl ClusterQuery {
+    /// Returns the topic of the nodes that can parse this query.
+    const fn topic(&self) -> &'static str {
+        match self {
+            Self::AgentPools { .. } => AGENT_POOLS_TOPIC,
+            Self::List {
+                list: LiveList::Pools,
+                ..
+            } => NEWER_NODES_TOPIC,
+            Self::List { .. } | Self::Disconnect { .. } => ALL_NODES_TOPIC,
+        }
+    }
 }
 
 #[derive(Serialize, Deserialize)]
@@ -74,7 +95,7 @@ pub(super) struct ClusterQueryResult {
 pub(super) struct ClusterQueries {
     /// Maps the number of each running query to the channel that receives the query's replies.
     pending: Mutex<HashMap<u64, mpsc::Sender<ClusterQueryReply>>>,
-    subscriptions: OnceLock<[Subscription; 3]>,
+    subscriptions: OnceLock<[Subscription; 4]>,
 }
 
 struct ClusterQueryListener(Weak<Admin>);
@@ -131,13 +152,14 @@ impl Admin {
         let listener = Arc::new(ClusterQueryListener(Arc::downgrade(self)));
         let requests = pubsub.listen(ALL_NODES_TOPIC, 1, listener.clone()).await;
         let newer = pubsub.listen(NEWER_NODES_TOPIC, 1, listener.clone()).await;
+        let agent_pools = pubsub.listen(AGENT_POOLS_TOPIC, 1, listener.clone()).await;
         let replies = pubsub.listen(self.reply_topic(), 1, listener).await;
         // `set` fails only if `subscriptions` is already set. That cannot happen, because a node
         // subscribes only once.
         let _ = self
             .cluster_queries
             .subscriptions
-            .set([requests, newer, replies]);
+            .set([requests, newer, agent_pools, replies]);
     }
 
     fn reply_topic(&self) -> String {
@@ -163,18 +185,7 @@ impl Admin {
             pending_queries.insert(number, sender);
         }
 
-        let topic = if matches!(
-            request,
-            ClusterQuery::List {
-                list: LiveList::Pools,
-                ..
-            }
-        ) {
-            NEWER_NODES_TOPIC
-        } else {
-            ALL_NODES_TOPIC
-        };
-
+        let topic = request.topic();
         let message = Json::from_value(&ClusterQueryMessage {
             number,
             reply_to: self.reply_topic(),

@@ -13,6 +13,7 @@ mod cluster_queries;
 mod instances;
 mod node_state;
 mod tasks;
+mod unclaimable;
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Weak};
@@ -30,6 +31,7 @@ use tokio::sync::{Mutex, MutexGuard};
 
 use self::backlog::BacklogWatch;
 use self::cluster_queries::{ClusterQueries, ClusterQuery};
+use self::unclaimable::OnlineAgentsCache;
 use crate::ports::store::{AdminQuery, PageRequest, ResultPage, StoreResult};
 use crate::realtime::Realtime;
 use crate::services::Core;
@@ -41,6 +43,7 @@ pub struct Admin {
     operator_queries: Mutex<()>,
     user_queries: Mutex<()>,
     backlog_watch: parking_lot::Mutex<BacklogWatch>,
+    online_agents: OnlineAgentsCache,
     started_at: Timestamp,
     /// The key that protects the console's cookies. It is the same on all nodes.
     pub session_key: [u8; 32],
@@ -59,6 +62,7 @@ impl Admin {
             operator_queries: Mutex::default(),
             user_queries: Mutex::default(),
             backlog_watch: parking_lot::Mutex::default(),
+            online_agents: OnlineAgentsCache::default(),
             started_at: core.environment.now(),
             session_key,
         });

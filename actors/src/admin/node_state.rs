@@ -74,6 +74,16 @@ impl Admin {
                     rows: highest_rows(rows, *below, *count),
                 })
             }
+            ClusterQuery::AgentPools { capability, agents } => {
+                let pools = self.core.queues.stats.pools_by_agent(capability, agents);
+                Ok(NodePage {
+                    total: pools.len() as u64,
+                    rows: pools
+                        .into_iter()
+                        .map(|(agent, pool)| (*agent.as_bytes(), LiveRow::Pool(pool)))
+                        .collect(),
+                })
+            }
             ClusterQuery::Disconnect { id, user } => {
                 let visible = self.visible_ids(*user).await?;
                 let connections = self

@@ -92,7 +92,11 @@ impl Admin {
             .list(task, StepSelection::Notable { limit: STEPS_MAX }, inspector)
             .await?;
         let events = Box::pin(tasks.events.previews(task, inspector)).await?;
+
+        let mut warnings = task.warnings(|author| user.is_none() || author.owner == user);
+        warnings.extend(self.explain_unclaimed(task).await?);
         Ok(TaskReport {
+            warnings,
             steps,
             step_count,
             usage: self.core.usage.task_usage(task).await?,

@@ -82,7 +82,7 @@ pub use self::workers::{WorkSource, WorkerHandle, Workers};
 /// The parts of a node's queues that other services use.
 pub struct Queues {
     state: Arc<QueueState>,
-    require_base_price: bool,
+    pub(crate) require_base_price: bool,
     pub calls: Arc<TaskCalls>,
     pub workers: Workers,
     pub witnesses: Witnesses,

@@ -12,12 +12,13 @@
 //! * The *planner* tracks what this node knows about each lane, such as the lowest *position* (sort
 //!   key) of a waiting task.
 
+use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use muster_protocol::admin::live::WorkerPoolRow;
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::capability::normalized;
+use muster_protocol::agents::capability::{has, normalized};
 use muster_protocol::agents::discovery::{DiscoveredAgent, DiscoveryQuery};
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::AgentId;
@@ -53,6 +54,26 @@ struct CachedLaneStats {
     stats: Option<LaneStats>,
 }
 
+fn add_to_pool<K>(entry: Entry<'_, K, WorkerPoolRow>, capability: &str, worker: &WorkerCapacity) {
+    let min_price = worker.filter.min_price.unwrap_or_default();
+    let pool = entry.or_insert_with(|| WorkerPoolRow {
+        capability: capability.to_owned(),
+        workers: 0,
+        free_slots: 0,
+        versions: Vec::new(),
+        min_price,
+        names: Vec::new(),
+    });
+
+    pool.workers += 1;
+    pool.free_slots += worker.free_slots;
+    pool.versions.extend(worker.filter.versions());
+    pool.min_price = pool.min_price.min(min_price);
+    if let Some(name) = &worker.filter.name {
+        pool.add_name(name);
+    }
+}
+
 pub struct QueueStats {
     state: Arc<QueueState>,
     online: Arc<OnlineTracker>,
@@ -76,27 +97,27 @@ impl QueueStats {
     ) -> HashMap<String, WorkerPoolRow> {
         let workers = self.state.workers.lock().capacities(includes_agent);
         let mut pools = HashMap::new();
-        for WorkerCapacity {
-            capabilities,
-            filter,
-            free_slots,
-        } in workers
-        {
-            for capability in capabilities.iter() {
-                let new_pool = || WorkerPoolRow {
-                    capability: capability.clone(),
-                    workers: 0,
-                    free_slots: 0,
-                    versions: Vec::new(),
-                    names: Vec::new(),
-                };
-                let pool = pools.entry(normalized(capability)).or_insert_with(new_pool);
-                pool.workers += 1;
-                pool.free_slots += free_slots;
-                pool.versions.extend(filter.versions());
-                if let Some(name) = &filter.name {
-                    pool.add_name(name);
-                }
+        for worker in &workers {
+            for capability in worker.capabilities.iter() {
+                add_to_pool(pools.entry(normalized(capability)), capability, worker);
+            }
+        }
+
+        pools
+    }
+
+    /// Summarises the workers that these agents have on this node for one capability, by agent.
+    pub(crate) fn pools_by_agent(
+        &self,
+        capability: &str,
+        agents: &HashSet<AgentId>,
+    ) -> HashMap<AgentId, WorkerPoolRow> {
+        let is_listed = |agent| agents.contains(&agent);
+        let workers = self.state.workers.lock().capacities(is_listed);
+        let mut pools = HashMap::new();
+        for worker in &workers {
+            if has(&worker.capabilities, capability) {
+                add_to_pool(pools.entry(worker.agent), capability, worker);
             }
         }
 

@@ -74,6 +74,7 @@ impl WorkerRegistration {
 }
 
 pub(super) struct WorkerCapacity {
+    pub agent: AgentId,
     pub capabilities: Arc<[String]>,
     pub filter: Arc<WorkFilter>,
     pub free_slots: usize,
@@ -221,6 +222,7 @@ impl WorkerTable {
                     ..
                 } = &registration.demand;
                 WorkerCapacity {
+                    agent: registration.agent,
                     capabilities: capabilities.clone(),
                     filter: filter.clone(),
                     free_slots: self.planner.free_slots(*worker_id),

@@ -105,6 +105,7 @@ pub async fn page(
     });
 
     page["child_count"] = report.child_count.into();
+    page["warnings"] = json!(report.warnings);
     page["trigger"] = json!(report.trigger);
     page["cleanups"] = json!(report.cleanups);
     page["cleanup_of"] = json!(report.cleanup_of);

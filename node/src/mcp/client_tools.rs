@@ -247,10 +247,10 @@ async fn wait_task(
 
     let (task, _) = visible_task(app, caller, task_id).await?;
     let parts = app.core.conversations.output_parts(&task).await?;
-    Ok(Json::from_value(&WithParts {
-        task: task_view_for(caller, &task),
-        parts,
-    }))
+    let unclaimed_warning = app.admin.explain_unclaimed(&task).await?;
+    let mut view = task_view_for(caller, &task);
+    view.warnings.extend(unclaimed_warning);
+    Ok(Json::from_value(&WithParts { task: view, parts }))
 }
 
 /// Follows the task's stream until the task ends or needs an answer to a question.

@@ -15,6 +15,7 @@ use sha2::{Digest, Sha256};
 use utoipa::ToSchema;
 
 use super::AgentRef;
+use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, AppId, ConnectionId, MessageId, PaymentChannelId, UserId};
 use crate::base::time::Timestamp;
 
@@ -79,6 +80,7 @@ impl NodePage {
                     merged.workers += row.workers;
                     merged.free_slots += row.free_slots;
                     merged.versions.extend(&row.versions);
+                    merged.min_price = merged.min_price.min(row.min_price);
                     for name in &row.names {
                         merged.add_name(name);
                     }
@@ -112,6 +114,9 @@ pub struct WorkerPoolRow {
     /// worker that supports it.
     #[serde(default)]
     pub versions: Vec<u32>,
+    /// The lowest `min_price` of the workers.
+    #[serde(default)]
+    pub min_price: Amount,
     /// The workers' names, sorted and truncated to `NAMES_MAX`.
     #[serde(default)]
     pub names: Vec<String>,

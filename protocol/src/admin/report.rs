@@ -18,6 +18,7 @@ use crate::tasks::lifecycle::periods::TaskPeriod;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::questions::TaskQuestion;
 use crate::tasks::record::queue_record::ScheduledBy;
+use crate::tasks::record::warnings::WarningView;
 use crate::tasks::steps::view::StepView;
 use crate::usage::view::TaskUsage;
 
@@ -81,6 +82,8 @@ pub struct TaskReport {
     pub logs: Vec<LogLine>,
     /// The name of the step whose error has ended the task.
     pub failed_step: Option<String>,
+    /// The task's warnings, followed by the reason why no worker claims the task, if there is one.
+    pub warnings: Vec<WarningView>,
     /// The answer so far. Null if the stream is too large to combine into parts.
     #[schema(value_type = Option<Vec<Object>>)]
     pub parts: Option<Json>,

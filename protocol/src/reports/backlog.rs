@@ -93,6 +93,7 @@ pub fn by_capability(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::base::amount::Amount;
 
     #[test]
     fn a_queue_has_a_worker_if_a_task_runs_or_its_workers_are_busy() {
@@ -102,6 +103,7 @@ mod tests {
                 workers: 1,
                 free_slots,
                 versions: versions.to_vec(),
+                min_price: Amount::ZERO,
                 names: Vec::new(),
             };
             BTreeMap::from([("chat".to_owned(), row)])

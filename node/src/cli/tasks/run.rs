@@ -20,13 +20,17 @@ use serde_json::Value;
 use tokio::sync::mpsc;
 
 use super::run_files;
+use super::task_report::warning_line;
 use super::watch::StreamPrinter;
 use crate::cli::common::output::format_value;
 use crate::cli::common::{input, output};
 use crate::cli::{RunError, wait_for_shutdown_signal};
 use crate::typed_answer::read_answer;
 
-const NO_WORKER_HINT_DELAY: Duration = Duration::from_secs(2);
+/// How often the command asks why a pending task has no worker.
+const NO_WORKER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The command exits without the task's warnings if reading them takes longer than this.
+const WARNINGS_TIMEOUT: Duration = Duration::from_secs(3);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args)]
@@ -79,6 +83,7 @@ pub(crate) async fn run(
     }
 
     let task = submission.await?;
+    let watched_task = task.clone();
     let mut reader = TaskFollower {
         task,
         printer: StreamPrinter::new(false),
@@ -89,12 +94,13 @@ pub(crate) async fn run(
 
     let result = tokio::select! {
         result = Box::pin(reader.follow()) => Some(result),
-        () = Box::pin(hint_if_no_worker(&client, &target)) => None,
+        () = Box::pin(explain_while_pending(&watched_task)) => None,
         () = wait_for_shutdown_signal() => None,
     };
     reader.printer.end_line();
 
     if let Some(result) = result {
+        Box::pin(print_warnings(&watched_task)).await;
         result?;
         for (_, file) in &reader.files {
             run_files::save_or_print_url(&client, file, save_to.as_deref()).await?;
@@ -111,24 +117,44 @@ pub(crate) async fn run(
     Err(format!("task {} {outcome}", reader.task.id).into())
 }
 
-/// Waits briefly, and then prints a hint if the capability has no online worker. The future never
-/// completes, because that would end the `select!` that polls it.
-async fn hint_if_no_worker(client: &Client, target: &str) {
-    tokio::time::sleep(NO_WORKER_HINT_DELAY).await;
-    // Online agents are listed first, so the first result is enough.
-    if client
-        .agents(target)
-        .limit(1)
-        .await
-        .is_ok_and(|agents| agents.iter().all(|agent| !agent.online))
-    {
-        output::print_to_stderr(&format!(
-            "No worker for \"{target}\" is online. The task will wait for a worker. Press Ctrl-C to \
-             cancel the task."
-        ));
+fn warnings_of(task: &Value) -> impl Iterator<Item = &Value> {
+    task["warnings"].as_array().into_iter().flatten()
+}
+
+/// Prints why no worker may claim the task, whenever the reason changes, until the task has started.
+/// The future never completes, because that would end the `select!` that polls it.
+async fn explain_while_pending(task: &TaskHandle) {
+    let mut last_line = String::new();
+    loop {
+        tokio::time::sleep(NO_WORKER_CHECK_INTERVAL).await;
+        let Ok(view) = task.get().await else { continue };
+        if view["status"] != "pending" || view["attempt"] != 0 {
+            break;
+        }
+
+        let reason = warnings_of(&view)
+            .find(|warning| format_value(&warning["code"]).starts_with("no_worker"));
+        if let Some(line) = reason.map(warning_line)
+            && line != last_line
+        {
+            output::print_to_stderr(&format!(
+                "{line}\nThe task will wait for a worker. Press Ctrl-C to cancel the task."
+            ));
+            last_line = line;
+        }
     }
 
     std::future::pending().await
+}
+
+/// Prints the warnings of a task that has ended.
+async fn print_warnings(task: &TaskHandle) {
+    let Ok(Ok(view)) = tokio::time::timeout(WARNINGS_TIMEOUT, task.get()).await else {
+        return;
+    };
+    for warning in warnings_of(&view) {
+        output::print_to_stderr(&format!("Warning: {}", warning_line(warning)));
+    }
 }
 
 /// Follows a task's stream: prints its text, collects its files and asks its questions.

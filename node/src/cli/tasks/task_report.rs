@@ -185,8 +185,14 @@ fn event_line(event: &Value) -> String {
     )
 }
 
-/// Formats the task's steps, payments, cleanups, events and log under their headings. Empty lists
-/// are omitted.
+pub(super) fn warning_line(warning: &Value) -> String {
+    let [code, message, remedy] =
+        ["code", "message", "remedy"].map(|field| format_value(&warning[field]));
+    format!("{message} {remedy} [{code}]")
+}
+
+/// Formats the task's warnings, steps, payments, cleanups, events and log under their headings.
+/// Empty lists are omitted.
 fn list_sections(task: &Value) -> Vec<String> {
     let mut lines = Vec::new();
     let mut add = |heading: String, list: &Value, line: fn(&Value) -> String| {
@@ -195,6 +201,7 @@ fn list_sections(task: &Value) -> Vec<String> {
             lines.extend(as_slice(list).iter().map(line));
         }
     };
+    add("Warnings:".into(), &task["warnings"], warning_line);
     add(
         format!("Steps ({}):", task["step_count"]),
         &task["steps"],

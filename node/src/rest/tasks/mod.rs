@@ -20,6 +20,7 @@ use http::header::HeaderMap;
 use muster_actors::ports::store::TaskFilter;
 use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_actors::tasks::factory::CreatedTask;
+use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
 use muster_protocol::base::json::Json;
@@ -97,20 +98,30 @@ pub fn submitted_by(caller: &Caller, filter: TaskFilter) -> TaskFilter {
 
 /// A task as the caller sees it.
 pub fn task_view_for<'a>(caller: &Caller, task: &'a Task) -> TaskView<'a> {
-    if is_client_or_its_owner(caller, task) {
+    let view = if is_client_or_its_owner(caller, task) {
         task.client_view()
     } else {
         task.view()
+    };
+    let viewer = viewer_of(caller);
+    TaskView {
+        warnings: task.warnings(|author| author.trusts(&viewer)),
+        ..view
+    }
+}
+
+fn viewer_of(caller: &Caller) -> Viewer {
+    let agents_owner = caller.agent.as_ref().and_then(|agent| agent.owner);
+    Viewer {
+        agent: caller.principal.agent,
+        owner: caller.principal.user.or(agents_owner),
     }
 }
 
 /// Hides the sender's user id on each task message, unless that user is the caller or the caller's
 /// owner.
 pub fn hide_other_user_ids(caller: &Caller, messages: Vec<TaskMessage>) -> Vec<TaskMessage> {
-    let own_user = caller
-        .principal
-        .user
-        .or_else(|| caller.agent.as_ref().and_then(|agent| agent.owner));
+    let own_user = viewer_of(caller).owner;
     let redact = |message: TaskMessage| TaskMessage {
         from_user_id: message.from_user_id.filter(|user| own_user == Some(*user)),
         ..message
@@ -386,6 +397,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
 
         Json::from_value(&TaskView {
             held_by: None,
+            warnings: Vec::new(),
             ..outline.view()
         })
     })
@@ -447,9 +459,12 @@ pub async fn task_details_for(
         return Err(tasks.completion.cancel_corrupt_task(id).await.into());
     }
 
+    let unclaimed_warning = app.admin.explain_unclaimed(&task).await?;
     let task = tasks.queries.with_input(&task).await?;
+    let mut view = task_view_for(caller, &task);
+    view.warnings.extend(unclaimed_warning);
     Ok(Json::from_value(&TaskWithCheckpoint {
-        task: task_view_for(caller, &task),
+        task: view,
         checkpoint,
     }))
 }

@@ -11,7 +11,8 @@ use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::fixture::TaskBuilder;
-use crate::tasks::record::{TaskRequest, TaskStatus};
+use crate::tasks::record::warnings::STRICT_STOP;
+use crate::tasks::record::{TaskRequest, TaskStatus, error_type};
 
 const ERA: u64 = 1_000;
 const AGENT: AgentId = AgentId::from_bytes([1; 16]);
@@ -102,6 +103,25 @@ fn a_claim_without_testimony_is_judged_by_the_nodes_evidence() {
             _ => "inconsistent",
         };
         assert_eq!(outcome, expected, "{caller:?} {tries_max} {evidence:?}");
+    }
+}
+
+#[test]
+fn an_unverified_claim_gets_a_warning_which_stops_a_strict_workers_task() {
+    for is_strict in [false, true] {
+        let mut job = claimed(on_socket(7), 1);
+        job.state.is_strict = is_strict;
+        let result = apply(
+            &mut job,
+            NodeEvidence::LossPossible,
+            &complete(on_socket(8)),
+        );
+
+        let task = job.task().unwrap();
+        assert_eq!(task.view().warnings[0].code, "possible_loss");
+        assert_eq!(result.is_err(), is_strict);
+        let stored_type = task.error.as_ref().and_then(error_type);
+        assert_eq!(stored_type.as_deref(), is_strict.then_some(STRICT_STOP));
     }
 }
 
@@ -248,6 +268,7 @@ fn a_completion_that_overtakes_a_lost_cancellation_gets_a_warning() {
     let task = job.task().unwrap();
     assert_eq!(task.status, TaskStatus::Completed);
     assert!(task.view().possible_loss_at.is_some());
+    assert_eq!(task.view().warnings[0].code, "possible_loss");
     assert!(!is_lost(TaskStatus::Cancelled, &job));
 }
 

@@ -1,0 +1,202 @@
+//! Explains why no connected worker may claim a queued task.
+//!
+//! The explanation depends on who is connected at the moment. It is therefore computed when somebody
+//! reads the task, and is never stored. If some worker might claim the task, or the facts are
+//! incomplete, there is no explanation.
+//!
+//! A task's *audience* is the set of agents to which the task is open. An agent's *pool* is the set
+//! of its connected workers for one capability.
+
+use super::matching::{CandidateAgent, WorkFilter};
+use crate::admin::live::WorkerPoolRow;
+use crate::base::amount::Amount;
+use crate::base::time::Timestamp;
+use crate::tasks::record::queue_record::QueueRecord;
+use crate::tasks::record::warnings::WarningView;
+use crate::tasks::record::{Task, TaskStatus};
+use crate::tasks::steps::versions::ReplaySupport;
+
+/// Most tasks are claimed sooner than this, so reading them needs no explanation.
+const USUAL_WAIT_MS: i64 = 1_000;
+
+/// What is known about an online agent's workers for one capability.
+#[derive(Clone, Debug)]
+pub enum AgentWorkers {
+    /// The agent claims tasks one at a time, or a node has not reported its workers.
+    Unknown,
+    /// All of the agent's workers serve other capabilities.
+    Absent,
+    Pool(WorkerPoolRow),
+}
+
+/// The online agents that have one capability and are visible to one client.
+#[derive(Clone, Debug, Default)]
+pub struct OnlineAgents {
+    pub in_audience: Vec<(CandidateAgent, AgentWorkers)>,
+    /// Whether the audience has too many online agents to examine them all.
+    pub is_truncated: bool,
+    pub has_agents_outside_audience: bool,
+}
+
+/// Why a task is not claimed. A later variant is closer to a claim, and so more useful to report.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ClaimObstacle {
+    /// The task is addressed to one agent, which is not connected.
+    ProviderOffline,
+    NoWorker,
+    OtherOwner,
+    NotAllowed,
+    OwnKey,
+    Price,
+    Version,
+}
+
+/// Returns the queue record of a task that has been free to claim for longer than is usual.
+#[must_use]
+pub fn record_if_overdue(task: &Task, now: Timestamp) -> Option<&QueueRecord> {
+    let record = task.queue.as_deref()?;
+    let is_overdue = task.status == TaskStatus::Pending
+        && !task.is_blocked()
+        && now.ms_since(record.available_at) >= USUAL_WAIT_MS;
+    is_overdue.then_some(record)
+}
+
+impl OnlineAgents {
+    /// Returns why none of these agents may claim the task, or `None` if one of them might.
+    #[must_use]
+    pub fn obstacle(&self, task: &Task, require_base_price: bool) -> Option<ClaimObstacle> {
+        if self.is_truncated {
+            return None;
+        }
+
+        let mut closest = if self.has_agents_outside_audience {
+            ClaimObstacle::OtherOwner
+        } else {
+            ClaimObstacle::NoWorker
+        };
+        for (candidate, workers) in &self.in_audience {
+            let obstacle = agent_obstacle(task, candidate, workers, require_base_price)?;
+            closest = closest.max(obstacle);
+        }
+        Some(closest)
+    }
+}
+
+fn agent_obstacle(
+    task: &Task,
+    candidate: &CandidateAgent,
+    workers: &AgentWorkers,
+    require_base_price: bool,
+) -> Option<ClaimObstacle> {
+    if matches!(workers, AgentWorkers::Absent) {
+        return Some(ClaimObstacle::NoWorker);
+    }
+
+    // This filter accepts the task, so only the agent itself can be unsuitable.
+    let version = task.queue.as_ref()?.version();
+    let filter = WorkFilter {
+        records: Some(ReplaySupport {
+            version,
+            ..ReplaySupport::default()
+        }),
+        ..WorkFilter::default()
+    };
+    if !candidate.may_claim(task, &filter, require_base_price) {
+        return Some(name_refusal(task, candidate, require_base_price));
+    }
+
+    let AgentWorkers::Pool(pool) = workers else {
+        return None;
+    };
+    if version.is_some_and(|version| !pool.versions.contains(&version)) {
+        return Some(ClaimObstacle::Version);
+    }
+    let price = task.fixed_price().unwrap_or(Amount::ZERO);
+    (task.cleanup().is_none() && price < pool.min_price).then_some(ClaimObstacle::Price)
+}
+
+/// Names the reason for which [`CandidateAgent::may_claim`] has refused a task.
+fn name_refusal(
+    task: &Task,
+    candidate: &CandidateAgent,
+    require_base_price: bool,
+) -> ClaimObstacle {
+    let agent = &candidate.agent;
+    let client = task.client_viewer();
+    let takes_clients_work = agent
+        .takes_work_from
+        .includes(agent.id, agent.owner, &client);
+
+    if agent.id == task.client && !task.may_run_on_own_client() {
+        ClaimObstacle::OwnKey
+    } else if !takes_clients_work {
+        ClaimObstacle::OtherOwner
+    } else if task.cleanup().is_none() && !task.pays_enough(agent, require_base_price) {
+        ClaimObstacle::Price
+    } else {
+        ClaimObstacle::NotAllowed
+    }
+}
+
+impl ClaimObstacle {
+    /// Describes the obstacle. All codes begin with `no_worker`, by which clients recognize them.
+    #[must_use]
+    pub fn to_warning(self, capability: &str, waiting_since: Timestamp) -> WarningView {
+        let (code, message, remedy) = match self {
+            Self::ProviderOffline => (
+                "no_worker",
+                "The agent to which the task is addressed is not online.".to_owned(),
+                "Start that agent's worker, or send the task to another agent.",
+            ),
+            Self::NoWorker => (
+                "no_worker",
+                format!("No worker for {capability:?} is online."),
+                "Start a worker with this capability, or check the capability's spelling.",
+            ),
+            Self::OtherOwner => (
+                "no_worker_other_owner",
+                format!(
+                    "The online workers for {capability:?} belong to another owner, and may not claim this task."
+                ),
+                "Give the client and the worker the same owner. To hire another owner's agent that takes \
+                 your work, address the task to that agent, or set `audience` to `anybody`.",
+            ),
+            Self::NotAllowed => (
+                "no_worker_allowed",
+                format!("No online worker for {capability:?} is allowed to claim this task."),
+                "Check the task's `agents` and `min_reputation`, and whether the worker's agent is blocked \
+                 or barred from public tasks.",
+            ),
+            Self::OwnKey => (
+                "no_worker_own_key",
+                format!(
+                    "The worker for {capability:?} uses the same agent as the client, and an agent may not \
+                     claim its own task."
+                ),
+                "Submit the task with the key of a second agent of the same owner. Clients read that key \
+                 from MUSTER_CLIENT_KEY.",
+            ),
+            Self::Price => (
+                "no_worker_price",
+                format!(
+                    "The task's price is lower than the online workers for {capability:?} accept."
+                ),
+                "Submit the task again with a higher `price`, or lower the worker's price.",
+            ),
+            Self::Version => (
+                "no_worker_version",
+                format!(
+                    "No online worker for {capability:?} can continue the task's handler version."
+                ),
+                "Start a worker with the task's `version`, or add that version to a worker's `continues`.",
+            ),
+        };
+
+        WarningView {
+            code: code.to_owned(),
+            message,
+            remedy: remedy.to_owned(),
+            at: waiting_since,
+        }
+    }
+}

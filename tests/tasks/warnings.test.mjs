@@ -1,0 +1,184 @@
+// The warnings of a task, as a worker without a library reports them, and the reason why a queued task has no worker.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { cookieOf } from "../harness/admin.mjs";
+import { muster } from "../harness/cli.mjs";
+import { onCluster } from "../harness/cluster.mjs";
+import { Chat, act } from "../harness/conversations.mjs";
+import { credit } from "../harness/money.mjs";
+import { Fleet, onQueues } from "../harness/queues.mjs";
+import { until } from "../harness/server.mjs";
+import { commit, record } from "../harness/step-records.mjs";
+
+const warning = (code, message = "Something happened.") => ({ code, message, remedy: "Do this." });
+const warn = (worker, claim, ...warnings) => act(worker, "renew", claim, { warnings });
+const withoutTimes = ({ warnings }) => warnings.map(({ at: _, ...fields }) => fields);
+const codesOf = ({ warnings = [] }) => warnings.map(({ code }) => code).join();
+
+/** Waits until the client reads these codes, separated by commas. */
+const explains = (fleet, { id }, codes, options) =>
+  until(`the warnings are "${codes}"`, async () => {
+    const task = await fleet.ok(fleet.client, `GET /${id}`, undefined, options);
+    return codesOf(task) === codes && task;
+  });
+
+describe("stored warnings", () => {
+  const world = onQueues();
+  const counted = async (code) => {
+    const { text } = await world.server.request("GET", "/metrics");
+    return Number(new RegExp(`^muster_task_warnings_total\\{code="${code}"\\} (\\d+)`, "m").exec(text)?.[1]);
+  };
+
+  test("a warning is stored and counted once across attempts, and a retry starts without it", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker({ records: { strict: true } });
+    const task = await fleet.give();
+    const warnings = [warning("usage_missing"), warning("my_own")];
+    const otherBefore = await counted("other");
+
+    const first = await worker.next();
+    assert.equal(first.task.warnings, undefined);
+    await warn(worker, first, ...warnings);
+    assert.deepEqual(withoutTimes(await fleet.show(task)), warnings);
+    await act(worker, "release", first, { delay_ms: 0 });
+
+    const second = await worker.next();
+    assert.equal((await worker.say("renew", first, { warnings: [warning("late")] })).reason, "claim_lost");
+    assert.equal((await worker.say("renew", second, { warnings: [warning("A b")] })).reason, "invalid_payload");
+    await warn(worker, second, ...warnings);
+    await act(worker, "fail", second, { error: "no", retry: false });
+
+    assert.deepEqual(withoutTimes(await fleet.show(task)), warnings);
+    assert.deepEqual([await counted("usage_missing"), await counted("other")], [1, otherBefore + 1]);
+    assert.equal(await counted("my_own"), Number.NaN);
+    assert.equal((await fleet.ok(fleet.client, `POST /${task.id}/retry`)).warnings, undefined);
+  });
+
+  test("the command and the console show a warning as text", async () => {
+    const [fleet, { server }] = [await world.fleet(), world];
+    const worker = await fleet.worker();
+    const task = await fleet.give();
+    await warn(worker, await worker.next(), warning("odd", "<img src=x>\nError"));
+
+    const env = { MUSTER_URL: server.url, MUSTER_ADMIN_TOKEN: fleet.owner.token };
+    const { stdout } = await muster(["task", "show", task.id], { env });
+    assert.match(stdout, /^Warnings:\n<img src=x> Error Do this\. \[odd\]$/m);
+    const headers = { cookie: await cookieOf(server, fleet.owner.token) };
+    const { text } = await server.request("GET", `/console/tasks/${task.id}`, { headers });
+    assert.match(text, /Warnings.*odd.*&lt;img src=x&gt; Error.*Do this\./s);
+    assert.doesNotMatch(text, /<img src=x>/);
+  });
+
+  test("run prints the warnings of its task", async () => {
+    const fleet = await world.fleet();
+    await fleet.worker({
+      async does(claim, worker) {
+        await warn(worker, claim, warning("odd"));
+        await act(worker, "complete", claim);
+      },
+    });
+    const env = { MUSTER_URL: world.server.url, MUSTER_CLIENT_KEY: fleet.client.key };
+    const { stderr } = await muster(["run", fleet.capability, "x"], { env });
+    assert.match(stderr, /^Warning: Something happened\. Do this\. \[odd\]$/m);
+  });
+
+  test("a direct task takes a warning, whose text a buyer of another owner does not see", async () => {
+    const [buyers, sellers] = [await world.fleet(), await world.fleet()];
+    const seller = await sellers.agent();
+    const task = await buyers.give({ provider_agent_id: seller.id, capability: sellers.capability });
+    await sellers.ok(seller, `POST /${task.id}/renew`, { warnings: [warning("odd", "secret")] });
+    await sellers.ok(seller, `PUT /${task.id}/complete`, { output: 1 });
+
+    const report = ({ owner }) => world.server.ok("GET", `/api/v1/admin/tasks/${task.id}`, { token: owner.token });
+    const [listed] = await buyers.ok(buyers.client, "GET");
+    for (const seen of [await buyers.show(task), listed, await report(buyers)]) {
+      assert.equal(codesOf(seen), "odd");
+      assert.doesNotMatch(JSON.stringify(seen), /secret/);
+    }
+    for (const seen of [await sellers.ok(seller, `GET /${task.id}`), await report(sellers)]) {
+      assert.equal(seen.warnings[0].message, "secret");
+    }
+  });
+
+  test("a warning goes with its conversation", async () => {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker();
+    const chat = new Chat(fleet);
+    const turn = await chat.send("Hello");
+    const claim = await worker.next();
+    await warn(worker, claim, warning("odd"));
+    await act(worker, "complete", claim);
+
+    await explains(fleet, turn, "odd");
+    await chat.ok("DELETE");
+    await explains(fleet, turn, "");
+  });
+});
+
+describe("why a task has no worker", () => {
+  const world = onQueues();
+
+  test("the reason follows the workers that connect, and goes away while they are only busy", async () => {
+    const [fleet, strangers] = [await world.fleet(), await world.fleet()];
+    const capabilities = [fleet.capability, "another"];
+    fleet.client = await fleet.agent({ capabilities });
+    const [first, second] = [await fleet.give(), await fleet.give()];
+    const delayed = await fleet.give({ delay_ms: 3_600_000 });
+    const connect = async (options, code) => {
+      await fleet.worker(options);
+      await world.advance(1_000);
+      return explains(fleet, second, code);
+    };
+
+    await connect({ agent: await fleet.agent({ capabilities }), capabilities: ["another"] }, "no_worker");
+    assert.equal(codesOf(await fleet.show(delayed)), "");
+    await connect({ agent: await strangers.agent({ capabilities }) }, "no_worker_other_owner");
+    const { warnings } = await connect({ agent: fleet.client }, "no_worker_own_key");
+    assert.match(warnings[0].remedy, /MUSTER_CLIENT_KEY/);
+    await connect({ min_price: "2" }, "no_worker_price");
+
+    assert.equal((await connect({}, "")).status, "pending");
+    await fleet.reaches(first, "in_progress");
+  });
+
+  test("an allowlist, a handler's price and an absent provider are named", async () => {
+    const fleet = await world.fleet();
+    await credit(world.server, fleet.client, "10");
+    const absent = await fleet.agent();
+    const handlers = { [fleet.capability]: { price: "3" } };
+    await fleet.worker({ agent: await fleet.agent({ handlers }) });
+    const restricted = await fleet.give({ price: "3", agents: [absent.id] });
+    const cheap = await fleet.give({ price: "2" });
+    const addressed = await fleet.give({ provider_agent_id: absent.id, priority: "urgent" });
+
+    await world.advance(1_000);
+    await explains(fleet, restricted, "no_worker_allowed");
+    await explains(fleet, cheap, "no_worker_price");
+    await explains(fleet, addressed, "no_worker");
+  });
+});
+
+describe("why a task has no worker, on a cluster", () => {
+  const world = onCluster({ balancer: false });
+
+  test("a node knows the versions and the load of another node's workers", async () => {
+    const fleet = await Fleet.make(world.one, world.open);
+    const old = await fleet.worker({ at: world.two, records: { version: 1 } });
+    const task = await fleet.give();
+    const claim = await old.next();
+    await commit(old, claim, record(1, "first"));
+    await old.push("work.ready", { slots: 1, records: { version: 2 }, holding: [] });
+    await explains(fleet, task, "no_worker_version");
+
+    await fleet.give();
+    const busy = await old.next();
+    await old.push("work.ready", {
+      slots: 1,
+      records: { version: 2, continues: [1] },
+    });
+    assert.equal((await explains(fleet, task, "")).status, "pending");
+    await act(old, "complete", busy);
+    assert.equal((await old.next()).task.id, task.id);
+  });
+});
