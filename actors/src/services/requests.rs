@@ -21,6 +21,7 @@ use muster_protocol::conversations::view::ConversationView;
 use muster_protocol::conversations::window::HistoryWindow;
 use muster_protocol::limits::Limits;
 use muster_protocol::queues::request::ClaimRef;
+use muster_protocol::tasks::record::TaskView;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
@@ -106,7 +107,11 @@ impl AgentRequest {
                 let created = submitter
                     .create_with_key(agent, parse_checked(payload)?, idempotency_key.as_deref())
                     .await?;
-                Json::from_value(&created.view())
+                let latest_retry = core.tasks.queries.latest_retry(&created.task).await?;
+                Json::from_value(&TaskView {
+                    latest_retry,
+                    ..created.view()
+                })
             }
             Self::Answer => {
                 let open_questions = core

@@ -15,7 +15,7 @@ use muster_protocol::agents::account::CredentialOwner;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::progress::Checkpoint;
-use muster_protocol::tasks::record::{Task, TimelineEntry};
+use muster_protocol::tasks::record::{Task, TaskStatus, TimelineEntry};
 
 use crate::context::Context;
 use crate::files::Files;
@@ -79,6 +79,14 @@ impl TaskQueries {
     /// anyone.
     pub async fn get_without_input(&self, id: TaskId) -> StoreResult<Task> {
         self.context.store.task_without_input(id).await
+    }
+
+    /// Returns the id of the newest retry of a failed or cancelled task, if it has one.
+    pub async fn latest_retry(&self, task: &Task) -> StoreResult<Option<TaskId>> {
+        if !matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled) {
+            return Ok(None);
+        }
+        self.context.store.current_retry(task.id).await
     }
 
     pub async fn list(

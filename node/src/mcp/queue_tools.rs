@@ -179,7 +179,7 @@ pub(super) async fn call(
                     idempotency_key.as_deref(),
                 )
                 .await?;
-            Json::from_value(&NewTask::new(app, &task).await)
+            Json::from_value(&NewTask::new(app, &task).await?)
         }
     })
 }

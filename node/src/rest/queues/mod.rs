@@ -292,7 +292,7 @@ pub async fn retry(
         .retries
         .retry(&client, original_task, &request, key)
         .await?;
-    ApiResponse::created(&NewTask::new(&app, &retry).await)
+    ApiResponse::created(&NewTask::new(&app, &retry).await?)
 }
 
 /// Accepts the result of a task that has a review period (`review_ms`), and pays the worker

@@ -191,11 +191,15 @@ pub struct NewTask<'a> {
 
 impl<'a> NewTask<'a> {
     /// Builds the view for the task's client.
-    pub async fn new(app: &App, created: &'a CreatedTask) -> Self {
-        Self {
+    pub async fn new(app: &App, created: &'a CreatedTask) -> Result<Self, Refusal> {
+        let latest_retry = app.core.tasks.queries.latest_retry(&created.task).await?;
+        Ok(Self {
             queue: app.core.queues.stats.outlook(&created.task).await,
-            task: created.view(),
-        }
+            task: TaskView {
+                latest_retry,
+                ..created.view()
+            },
+        })
     }
 }
 
@@ -235,7 +239,7 @@ pub async fn create(
     } else {
         tasks.submitter.create(client, request, key).await?
     };
-    ApiResponse::created(&NewTask::new(&app, &task).await)
+    ApiResponse::created(&NewTask::new(&app, &task).await?)
 }
 
 /// The query parameters for listing tasks.
@@ -463,6 +467,10 @@ pub async fn task_details_for(
     let task = tasks.queries.with_input(&task).await?;
     let mut view = task_view_for(caller, &task);
     view.warnings.extend(unclaimed_warning);
+    if is_client_or_its_owner(caller, &task) {
+        view.latest_retry = tasks.queries.latest_retry(&task).await?;
+    }
+
     Ok(Json::from_value(&TaskWithCheckpoint {
         task: view,
         checkpoint,

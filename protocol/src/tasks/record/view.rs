@@ -128,6 +128,10 @@ pub struct TaskView<'a> {
     pub schedule: Option<&'a ScheduledBy>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_of: Option<TaskId>,
+    /// The newest retry of this failed or cancelled task, if it has one. Only the client sees this field, and only when it
+    /// reads the task by its id or submits the task's `key` again.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub latest_retry: Option<TaskId>,
     /// The tasks that this task retries, directly or through earlier retries, oldest first. The first id is therefore the
     /// same in every retry. At most the 100 newest are listed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -281,6 +285,7 @@ impl Task {
             is_instruction: self.is_instruction(),
             schedule: self.schedule(),
             retry_of: queue.and_then(|queue| queue.retry_of),
+            latest_retry: None,
             earlier_task_ids,
             version: queue.and_then(QueueRecord::version),
             failed_step: error.as_ref().and_then(failed_step),
