@@ -61,6 +61,14 @@ async def in_any_order(task):
     await task.approve("Go?")
     return [all(right), closures, stamps, len(key)]
 
+@worker.task("trip", slots=1)
+async def trip(task):
+    booked = {}
+    for item in sorted(["flight", "hotel"], reverse=task.attempt > 1):
+        booked[item] = await task.step("book", lambda: item)
+    await task.approve("Go?")
+    return booked
+
 @worker.task("changed", slots=1)
 async def changed(task):
     await task.call("echo", {"attempt": task.attempt}, id="once")
@@ -77,11 +85,12 @@ worker.run()`,
     );
     await worker.says(/Serving/);
     const results = await Promise.all(
-      ["typed", "order", "plain"].map(async (name) => (await replayed(project, name)).result()),
+      ["typed", "order", "trip", "plain"].map(async (name) => (await replayed(project, name)).result()),
     );
     assert.deepEqual(results, [
       [true, { day: "2027-01-05", total: "9.90" }],
       [true, [0, 1, 2], [0, 1, 2], 36],
+      { flight: "flight", hotel: "hotel" },
       [
         [1, 2],
         ["answer", true],

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { until } from "../../harness/server.mjs";
-import { doing, parked, PLAN, resultOf } from "./market.mjs";
+import { doing, parked, PLAN, resultOf, trying } from "./market.mjs";
 import { collect, textOf } from "./project.mjs";
 
 const TELL = { task: "tell", slots: 1 };
@@ -103,6 +103,16 @@ export const CHILD_STREAM_CASES = {
     assert.deepEqual(fields("tool_result", "output"), ["x", "y"]);
     assert.deepEqual(fields("tool_result", "call"), [...new Set(fields("tool_call", "id"))]);
     assert.deepEqual(fields("tool_call", "parent"), [...new Set(fields("task", "id"))]);
+  },
+
+  async "the text of a streamed child that fails is taken back when the parent goes on"(market) {
+    const member = await market.serving(PLAN, TELL);
+    const failing = streamed("tell", write("Half"), ["gate", "fail"], ["fatal", "the model is down"]);
+    const script = [write("<"), trying(failing), streamed("tell", write("Whole")), write(">")];
+    const screen = new Screen(await member.submit(...script));
+    await screen.shows("<Half");
+    await market.openGate("fail");
+    await screen.endsWith("<Whole>");
   },
 
   async "one slot finishes a tree of streams, and parallel streams do not mix"(market) {

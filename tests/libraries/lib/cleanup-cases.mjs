@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { until } from "../../harness/server.mjs";
 import { BEGAN, begin, HANG, ONE_SLOT, step } from "./long-running.mjs";
-import { failureOf } from "./project.mjs";
+import { failureOf, warningsOf } from "./project.mjs";
 
 const WAIT = ["receive", "go"];
 const REPORT_OUTCOME = ["defer", [["outcome"]]];
@@ -91,8 +91,7 @@ export const CLEANUP_CASES = {
     ];
     const task = await project.submit([["stepWith", { name: "use", retries: 1, backoffMs: 1 }, flaky]]);
     await task.result();
-    const warning = `task ${task.id}: the cleanup 'script' will not run, because this step already cancelled it`;
-    await until("the warning", () => project.programs.some(({ err }) => err.includes(warning)));
+    assert.deepEqual(await warningsOf(task), ["cleanup_withdrawn"]);
   },
 
   async "a spent budget prevents neither deferring a cleanup nor its steps"(projects) {

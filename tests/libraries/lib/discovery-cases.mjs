@@ -103,11 +103,10 @@ export const DISCOVERY_CASES = {
     await reports(`offline ${staying.id}`);
   },
 
-  async "a call to another agent warns once that its key has no effect"(market) {
-    const [caller, callee] = await Promise.all([market.serving(PLAN), market.serving({ task: "echo" })]);
-    const call = ["call", callee.id, doing(["value", 1]), { capability: "echo", key: "order-1" }];
-    assert.deepEqual(await caller.run(call, call), [1, 1]);
-    const { out, err } = await caller.process.says(/`key` option has no effect/);
-    assert.equal((out + err).match(/`key` option has no effect/g).length, 1);
+  async "a call with a key is rejected with the remedy, before it has a child"(market) {
+    const caller = await market.serving(PLAN);
+    const task = await caller.submit(["call", "plan", doing(), { key: "order-1" }]);
+    await assert.rejects(resultOf(task), /does not accept `key`.*inside a step/);
+    assert.deepEqual([(await task.get()).attempt, await caller.get(`/tasks?parent_task_id=${task.id}`)], [1, []]);
   },
 };

@@ -1,8 +1,8 @@
 // How handlers of every library demand a price and charge for what was used. fleet-cases.mjs describes the instructions.
 
 import assert from "node:assert/strict";
-import { assertSound } from "../../harness/money.mjs";
-import { doing, PLAN, resultOf, trying } from "./market.mjs";
+import { assertSound, credit } from "../../harness/money.mjs";
+import { doing, parked, PLAN, resultOf, trying } from "./market.mjs";
 
 const DRAW = { task: "draw" };
 const charge = (amount) => ["charge", amount];
@@ -39,7 +39,8 @@ export const PAYMENT_CASES = {
     const over = await buyer.submit(draw(charge("0.499999"), charge("0.6")));
     const failing = await buyer.childOf(over);
     await assert.rejects(resultOf(failing), /up_?to/i);
-    assert.equal((await failing.get()).attempt, 1);
+    const { attempt, error } = await failing.get();
+    assert.deepEqual([attempt, error.type], [1, "invalid_amount"]);
     await assert.rejects(resultOf(over), { name: "TaskFailed" });
     const [unheld] = await buyer.run(["call", seller.id, doing(trying(charge("0.1")))]);
     assert.match(unheld.error, /up_?to/i);
@@ -49,6 +50,18 @@ export const PAYMENT_CASES = {
     assert.equal(free?.status, "completed", "a free charge is recorded");
     assert.deepEqual(await balances(), ["18", "0", "22"]);
     await assertSound(market.server);
+  },
+
+  async "a buyer that could not afford a seller does not hire it in a replay after a top-up"(market) {
+    const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving(DRAW)]);
+    const hire = (price) => ["call", seller.id, doing(["value", price]), { price }];
+    const task = await buyer.submit(["list", trying(hire("25")), hire("3"), ["note", "hired"], ["receive", "go"]]);
+    await market.noted(task, "hired");
+    await parked(task);
+    await credit(market.server, buyer, "100");
+    await task.notify("go");
+    const [refused, bought] = await resultOf(task);
+    assert.deepEqual([Boolean(refused.error), bought, await buyer.money()], [true, "3", ["117", "0"]]);
   },
 
   async "a new price spares only the work that has begun and has money in escrow"(market) {

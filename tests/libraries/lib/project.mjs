@@ -41,6 +41,8 @@ export const failureOf = (task) =>
     (output) => assert.fail(`it completed with ${output}`),
     (error) => error,
   );
+/** The codes of a task's warnings. */
+export const warningsOf = async (task) => ((await task.get()).warnings ?? []).map(({ code }) => code);
 export const questionOf = (task) => until("a question", async () => (await task.questions())[0]);
 export const answer = async (task, value) => task.answer((await questionOf(task)).id, value);
 
@@ -163,9 +165,13 @@ export class Project {
     return this.startWorker(settings).says(/Serving/);
   }
 
+  startCaller(instructions, env) {
+    return this.start([...COMMANDS[this.language], JSON.stringify(instructions)], env);
+  }
+
   /** The results of a caller's instructions. */
   async caller(instructions, env) {
-    const { lines } = await this.start([...COMMANDS[this.language], JSON.stringify(instructions)], env).succeeds();
+    const { lines } = await this.startCaller(instructions, env).succeeds();
     return lines.filter((line) => "result" in line).map(({ result }) => result);
   }
 

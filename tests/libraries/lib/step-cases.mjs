@@ -3,7 +3,7 @@
 import assert from "node:assert/strict";
 import { until } from "../../harness/server.mjs";
 import { sized } from "../../harness/size.mjs";
-import { answer, failureOf, partsOf, questionOf, textOf } from "./project.mjs";
+import { answer, failureOf, partsOf, questionOf, textOf, warningsOf } from "./project.mjs";
 
 /** The node's settings. At full size it has its default, which is 8 MiB. */
 export const STEP_RESULT_LIMIT = sized(["limits.step_result_bytes_max=2097152"], []);
@@ -62,7 +62,6 @@ export const STEP_CASES = {
 
   async "a renamed step is reported, unless it names its former name"(projects) {
     const project = await projects.withWorker({ slots: 1 });
-    const [worker] = project.programs;
     const renamed = (options) => [
       "first",
       [noting("charge")],
@@ -80,7 +79,7 @@ export const STEP_CASES = {
     const left = async (task) => (await task.steps()).filter(({ left_behind }) => left_behind).map(({ name }) => name);
     assert.deepEqual([project.notes(declared), await left(declared)], [["charge"], []]);
     assert.deepEqual([project.notes(silent), await left(silent)], [["charge", "pay"], ["charge"]]);
-    await worker.says(/did not reach the recorded operations 'charge'/);
+    assert.deepEqual([await warningsOf(silent), await warningsOf(declared)], [["step_not_replayed"], []]);
     assert.match(JSON.stringify(await project.get(`/tasks/${silent.id}/timeline`)), /left_behind.*charge/);
   },
 
@@ -212,17 +211,6 @@ export const STEP_CASES = {
     assert.deepEqual((await statuses(retry)).sort(), ["charge completed 1", "look completed 1", "ship completed 1"]);
     const keys = project.notes(task, retry).filter((note) => note.startsWith("key"));
     assert.deepEqual([project.notes(retry).length, new Set(keys).size], [1, 2]);
-  },
-
-  async "a worker warns before another try if a step that ran after the failure may be a refund"(projects) {
-    const project = await projects.withWorker();
-    const [worker] = project.programs;
-    const order = (failure, name) =>
-      project.submit([noting("charge"), ["rethrow", [["step", "ship", [["first", [failure]]]]], [noting(name)]]]);
-    await failureOf(await order(["fatal", "no van"], "refund"));
-    await (await order(["retry", 0], "notify")).result();
-    await worker.says(/the step 'notify' ran after a failure/);
-    assert.doesNotMatch(worker.out + worker.err, /'refund' ran after/);
   },
 
   async "a parent's retry keeps its completed children and continues the failed one"(projects) {

@@ -5,6 +5,7 @@ import { describe, test } from "node:test";
 import { sized } from "../../harness/size.mjs";
 import { CLEANUP_CASES } from "./cleanup-cases.mjs";
 import { DEPLOY_CASES } from "./deploy-cases.mjs";
+import { ERROR_PROCESS_CASES } from "./error-cases.mjs";
 import { EVENT_CASES } from "./event-cases.mjs";
 import { FILE_CALLER_CASES, FILE_CASES } from "./file-cases.mjs";
 import { HANDLER_CASES } from "./handler-cases.mjs";
@@ -17,8 +18,10 @@ import { sharedWorkers } from "./shared-workers.mjs";
 import { STEP_RESULT_LIMIT } from "./step-cases.mjs";
 import { STICKY_CASES } from "./sticky-cases.mjs";
 import { STOP_CASES } from "./stop-cases.mjs";
+import { UNDO_CASES } from "./undo-cases.mjs";
 import { USAGE_CASES } from "./usage-cases.mjs";
 import { WAITING_CASES } from "./waiting-cases.mjs";
+import { WAITING_CLIENT_CASES } from "./warning-cases.mjs";
 
 const CASES = {
   ...HANDLER_CASES,
@@ -37,7 +40,10 @@ export const LONG_RUNNING_CASES = {
   ...STICKY_CASES,
   ...STOP_CASES,
   ...CLEANUP_CASES,
+  ...UNDO_CASES,
   ...MIDDLEWARE_CASES,
+  ...ERROR_PROCESS_CASES,
+  ...WAITING_CLIENT_CASES,
 };
 
 export function runTable(language, cases = CASES) {

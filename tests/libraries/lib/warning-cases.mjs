@@ -1,0 +1,98 @@
+// What a library cannot decide becomes a warning on the task, and a strict worker stops before the effect.
+
+import assert from "node:assert/strict";
+import { ONE_SLOT, step } from "./long-running.mjs";
+import { failureOf, warningsOf } from "./project.mjs";
+
+const STRICT = { ...ONE_SLOT, strict: true };
+const WAIT = ["receive", "go"];
+const noting = (name, ...more) => step(name, ["note", name], ...more);
+/** Fails in the first attempt, and asks for the next try at once. */
+const SHIP = noting("ship", ["first", [["retry", 0]]]);
+
+async function replayed(project, script) {
+  const task = await project.submit([...script, WAIT]);
+  await project.parked(task);
+  await task.notify("go");
+  return task;
+}
+
+async function assertStopped(task, code) {
+  await failureOf(task);
+  const { error } = await task.get();
+  assert.deepEqual([error.type, error.details.warning, await warningsOf(task)], ["strict_stop", code, [code]]);
+}
+
+export const WARNING_CASES = {
+  async "a handler that notifies after a failure and raises it again gets its next try, with a warning"(projects) {
+    const project = await projects.withWorker();
+    const task = await project.submit([noting("charge"), ["rethrow", [SHIP], [noting("notify")]]]);
+    await task.result();
+    const [{ code, message, remedy }, ...others] = (await task.get()).warnings;
+    assert.deepEqual(
+      [project.notes(task), code, others],
+      [["charge", "ship", "notify", "ship"], "step_after_failure", []],
+    );
+    assert.match(`${message} ${remedy}`, /'notify' ran after a failure.*`undo`/);
+
+    const fatal = await project.submit([["rethrow", [step("ship", ["fatal", "no van"])], [noting("refund")]]]);
+    await failureOf(fatal);
+    assert.deepEqual(await warningsOf(fatal), []);
+  },
+
+  async "a strict worker does not ship an order that the handler has refunded, and nor does a retry"(projects) {
+    const project = await projects.withWorker(STRICT);
+    const task = await project.submit([noting("charge"), ["rethrow", [SHIP], [noting("refund")]]]);
+    await assertStopped(task, "step_after_failure");
+    assert.deepEqual(project.notes(task), ["charge", "ship", "refund"]);
+    await assert.rejects(task.retry(), { code: "invalid_payload", message: /from/ });
+  },
+
+  async "a run that has used an undo is strict on any worker"(projects) {
+    const project = await projects.withWorker();
+    const charge = ["stepWith", { name: "charge", undo: "script" }, []];
+    const task = await project.submit([charge, ["rethrow", [SHIP], [noting("notify")]]]);
+    await assertStopped(task, "step_after_failure");
+  },
+
+  async "a child whose input changes in a replay is bought again with a warning"(projects) {
+    const project = await projects.withWorker(ONE_SLOT);
+    const task = await project.submit([
+      ["refer", "start", "time", []],
+      ["first", [["retry", 0]]],
+    ]);
+    await task.result();
+    assert.deepEqual([await warningsOf(task), (await project.children(task)).length], [["child_input_changed"], 2]);
+  },
+
+  async "a strict worker stops before it buys a child again, and the handler cannot catch that"(projects) {
+    const project = await projects.withWorker(STRICT);
+    async function check(how) {
+      const task = await project.submit([
+        ["catch", [["refer", how, "time", []]], [noting("fallback")]],
+        ["retry", 0],
+      ]);
+      await assertStopped(task, "child_input_changed");
+      assert.deepEqual([(await project.children(task)).length, project.notes(task)], [1, []], how);
+    }
+    for (const how of ["call", "start", "map"]) await check(how);
+  },
+
+  async "a strict worker stops before a renamed step repeats its work"(projects) {
+    const project = await projects.withWorker(STRICT);
+    const task = await replayed(project, [["first", [noting("charge")], [noting("pay")]]]);
+    await assertStopped(task, "step_not_replayed");
+    assert.deepEqual(project.notes(task), ["charge"]);
+  },
+};
+
+/** These wait for several seconds. */
+export const WAITING_CLIENT_CASES = {
+  async "a client that shares its key with the only worker is told why its task waits"(projects) {
+    const project = await projects.withWorker();
+    const instructions = [["submit", "script", "hello", {}], ["result"]];
+    const caller = project.startCaller(instructions, { MUSTER_CLIENT_KEY: project.env.MUSTER_KEY });
+    await caller.says(/\[no_worker_own_key\]/);
+    await caller.kill();
+  },
+};
