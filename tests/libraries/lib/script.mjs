@@ -62,6 +62,87 @@ async function gate(name, signal) {
   while (!existsSync(`gate-${name}`)) await sleep(20, null, { signal });
 }
 
+/** Prints the step's idempotency key and a new value, and returns the printed line. */
+async function printEffect(task, op) {
+  const key = await task.idempotencyKey();
+  const line = { type: "effect", task: task.id, attempt: task.attempt, op, key, value: randomUUID() };
+  print(line);
+  return line;
+}
+
+class CardDeclined extends Error {
+  constructor({ code, message }) {
+    super(message);
+    this.code = code;
+  }
+}
+
+class CardExpired extends CardDeclined {}
+
+class Unlisted extends Error {}
+
+class Sealed extends Error {
+  #isFinal = true;
+
+  static isFinal(error) {
+    return #isFinal in error && error.#isFinal;
+  }
+}
+
+/** The classes that a worker lists, so that a new process can restore their errors. */
+export const ERROR_CLASSES = [CardDeclined, CardExpired, Sealed];
+
+/** For each shape of error: how a program makes one, and how a handler recognises one. */
+const ERROR_SHAPES = {
+  class: {
+    make: (message) => new CardDeclined({ code: "declined", message }),
+    matches: (error) => error instanceof CardDeclined && error.code === "declined",
+  },
+  nested: {
+    make: (message) => new CardExpired({ code: "expired", message }),
+    matches: (error) => error instanceof CardExpired && error instanceof CardDeclined,
+  },
+  local: {
+    make: (message) => new Unlisted(message),
+    matches: (error) => error instanceof Unlisted,
+  },
+  response: {
+    make: (message) => Object.assign(new Error(message), { response: { status: 402, data: { codes: ["funds"] } } }),
+    matches: ({ response }) => response?.status === 402 && response.data.codes.includes("funds"),
+  },
+  cause: {
+    make: (message) => new TypeError(message, { cause: Object.assign(new Error("refused"), { code: "ECONNREFUSED" }) }),
+    matches: (error) => error instanceof TypeError && error.cause?.code === "ECONNREFUSED",
+  },
+  validation: {
+    make: (message) => new AggregateError([Object.assign(new RangeError("too large"), { path: ["total"] })], message),
+    matches: (error) => error instanceof AggregateError && error.errors?.[0].path?.[0] === "total",
+  },
+  opaque: {
+    make: (message) => new Sealed(message),
+    matches: Sealed.isFinal,
+  },
+};
+
+/** The values that people put into a child's input, and that can differ between two runs of a handler. */
+const REFERENCES = {
+  id: (task) => task.id,
+  text: (task) => `order ${task.id} of today`,
+  stable: (task) => task.workId,
+  time: () => performance.timeOrigin + performance.now(),
+  date: () => new Date().toISOString().slice(0, 10),
+};
+
+/** Runs `each` after every result. Gives the outputs and the errors' messages in the order of the inputs. */
+async function map(task, inputs, limit, each) {
+  const results = [];
+  for await (const { index, output, error } of task.map("script", inputs, { limit })) {
+    results[index] = error ? error.message : output;
+    await run(task, each);
+  }
+  return results;
+}
+
 const INSTRUCTIONS = {
   /** Prints when its script begins and how it ends, for the checker in tests/scenarios. It has no result. */
   async watch(task, op, script) {
@@ -75,11 +156,40 @@ const INSTRUCTIONS = {
     }
   },
   /** Stands for a payment: it prints the step's idempotency key, and returns a value that no other run returns. */
-  async effect(task, op) {
-    const [key, value] = [await task.idempotencyKey(), randomUUID()];
-    print({ type: "effect", task: task.id, attempt: task.attempt, op, key, value });
-    return value;
+  effect: async (task, op) => (await printEffect(task, op)).value,
+  /** A step that the library cannot interrupt. Its effect lands when the gate opens. */
+  slowStep: (task, options, name) =>
+    task.step(options, async () => {
+      const effect = await printEffect(task, options.name);
+      await gate(name);
+      print({ ...effect, type: "landed" });
+      return effect.value;
+    }),
+  decline: (_, shape, message) => Promise.reject(ERROR_SHAPES[shape].make(message)),
+  /** `matched` runs after an error of this shape. After any other error `otherwise` runs, or the error is thrown on. */
+  catchIf: (task, shape, script, matched, otherwise) =>
+    run(task, script).catch((error) => {
+      task.signal.throwIfAborted();
+      if (ERROR_SHAPES[shape].matches(error)) return run(task, matched);
+      if (otherwise) return run(task, otherwise);
+      throw error;
+    }),
+  /** `after` runs in a `finally` block. */
+  always: (task, script, after) => run(task, script).finally(() => run(task, after)),
+  /** Gives the code of the script's error. */
+  codeOf: (task, script) => run(task, script).catch(({ code }) => code),
+  /** Creates a child whose input also has one of the `REFERENCES`. */
+  refer(task, how, reference, options) {
+    const input = { options, reference: REFERENCES[reference](task) };
+    return how === "map" ? map(task, [input], 1) : task[how]("script", input);
   },
+  /** Turns to an agent that may not exist. */
+  async approach(task, how, did, options) {
+    if (how === "send") await task.send(did, "note", "hello");
+    else if (how === "negotiate") await task.negotiate(did, { offer: "1", capability: "script" });
+    else await task[how](did, { options }, { capability: "script" });
+  },
+  undoing: ({ undoing }) => ({ key: undoing.key, result: undoing.result ?? null }),
   catch: (task, script, fallback) =>
     run(task, script).catch(() => {
       task.signal.throwIfAborted();
@@ -109,21 +219,13 @@ const INSTRUCTIONS = {
     );
     return [name, value];
   },
-  /** Runs `each` after every result. Gives the outputs and the errors' messages in the order of the inputs. */
-  async map(task, scripts, limit, each) {
-    const results = [];
-    for await (const { index, output, error } of task.map(
-      "script",
-      scripts.map((options) => ({ options })),
-      { limit },
-    )) {
-      results[index] = error ? error.message : output;
-      await run(task, each);
-    }
-    return results;
+  map(task, scripts, limit, each) {
+    const inputs = scripts.map((options) => ({ options }));
+    return map(task, inputs, limit, each);
   },
   approve: (task, prompt, id) => task.approve(prompt, { id, to: "owner" }),
   ask: (task, prompt, answer, timeoutMs) => task.ask(prompt, { default: answer, timeoutMs }),
+  askFor: (task, prompt, schema) => task.ask(prompt, { schema }),
   askWithin: (task, prompt, timeoutMs) => task.ask(prompt, { timeoutMs }),
   call: (task, target, script) => task.call(target, { options: script }),
   buy: (task, agent, price) => task.call(agent, {}, { price }),

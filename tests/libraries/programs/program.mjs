@@ -4,14 +4,18 @@ import { createReadStream, readFileSync } from "node:fs";
 import { readFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Agent, Client, host, Worker } from "muster-agents";
-import { inSnakeCase, note, print, run } from "../lib/script.mjs";
+import { ERROR_CLASSES, inSnakeCase, note, print, run } from "../lib/script.mjs";
 
 const settings = JSON.parse(process.argv[2]);
 const { KEY_FILE, SHOW_MESSAGES } = process.env;
 const key = KEY_FILE && (() => readFile(KEY_FILE, "utf8"));
 const shown = ({ code, message }) => ({ error: code, message: SHOW_MESSAGES && message });
+
 /** With `handlers`, a task's text names its script, because a chat endpoint cannot send one as the options. */
-const handler = (task) => run(task, settings.handlers && task.text ? settings.handlers[task.text] : task.options);
+function handler(task) {
+  if (task.undoing) return run(task, settings.undos?.[task.undoing.step]);
+  return run(task, settings.handlers && task.text ? settings.handlers[task.text] : task.options);
+}
 
 /** Returns a middleware that notes what it sees. */
 function noting(label) {
@@ -46,6 +50,7 @@ async function request(instructions) {
     parts: async () => (await read(task.parts())).map(({ type }) => type),
     question: async () => (await task.questions())[0]?.prompt ?? sleep(50).then(requests.question),
     get: () => task.get(),
+    latest: async () => (task = await task.latest()).id,
     existed: async () => task.existed,
     result: () => task.result(),
     answer: (id, value) => task.answer(id, value),
@@ -109,9 +114,10 @@ if (Array.isArray(settings)) {
   await hosting.ready;
   console.error("Serving");
 } else {
-  const { capability, drainMs, slots, version, continues, timeoutMs, name, probePort } = settings;
+  const { capability, drainMs, slots, version, continues, timeoutMs, name, probePort, strict } = settings;
   const options = { slots, version, continues, timeoutMs, sticky: settings.stickyMs ?? settings.sticky };
-  const worker = new Worker({ key, drainTimeoutMs: drainMs, name, probePort }).task(capability, options, handler);
+  const worker = new Worker({ key, drainTimeoutMs: drainMs, name, probePort, strict, errors: ERROR_CLASSES });
+  worker.task(capability, options, handler);
   for (const label of settings.middleware ?? []) worker.middleware(noting(label));
   if (settings.probe) worker.task("probe", () => null);
   if (settings.sells) {

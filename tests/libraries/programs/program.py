@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 from pathlib import Path
 
+import httpx
 from opentelemetry import trace
 
 # The released libraries run this file too, so newer names are not imported.
@@ -23,6 +24,84 @@ KEY = Path(os.environ["KEY_FILE"]).read_text if "KEY_FILE" in os.environ else No
 
 class Error(Exception):
     pass
+
+
+class CardDeclinedError(Exception):
+    def __init__(self, *, code: str, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class Card:
+    class ExpiredError(Exception):
+        pass
+
+
+class SealedError(Exception):
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+        self.is_final = lambda: True
+
+
+def define_local_error() -> type[Exception]:
+    class LocalError(Exception):
+        pass
+
+    return LocalError
+
+
+LocalError = define_local_error()
+
+
+def decline(shape: str, message: str) -> None:
+    match shape:
+        case "class":
+            raise CardDeclinedError(code="declined", message=message)
+        case "nested":
+            raise Card.ExpiredError(message)
+        case "local":
+            raise LocalError(message)
+        case "response":
+            request = httpx.Request("POST", "http://127.0.0.1/charges")
+            response = httpx.Response(402, json={"codes": ["funds"]}, request=request)
+            raise httpx.HTTPStatusError(message, request=request, response=response)
+        case "cause":
+            raise RuntimeError(message) from CardDeclinedError(
+                code="refused", message="refused"
+            )
+        case "validation":
+            # Importing pydantic at the top would slow the start of every worker.
+            import pydantic
+
+            pydantic.TypeAdapter(dict[str, int]).validate_python({"total": message})
+        case _:
+            raise SealedError(message)
+
+
+def matcher_of(shape: str) -> Callable[[Exception], bool]:
+    """Returns the test by which a handler recognises an error of this shape."""
+    if shape == "validation":
+        from pydantic import ValidationError
+
+        return lambda error: (
+            isinstance(error, ValidationError)
+            and error.errors()[0]["loc"] == ("total",)
+        )
+
+    return {
+        "class": lambda error: (
+            isinstance(error, CardDeclinedError) and error.code == "declined"
+        ),
+        "nested": lambda error: isinstance(error, Card.ExpiredError),
+        "local": lambda error: isinstance(error, LocalError),
+        "response": lambda error: (
+            isinstance(error, httpx.HTTPStatusError)
+            and error.response.status_code == 402
+            and "funds" in error.response.json()["codes"]
+        ),
+        "cause": lambda error: getattr(error.__cause__, "code", None) == "refused",
+        "opaque": lambda error: callable(getattr(error, "is_final", None)),
+    }[shape]
 
 
 def note(task, what):
@@ -40,7 +119,9 @@ def in_seconds(options):
 def terms_of(given):
     names = {"timeZone": "timezone", "ifBusy": "if_busy"}
     terms = {names.get(name, name): value for name, value in in_seconds(given).items()}
-    return {**terms, "at": datetime.fromisoformat(terms["at"])} if "at" in terms else terms
+    return (
+        {**terms, "at": datetime.fromisoformat(terms["at"])} if "at" in terms else terms
+    )
 
 
 def is_first(name):
@@ -54,17 +135,28 @@ def made(task, name, text):
 
 async def attachments(task, files):
     history = await task.history(files=files)
-    urls = [part["url"] for message in history for part in message["parts"] if part["type"] == "file"]
+    urls = [
+        part["url"]
+        for message in history
+        for part in message["parts"]
+        if part["type"] == "file"
+    ]
     contents = [message["content"] for message in history.openai()]
-    texts = [content if isinstance(content, str) else content[0]["text"] for content in contents]
+    texts = [
+        content if isinstance(content, str) else content[0]["text"]
+        for content in contents
+    ]
     return {"urls": [[url[:300], len(url)] for url in urls], "texts": texts}
 
 
 def report(task: "muster_agents.Task", kind: str, op: str, **fields: object) -> None:
-    print(json.dumps({"type": kind, "task": task.id, "attempt": task.attempt, "op": op, **fields}))
+    line = {"type": kind, "task": task.id, "attempt": task.attempt, "op": op, **fields}
+    sys.stdout.write(json.dumps(line) + "\n")
 
 
-async def pass_bad_value(task: "muster_agents.Task", id: str, place: str, kind: str) -> None:
+async def pass_bad_value(
+    task: "muster_agents.Task", id: str, place: str, kind: str
+) -> None:
     circular: list[object] = []
     circular.append(circular)
     value = {
@@ -77,26 +169,40 @@ async def pass_bad_value(task: "muster_agents.Task", id: str, place: str, kind: 
     places = {
         "result": lambda: task.step(id, lambda: value),
         "input": lambda: task.call("script", {"options": [], "value": value}, id=id),
-        "option": lambda: task.call("script", {"options": []}, id=id, metadata={"metadata": value}),
-        "start": lambda: task.start("script", {"options": []}, id=id, metadata={"metadata": value}),
+        "option": lambda: task.call(
+            "script", {"options": []}, id=id, metadata={"metadata": value}
+        ),
+        "start": lambda: task.start(
+            "script", {"options": []}, id=id, metadata={"metadata": value}
+        ),
         "default": lambda: task.ask(id, default=value),
         "part": lambda: task.part({"type": "data", "name": id, "data": value}),
     }
     await places[place]()
 
 
-async def hire(task: "muster_agents.Task", op: str, terms: dict, script: list) -> object:
+async def hire(
+    task: "muster_agents.Task", op: str, terms: dict, script: list
+) -> object:
     target = terms.get("to") or (await task.discover(terms["discover"]))[0]
-    options = {name: terms[name] for name in ("capability", "price", "up_to") if name in terms}
+    options = {
+        name: terms[name] for name in ("capability", "price", "up_to") if name in terms
+    }
     if "offer" in terms:
         report(task, "begun", op)
         try:
-            deal = await task.negotiate(target, offer=terms["offer"], limit=terms["limit"], **options)
+            deal = await task.negotiate(
+                target, offer=terms["offer"], limit=terms["limit"], **options
+            )
         except muster_agents.NoDeal:
             return report(task, "returned", op, value=None)
-        report(task, "returned", op, value={"id": deal.agreement_id, "amount": deal.amount})
+        report(
+            task, "returned", op, value={"id": deal.agreement_id, "amount": deal.amount}
+        )
         target, options = deal, {}
-    return await task.call(target, {"options": script}, stream=terms["stream"], **options)
+    return await task.call(
+        target, {"options": script}, stream=terms["stream"], **options
+    )
 
 
 def is_open(gate: str) -> bool:
@@ -109,7 +215,9 @@ def work_until_stopped(task: "muster_agents.Task") -> None:
     raise Error("stopped")
 
 
-async def noting(label: str, call: "muster_agents.Call", next: Callable[[], Awaitable[object]]) -> object:
+async def noting(
+    label: str, call: "muster_agents.Call", next: Callable[[], Awaitable[object]]
+) -> object:
     subject = f"{call.kind} {call.name}"
     note(call.task, f"{label} enters {subject}")
     try:
@@ -121,12 +229,93 @@ async def noting(label: str, call: "muster_agents.Call", next: Callable[[], Awai
     return result
 
 
+def work_until_open(task: "muster_agents.Task", op: str, gate: str) -> str:
+    key = task.blocking().idempotency_key()
+    value = os.urandom(8).hex()
+    report(task, "effect", op, key=key, value=value)
+    while not is_open(gate):
+        time.sleep(0.02)
+    report(task, "landed", op, key=key, value=value)
+    return value
+
+
+async def run_map(
+    task: "muster_agents.Task", inputs: list, limit: int, each: list
+) -> list:
+    results = [None] * len(inputs)
+    async for end in task.map("script", inputs, limit=limit):
+        results[end.index] = str(end.error) if end.error else end.output
+        await run(task, *each)
+    return results
+
+
+def reference_of(task: "muster_agents.Task", name: str) -> object:
+    references = {
+        "id": lambda: task.id,
+        "text": lambda: f"order {task.id} of today",
+        "stable": lambda: task.work_id,
+        "time": time.time,
+        "date": lambda: time.strftime("%F", time.gmtime(time.time())),
+    }
+    return references[name]()
+
+
+async def execute_error_handling(
+    task: "muster_agents.Task", instruction: list
+) -> object:
+    match instruction:
+        case "decline", shape, message:
+            decline(shape, message)
+        case "catchIf", shape, script, matched, otherwise:
+            matches = matcher_of(shape)
+            try:
+                return await run(task, script)
+            except Exception as error:
+                if matches(error):
+                    return await run(task, matched)
+                if otherwise is None:
+                    raise
+                return await run(task, otherwise)
+        case "always", script, after:
+            try:
+                return await run(task, script)
+            finally:
+                await run(task, after)
+        case "codeOf", script:
+            try:
+                return await run(task, script)
+            except Exception as error:
+                return getattr(error, "code", None)
+        case "refer", how, reference, script:
+            input = {"options": script, "reference": reference_of(task, reference)}
+            if how == "map":
+                return await run_map(task, [input], 1, [])
+            return await getattr(task, how)("script", input)
+        case "approach", "send", did, _:
+            await task.send(did, "note", "hello")
+        case "approach", "negotiate", did, _:
+            await task.negotiate(did, offer="1", capability="script")
+        case "approach", how, did, script:
+            await getattr(task, how)(did, {"options": script}, capability="script")
+        case "slowStep", {"name": name, **options}, gate:
+            step = muster_agents.Step(name, **in_seconds(options))
+            return await task.step(step, work_until_open, task, name, gate)
+        case ["undoing"]:
+            return {"key": task.undoing.key, "result": task.undoing.result}
+        case _:
+            raise Fatal(instruction)
+
+
 async def execute_long_running(task: "muster_agents.Task", instruction: list) -> object:
     match instruction:
         case "defer", script, *when:
-            await task.defer("script", {"options": script}, when=next(filter(None, when), "always"))
+            await task.defer(
+                "script", {"options": script}, when=next(filter(None, when), "always")
+            )
         case "deferWhile", script, when, body:
-            cleanup = await task.defer("script", {"options": script}, when=when or "always")
+            cleanup = await task.defer(
+                "script", {"options": script}, when=when or "always"
+            )
             await run(task, body)
             await cleanup.withdraw()
         case ["outcome"]:
@@ -148,13 +337,15 @@ async def execute_long_running(task: "muster_agents.Task", instruction: list) ->
             try:
                 return await run(task, script)
             finally:
-                await run(task, [["note", "unwinding"], ["gate", name], ["note", "unwound"]])
+                await run(
+                    task, [["note", "unwinding"], ["gate", name], ["note", "unwound"]]
+                )
         case "threadStep", name:
             await task.step(name, work_until_stopped, task)
         case ["exit"]:
             sys.exit(3)
         case _:
-            raise Fatal(instruction)
+            return await execute_error_handling(task, instruction)
 
 
 async def run(task, script=()):
@@ -198,7 +389,9 @@ async def execute(task, instruction):
         case "step", name, script:
             return await task.step(name, run, task, script)
         case "stepWith", {"name": name, **options}, script:
-            return await task.step(muster_agents.Step(name, **in_seconds(options)), run, task, script)
+            return await task.step(
+                muster_agents.Step(name, **in_seconds(options)), run, task, script
+            )
         case "closure", name, script:
             return await task.step(name, lambda: run(task, script))
         case "stepOf", name, script:
@@ -206,19 +399,23 @@ async def execute(task, instruction):
         case ["key"]:
             note(task, f"key {await task.idempotency_key()}")
         case "race", *branches:
-            return list(await task.race(**{name: run(task, script) for name, script in branches}))
+            return list(
+                await task.race(
+                    **{name: run(task, script) for name, script in branches}
+                )
+            )
         case "map", scripts, limit, *each:
-            results = [None] * len(scripts)
-            async for end in task.map("script", [{"options": script} for script in scripts], limit=limit):
-                results[end.index] = str(end.error) if end.error else end.output
-                await run(task, *each)
-            return results
+            return await run_map(
+                task, [{"options": script} for script in scripts], limit, each
+            )
         case "approve", prompt, id:
             return await task.approve(prompt, id=id, to="owner")
         case "ask", prompt:
             return await task.ask(prompt)
         case "ask", prompt, default, ms:
             return await task.ask(prompt, default=default, timeout=ms / 1000)
+        case "askFor", prompt, schema:
+            return await task.ask(prompt, schema=schema)
         case "askWithin", prompt, ms:
             return await task.ask(prompt, timeout=ms / 1000)
         case "call", target, script:
@@ -259,7 +456,12 @@ async def execute(task, instruction):
             note(task, await task.url(name))
         case ["cause"]:
             by = task.scheduled_by
-            return [task.is_instruction, task.text, by and by.name, bool(by and by.due_at.tzinfo)]
+            return [
+                task.is_instruction,
+                task.text,
+                by and by.name,
+                bool(by and by.due_at.tzinfo),
+            ]
         case "start", script:
             return await task.start("script", {"options": script})
         case "post", text, script:
@@ -274,7 +476,11 @@ async def execute(task, instruction):
             return await task.delete_schedule(name)
         case ["history"]:
             history = await task.history()
-            lists = {"openai": history.openai(), "anthropic": history.anthropic(), "aiSdk": history.ai_sdk()}
+            lists = {
+                "openai": history.openai(),
+                "anthropic": history.anthropic(),
+                "aiSdk": history.ai_sdk(),
+            }
             return {"texts": [message["text"] for message in history], **lists}
         case ["files"]:
             return task.files
@@ -297,7 +503,9 @@ async def execute(task, instruction):
             task.keep({"n": n})
         case "recent", bound:
             history = await (
-                task.history(after=bound) if isinstance(bound, str) else task.history(last=bound)
+                task.history(after=bound)
+                if isinstance(bound, str)
+                else task.history(last=bound)
             )
             return [message["text"] for message in history]
         case ["place"]:
@@ -366,7 +574,9 @@ async def execute(task, instruction):
         case "block", ms:
             time.sleep(ms / 1000)  # noqa: ASYNC251
         case ["trace"]:
-            return trace.format_trace_id(trace.get_current_span().get_span_context().trace_id)
+            return trace.format_trace_id(
+                trace.get_current_span().get_span_context().trace_id
+            )
         case _:
             return await execute_long_running(task, instruction)
 
@@ -388,6 +598,9 @@ class Caller:
                 return self.task.id
             case "task", id:
                 self.task = self.muster.task(id)
+            case ["latest"]:
+                self.task = self.task.latest()
+                return self.task.id
             case ["existed"]:
                 return self.task.existed
             case ["text"]:
@@ -402,9 +615,14 @@ class Caller:
                 self.task = self.task.retry(*first)
                 return self.task.id
             case ["steps"]:
-                return [f"{step['name']} {step['status']}" for step in self.task.steps()]
+                return [
+                    f"{step['name']} {step['status']}" for step in self.task.steps()
+                ]
             case "history", name, user:
-                return [message["text"] for message in self.muster.conversation(name, user).history()]
+                return [
+                    message["text"]
+                    for message in self.muster.conversation(name, user).history()
+                ]
             case ("stop" | "delete") as method, name, user:
                 getattr(self.muster.conversation(name, user), method)()
             case "discover", capability:
@@ -414,13 +632,19 @@ class Caller:
             case "taggedToken", user, target, tags:
                 return self.muster.user_token(user, targets=[target], tags=tags)
             case "tasks", filter, limit:
-                return [task["input"].get("n") for task in self.muster.tasks(limit=limit, **filter)]
+                return [
+                    task["input"].get("n")
+                    for task in self.muster.tasks(limit=limit, **filter)
+                ]
             case "openQuestions", filter:
                 return self.muster.questions(**filter)
             case "rename", name, user, title:
                 self.muster.conversation(name, user).rename(title)
             case "titles", user, search:
-                return [conversation["title"] for conversation in self.muster.conversations(user, search)]
+                return [
+                    conversation["title"]
+                    for conversation in self.muster.conversations(user, search)
+                ]
             case "event", name, body, key:
                 self.task.notify(name, body, key=key)
             case "notify", tags, name, body, key:
@@ -429,7 +653,9 @@ class Caller:
                 result = self.muster.bulk(action, dry_run=dry_run, **filter)
                 return [result.matching, result.done]
             case "rule", name, rule:
-                every = {"every": rule.pop("every_ms") / 1000} if "every_ms" in rule else {}
+                every = (
+                    {"every": rule.pop("every_ms") / 1000} if "every_ms" in rule else {}
+                )
                 return self.muster.rule(name, **rule, **every).get("every_ms")
             case "usage", query:
                 return self.muster.usage(**query)
@@ -448,12 +674,16 @@ class Caller:
             case "onSchedule", action, name, user:
                 return getattr(self.muster, f"{action}_schedule")(name, user=user)
             case "instruct", name, user, text, script:
-                self.task = self.muster.conversation(name, user).instruct(text, options=script)
+                self.task = self.muster.conversation(name, user).instruct(
+                    text, options=script
+                )
             case "upload", "path", path:
                 return self.muster.upload(Path(path))
             case "upload", kind, path, name:
                 with open(path, "rb") as stream:
-                    return self.muster.upload(stream.read() if kind == "bytes" else stream, name)
+                    return self.muster.upload(
+                        stream.read() if kind == "bytes" else stream, name
+                    )
             case "read", file:
                 return self.muster.read(file).decode()
             case "download", file, path:
@@ -461,7 +691,9 @@ class Caller:
             case "fileUrl", file:
                 return self.muster.file_url(file)
             case "attach", text, files, fields:
-                return self.muster.submit("script", text, files=files, **fields).result()
+                return self.muster.submit(
+                    "script", text, files=files, **fields
+                ).result()
             case method, *values:
                 return getattr(self.task, method)(*values)
 
@@ -480,7 +712,11 @@ if isinstance(settings, list):
 else:
     newer = {
         own: settings[name]
-        for name, own in (("name", "name"), ("probePort", "probe_port"))
+        for name, own in (
+            ("name", "name"),
+            ("probePort", "probe_port"),
+            ("strict", "strict"),
+        )
         if name in settings
     }
     worker = Worker(key=KEY, drain_timeout=settings["drainMs"] / 1000, **newer)
@@ -495,6 +731,8 @@ else:
 
     @worker.task(settings["capability"], **in_seconds(options))
     async def handler(task):
+        if undoing := getattr(task, "undoing", None):
+            return await run(task, settings.get("undos", {}).get(undoing.step, ()))
         if "handlers" in settings and task.text:
             return await run(task, settings["handlers"].get(task.text, ()))
         return await run(task, task.options)

@@ -12,8 +12,8 @@ use crate::{handle, list, ms, report, schedules, text};
 pub fn add_handlers(worker: Worker, settings: &Value) -> Worker {
     let sells = &settings["sells"];
     let slots = settings["slots"].as_u64().unwrap() as usize;
-    let handlers = Arc::new(settings["handlers"].clone());
-    let handler = move |task: Task| handle(task, Arc::clone(&handlers));
+    let shared_settings = Arc::new(settings.clone());
+    let handler = move |task: Task| handle(task, Arc::clone(&shared_settings));
     let options = HandlerOptions::slots(slots)
         .price(text(&sells["price"]))
         .floor(text(&sells["floor"]));

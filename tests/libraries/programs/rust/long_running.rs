@@ -23,7 +23,7 @@ fn is_open(gate: &Value) -> bool {
     Path::new(&format!("gate-{}", text(gate))).exists()
 }
 
-fn block_until(gate: &Value) {
+pub fn block_until(gate: &Value) {
     while !is_open(gate) {
         std::thread::sleep(POLL);
     }
@@ -126,6 +126,9 @@ async fn observe(
 pub fn configure(mut worker: Worker, settings: &Value) -> Worker {
     if let Some(name) = settings["name"].as_str() {
         worker = worker.name(name);
+    }
+    if settings["strict"] == true {
+        worker = worker.strict();
     }
     if let Some(port) = settings["probePort"].as_u64() {
         worker = worker.probe_port(port as u16);

@@ -5,14 +5,17 @@
     clippy::unwrap_used,
     clippy::panic,
     clippy::print_stdout,
+    clippy::print_stderr,
     reason = "a test's program"
 )]
 
 mod bad_values;
 mod dealings;
+mod errors;
 mod files;
 mod fleet;
 mod long_running;
+mod saga;
 mod scenarios;
 mod schedules;
 mod typed;
@@ -65,6 +68,21 @@ impl Drop for Unwinds<'_> {
     }
 }
 
+/// Shows the library's warnings, as a caller's own logger would.
+struct WarningLogger;
+
+impl log::Log for WarningLogger {
+    fn enabled(&self, metadata: &log::Metadata<'_>) -> bool {
+        metadata.level() <= log::Level::Warn
+    }
+
+    fn log(&self, record: &log::Record<'_>) {
+        eprintln!("{}", record.args());
+    }
+
+    fn flush(&self) {}
+}
+
 fn step_of(options: &Value) -> Step {
     let step = Step::new(text(&options["name"]));
     options
@@ -77,16 +95,16 @@ fn step_of(options: &Value) -> Step {
             "retries" => step.retries(value.as_u64().unwrap() as u32),
             "backoffMs" => step.backoff(ms(value)),
             "timeoutMs" => step.timeout(ms(value)),
+            "undo" => step.undo(text(value)),
             _ => step,
         })
 }
 
-async fn map(task: &Task, scripts: &[Value], limit: &Value, each: &Value) -> Result<Value> {
-    let inputs = scripts.iter().map(|script| json!({ "options": script }));
+async fn map(task: &Task, inputs: Vec<Value>, limit: &Value, each: &Value) -> Result<Value> {
+    let mut results = vec![Value::Null; inputs.len()];
     let mut children = task
         .map("script", inputs)
         .limit(limit.as_u64().unwrap() as usize);
-    let mut results = vec![Value::Null; scripts.len()];
     while let Some(end) = children.next().await? {
         results[end.index] = end.output.unwrap_or_else(|error| error.to_string().into());
         run(task, each).await?;
@@ -109,7 +127,12 @@ fn run<'a>(task: &'a Task, script: &'a Value) -> BoxFuture<'a, Result<Value>> {
     })
 }
 
-async fn handle(task: Task, handlers: Arc<Value>) -> Result<Value> {
+async fn handle(task: Task, settings: Arc<Value>) -> Result<Value> {
+    if let Some(undoing) = task.undoing() {
+        return run(&task, &settings["undos"][undoing.step]).await;
+    }
+
+    let handlers = &settings["handlers"];
     let is_named = handlers.is_object() && !task.text().is_empty();
     run(
         &task,
@@ -160,7 +183,12 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
             });
             json!(race.await?)
         }
-        "map" => map(task, list(a), b, c).await?,
+        "map" => {
+            let inputs = list(a).iter().map(|script| json!({ "options": script }));
+            map(task, inputs.collect(), b, c).await?
+        }
+        "catchIf" => Box::pin(errors::catch_if(task, instruction)).await?,
+        "askFor" => task.ask(text(a)).schema(b.clone()).await?,
         "approve" => task.approve(text(a)).id(text(b)).to("owner").await?.into(),
         "ask" if b.is_null() => task.ask(text(a)).await?,
         "askWithin" => task.ask(text(a)).timeout(ms(b)).await?,
@@ -298,6 +326,10 @@ async fn request(muster: &Client, task: &mut TaskHandle, instruction: &Value) ->
         "setBudget" => task.set_budget(a.clone()).await?.into(),
         "treeUsage" => task.usage().await?["tree"].take(),
         "get" => task.get().await?,
+        "latest" => {
+            *task = task.latest().await?;
+            json!(task.id)
+        }
         "existed" => task.existed.into(),
         "result" => task.result().await?,
         "answer" => task.answer(text(a), b).await?.into(),
@@ -425,11 +457,16 @@ async fn main() -> Result {
     if std::env::args().nth(1).unwrap() == "fleet" {
         return fleet::main().await;
     }
+    if std::env::args().nth(1).unwrap() == "saga" {
+        return saga::main().await;
+    }
 
     let settings: Value = std::env::args().nth(1).unwrap().parse()?;
     let url = muster_agents::settings::url();
     let has_key_fn = std::env::var_os("KEY_FILE").is_some();
     if settings.is_array() {
+        log::set_logger(&WarningLogger).unwrap();
+        log::set_max_level(log::LevelFilter::Warn);
         let muster = if has_key_fn {
             Client::with_key_fn(&url, read_key)
         } else {
@@ -484,11 +521,11 @@ async fn main() -> Result {
         dealings::add_handlers(worker, &settings)
     };
 
-    let handlers = Arc::new(settings["handlers"].clone());
+    let shared_settings = Arc::new(settings.clone());
     long_running::configure(worker, &settings)
         .drain_timeout(ms(&settings["drainMs"]))
         .task_with(text(&settings["capability"]), options, move |task| {
-            handle(task, Arc::clone(&handlers))
+            handle(task, Arc::clone(&shared_settings))
         })
         .run()
         .await

@@ -8,9 +8,17 @@ use muster_agents::client::Upload;
 use muster_agents::worker::Task;
 use muster_agents::{Result, Value, json};
 
-use crate::{dealings, report, run, text};
+use crate::{errors, report, run, text};
 
 static EFFECTS: AtomicU64 = AtomicU64::new(0);
+
+/// Prints and returns a value that no other run of a step returns.
+pub fn print_effect(task: &Task, op: &Value, key: &str) -> Value {
+    let number = EFFECTS.fetch_add(1, Ordering::Relaxed);
+    let value = format!("{}/{}/{number}", task.id(), task.attempt()).into();
+    report(task, "effect", op, &value, Some(key));
+    value
+}
 
 /// Rust's types leave two kinds of bad value: a map whose keys are not strings, and JSON that is
 /// nested too deeply.
@@ -62,15 +70,7 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
         }
         "effect" => {
             let key = task.idempotency_key().await?;
-            let value = format!(
-                "{}/{}/{}",
-                task.id(),
-                task.attempt(),
-                EFFECTS.fetch_add(1, Ordering::Relaxed)
-            )
-            .into();
-            report(task, "effect", a, &value, Some(&key));
-            value
+            print_effect(task, a, &key)
         }
         "catch" => match run(task, a).await {
             Err(_) if !task.is_cancelled() => run(task, b).await?,
@@ -86,6 +86,6 @@ pub async fn execute(task: &Task, name: &str, [a, b, c]: [&Value; 3]) -> Result<
             .into(),
         "urlOf" => Box::pin(task.url(text(a))).await?.into(),
         "taskId" => task.id().into(),
-        other => Box::pin(dealings::execute(task, other, [a, b, c])).await?,
+        other => Box::pin(errors::execute(task, other, [a, b, c])).await?,
     })
 }
