@@ -66,9 +66,7 @@ def decline(shape: str, message: str) -> None:
             response = httpx.Response(402, json={"codes": ["funds"]}, request=request)
             raise httpx.HTTPStatusError(message, request=request, response=response)
         case "cause":
-            raise RuntimeError(message) from CardDeclinedError(
-                code="refused", message="refused"
-            )
+            raise RuntimeError(message) from CardDeclinedError(code="refused", message="refused")
         case "validation":
             # Importing pydantic at the top would slow the start of every worker.
             import pydantic
@@ -83,15 +81,10 @@ def matcher_of(shape: str) -> Callable[[Exception], bool]:
     if shape == "validation":
         from pydantic import ValidationError
 
-        return lambda error: (
-            isinstance(error, ValidationError)
-            and error.errors()[0]["loc"] == ("total",)
-        )
+        return lambda error: isinstance(error, ValidationError) and error.errors()[0]["loc"] == ("total",)
 
     return {
-        "class": lambda error: (
-            isinstance(error, CardDeclinedError) and error.code == "declined"
-        ),
+        "class": lambda error: isinstance(error, CardDeclinedError) and error.code == "declined",
         "nested": lambda error: isinstance(error, Card.ExpiredError),
         "local": lambda error: isinstance(error, LocalError),
         "response": lambda error: (
@@ -119,9 +112,7 @@ def in_seconds(options):
 def terms_of(given):
     names = {"timeZone": "timezone", "ifBusy": "if_busy"}
     terms = {names.get(name, name): value for name, value in in_seconds(given).items()}
-    return (
-        {**terms, "at": datetime.fromisoformat(terms["at"])} if "at" in terms else terms
-    )
+    return {**terms, "at": datetime.fromisoformat(terms["at"])} if "at" in terms else terms
 
 
 def is_first(name):
@@ -135,17 +126,9 @@ def made(task, name, text):
 
 async def attachments(task, files):
     history = await task.history(files=files)
-    urls = [
-        part["url"]
-        for message in history
-        for part in message["parts"]
-        if part["type"] == "file"
-    ]
+    urls = [part["url"] for message in history for part in message["parts"] if part["type"] == "file"]
     contents = [message["content"] for message in history.openai()]
-    texts = [
-        content if isinstance(content, str) else content[0]["text"]
-        for content in contents
-    ]
+    texts = [content if isinstance(content, str) else content[0]["text"] for content in contents]
     return {"urls": [[url[:300], len(url)] for url in urls], "texts": texts}
 
 
@@ -154,9 +137,7 @@ def report(task: "muster_agents.Task", kind: str, op: str, **fields: object) -> 
     sys.stdout.write(json.dumps(line) + "\n")
 
 
-async def pass_bad_value(
-    task: "muster_agents.Task", id: str, place: str, kind: str
-) -> None:
+async def pass_bad_value(task: "muster_agents.Task", id: str, place: str, kind: str) -> None:
     circular: list[object] = []
     circular.append(circular)
     value = {
@@ -169,40 +150,26 @@ async def pass_bad_value(
     places = {
         "result": lambda: task.step(id, lambda: value),
         "input": lambda: task.call("script", {"options": [], "value": value}, id=id),
-        "option": lambda: task.call(
-            "script", {"options": []}, id=id, metadata={"metadata": value}
-        ),
-        "start": lambda: task.start(
-            "script", {"options": []}, id=id, metadata={"metadata": value}
-        ),
+        "option": lambda: task.call("script", {"options": []}, id=id, metadata={"metadata": value}),
+        "start": lambda: task.start("script", {"options": []}, id=id, metadata={"metadata": value}),
         "default": lambda: task.ask(id, default=value),
         "part": lambda: task.part({"type": "data", "name": id, "data": value}),
     }
     await places[place]()
 
 
-async def hire(
-    task: "muster_agents.Task", op: str, terms: dict, script: list
-) -> object:
+async def hire(task: "muster_agents.Task", op: str, terms: dict, script: list) -> object:
     target = terms.get("to") or (await task.discover(terms["discover"]))[0]
-    options = {
-        name: terms[name] for name in ("capability", "price", "up_to") if name in terms
-    }
+    options = {name: terms[name] for name in ("capability", "price", "up_to") if name in terms}
     if "offer" in terms:
         report(task, "begun", op)
         try:
-            deal = await task.negotiate(
-                target, offer=terms["offer"], limit=terms["limit"], **options
-            )
+            deal = await task.negotiate(target, offer=terms["offer"], limit=terms["limit"], **options)
         except muster_agents.NoDeal:
             return report(task, "returned", op, value=None)
-        report(
-            task, "returned", op, value={"id": deal.agreement_id, "amount": deal.amount}
-        )
+        report(task, "returned", op, value={"id": deal.agreement_id, "amount": deal.amount})
         target, options = deal, {}
-    return await task.call(
-        target, {"options": script}, stream=terms["stream"], **options
-    )
+    return await task.call(target, {"options": script}, stream=terms["stream"], **options)
 
 
 def is_open(gate: str) -> bool:
@@ -215,9 +182,7 @@ def work_until_stopped(task: "muster_agents.Task") -> None:
     raise Error("stopped")
 
 
-async def noting(
-    label: str, call: "muster_agents.Call", next: Callable[[], Awaitable[object]]
-) -> object:
+async def noting(label: str, call: "muster_agents.Call", next: Callable[[], Awaitable[object]]) -> object:
     subject = f"{call.kind} {call.name}"
     note(call.task, f"{label} enters {subject}")
     try:
@@ -239,9 +204,7 @@ def work_until_open(task: "muster_agents.Task", op: str, gate: str) -> str:
     return value
 
 
-async def run_map(
-    task: "muster_agents.Task", inputs: list, limit: int, each: list
-) -> list:
+async def run_map(task: "muster_agents.Task", inputs: list, limit: int, each: list) -> list:
     results = [None] * len(inputs)
     async for end in task.map("script", inputs, limit=limit):
         results[end.index] = str(end.error) if end.error else end.output
@@ -260,9 +223,7 @@ def reference_of(task: "muster_agents.Task", name: str) -> object:
     return references[name]()
 
 
-async def execute_error_handling(
-    task: "muster_agents.Task", instruction: list
-) -> object:
+async def execute_error_handling(task: "muster_agents.Task", instruction: list) -> object:
     match instruction:
         case "decline", shape, message:
             decline(shape, message)
@@ -309,13 +270,9 @@ async def execute_error_handling(
 async def execute_long_running(task: "muster_agents.Task", instruction: list) -> object:
     match instruction:
         case "defer", script, *when:
-            await task.defer(
-                "script", {"options": script}, when=next(filter(None, when), "always")
-            )
+            await task.defer("script", {"options": script}, when=next(filter(None, when), "always"))
         case "deferWhile", script, when, body:
-            cleanup = await task.defer(
-                "script", {"options": script}, when=when or "always"
-            )
+            cleanup = await task.defer("script", {"options": script}, when=when or "always")
             await run(task, body)
             await cleanup.withdraw()
         case ["outcome"]:
@@ -337,9 +294,7 @@ async def execute_long_running(task: "muster_agents.Task", instruction: list) ->
             try:
                 return await run(task, script)
             finally:
-                await run(
-                    task, [["note", "unwinding"], ["gate", name], ["note", "unwound"]]
-                )
+                await run(task, [["note", "unwinding"], ["gate", name], ["note", "unwound"]])
         case "threadStep", name:
             await task.step(name, work_until_stopped, task)
         case ["exit"]:
@@ -389,9 +344,7 @@ async def execute(task, instruction):
         case "step", name, script:
             return await task.step(name, run, task, script)
         case "stepWith", {"name": name, **options}, script:
-            return await task.step(
-                muster_agents.Step(name, **in_seconds(options)), run, task, script
-            )
+            return await task.step(muster_agents.Step(name, **in_seconds(options)), run, task, script)
         case "closure", name, script:
             return await task.step(name, lambda: run(task, script))
         case "stepOf", name, script:
@@ -399,15 +352,9 @@ async def execute(task, instruction):
         case ["key"]:
             note(task, f"key {await task.idempotency_key()}")
         case "race", *branches:
-            return list(
-                await task.race(
-                    **{name: run(task, script) for name, script in branches}
-                )
-            )
+            return list(await task.race(**{name: run(task, script) for name, script in branches}))
         case "map", scripts, limit, *each:
-            return await run_map(
-                task, [{"options": script} for script in scripts], limit, each
-            )
+            return await run_map(task, [{"options": script} for script in scripts], limit, each)
         case "approve", prompt, id:
             return await task.approve(prompt, id=id, to="owner")
         case "ask", prompt:
@@ -456,12 +403,7 @@ async def execute(task, instruction):
             note(task, await task.url(name))
         case ["cause"]:
             by = task.scheduled_by
-            return [
-                task.is_instruction,
-                task.text,
-                by and by.name,
-                bool(by and by.due_at.tzinfo),
-            ]
+            return [task.is_instruction, task.text, by and by.name, bool(by and by.due_at.tzinfo)]
         case "start", script:
             return await task.start("script", {"options": script})
         case "post", text, script:
@@ -476,11 +418,7 @@ async def execute(task, instruction):
             return await task.delete_schedule(name)
         case ["history"]:
             history = await task.history()
-            lists = {
-                "openai": history.openai(),
-                "anthropic": history.anthropic(),
-                "aiSdk": history.ai_sdk(),
-            }
+            lists = {"openai": history.openai(), "anthropic": history.anthropic(), "aiSdk": history.ai_sdk()}
             return {"texts": [message["text"] for message in history], **lists}
         case ["files"]:
             return task.files
@@ -503,9 +441,7 @@ async def execute(task, instruction):
             task.keep({"n": n})
         case "recent", bound:
             history = await (
-                task.history(after=bound)
-                if isinstance(bound, str)
-                else task.history(last=bound)
+                task.history(after=bound) if isinstance(bound, str) else task.history(last=bound)
             )
             return [message["text"] for message in history]
         case ["place"]:
@@ -574,9 +510,7 @@ async def execute(task, instruction):
         case "block", ms:
             time.sleep(ms / 1000)  # noqa: ASYNC251
         case ["trace"]:
-            return trace.format_trace_id(
-                trace.get_current_span().get_span_context().trace_id
-            )
+            return trace.format_trace_id(trace.get_current_span().get_span_context().trace_id)
         case _:
             return await execute_long_running(task, instruction)
 
@@ -615,14 +549,9 @@ class Caller:
                 self.task = self.task.retry(*first)
                 return self.task.id
             case ["steps"]:
-                return [
-                    f"{step['name']} {step['status']}" for step in self.task.steps()
-                ]
+                return [f"{step['name']} {step['status']}" for step in self.task.steps()]
             case "history", name, user:
-                return [
-                    message["text"]
-                    for message in self.muster.conversation(name, user).history()
-                ]
+                return [message["text"] for message in self.muster.conversation(name, user).history()]
             case ("stop" | "delete") as method, name, user:
                 getattr(self.muster.conversation(name, user), method)()
             case "discover", capability:
@@ -632,19 +561,13 @@ class Caller:
             case "taggedToken", user, target, tags:
                 return self.muster.user_token(user, targets=[target], tags=tags)
             case "tasks", filter, limit:
-                return [
-                    task["input"].get("n")
-                    for task in self.muster.tasks(limit=limit, **filter)
-                ]
+                return [task["input"].get("n") for task in self.muster.tasks(limit=limit, **filter)]
             case "openQuestions", filter:
                 return self.muster.questions(**filter)
             case "rename", name, user, title:
                 self.muster.conversation(name, user).rename(title)
             case "titles", user, search:
-                return [
-                    conversation["title"]
-                    for conversation in self.muster.conversations(user, search)
-                ]
+                return [conversation["title"] for conversation in self.muster.conversations(user, search)]
             case "event", name, body, key:
                 self.task.notify(name, body, key=key)
             case "notify", tags, name, body, key:
@@ -653,9 +576,7 @@ class Caller:
                 result = self.muster.bulk(action, dry_run=dry_run, **filter)
                 return [result.matching, result.done]
             case "rule", name, rule:
-                every = (
-                    {"every": rule.pop("every_ms") / 1000} if "every_ms" in rule else {}
-                )
+                every = {"every": rule.pop("every_ms") / 1000} if "every_ms" in rule else {}
                 return self.muster.rule(name, **rule, **every).get("every_ms")
             case "usage", query:
                 return self.muster.usage(**query)
@@ -674,16 +595,12 @@ class Caller:
             case "onSchedule", action, name, user:
                 return getattr(self.muster, f"{action}_schedule")(name, user=user)
             case "instruct", name, user, text, script:
-                self.task = self.muster.conversation(name, user).instruct(
-                    text, options=script
-                )
+                self.task = self.muster.conversation(name, user).instruct(text, options=script)
             case "upload", "path", path:
                 return self.muster.upload(Path(path))
             case "upload", kind, path, name:
                 with open(path, "rb") as stream:
-                    return self.muster.upload(
-                        stream.read() if kind == "bytes" else stream, name
-                    )
+                    return self.muster.upload(stream.read() if kind == "bytes" else stream, name)
             case "read", file:
                 return self.muster.read(file).decode()
             case "download", file, path:
@@ -691,9 +608,7 @@ class Caller:
             case "fileUrl", file:
                 return self.muster.file_url(file)
             case "attach", text, files, fields:
-                return self.muster.submit(
-                    "script", text, files=files, **fields
-                ).result()
+                return self.muster.submit("script", text, files=files, **fields).result()
             case method, *values:
                 return getattr(self.task, method)(*values)
 
@@ -712,11 +627,7 @@ if isinstance(settings, list):
 else:
     newer = {
         own: settings[name]
-        for name, own in (
-            ("name", "name"),
-            ("probePort", "probe_port"),
-            ("strict", "strict"),
-        )
+        for name, own in (("name", "name"), ("probePort", "probe_port"), ("strict", "strict"))
         if name in settings
     }
     worker = Worker(key=KEY, drain_timeout=settings["drainMs"] / 1000, **newer)
