@@ -20,7 +20,9 @@ const REFUND = { type: "object", required: ["amount"], properties: { amount: { t
 const ANSWERS = [
   [{ type: "boolean" }, "no", false],
   [{ anyOf: [{ type: "boolean" }, { type: "null" }] }, "False", false],
+  [{ type: "boolean" }, "No, thanks", false],
   [{ type: "boolean" }, "maybe"],
+  [{ enum: ["S", "M"] }, "m", "M"],
   [{ type: "string" }, "10115", "10115"],
   [{ type: ["string", "null"] }, "1.50", "1.50"],
   [{ type: "integer" }, "2.5"],
@@ -146,7 +148,7 @@ describe("typed input", () => {
       command: (question, value) => muster(["bulk", "answer", question, value, "--yes"], { env }),
       bulkForm: (question, value) => submit(world.server, "bulk", { action: "answer", question, value }, headers),
       taskForm: (question, value, id) => submit(world.server, `tasks/${id}/answer`, { question, value }, headers),
-      message: (_, content, id) => fleet.ok(fleet.client, `POST /${id}/messages`, { content }),
+      message: (_, content, id) => fleet.ask(fleet.client, `POST /${id}/messages`, { content }),
     };
     for (const [way, send] of Object.entries(ways))
       for (const [place, [schema, typed, expected]] of ANSWERS.entries()) {
@@ -156,8 +158,8 @@ describe("typed input", () => {
         await fleet.ok(worker, `POST /${id}/release`, { questions: [{ id: question, kind: "input", schema }] });
         await send(question, typed, id);
         const parts = (await fleet.ok(fleet.client, `GET /${id}/history`)).flatMap((message) => message.parts);
-        // A message is never rejected, so one that does not fit reaches the worker as text.
-        const stored = way === "message" ? (expected ?? typed) : expected;
+        // A message that does not fit an object's schema reaches the worker as text.
+        const stored = way === "message" && schema === REFUND ? (expected ?? typed) : expected;
         assert.deepEqual(parts.find((part) => part.type === "answer")?.value, stored, `${way}: ${typed}`);
       }
   });

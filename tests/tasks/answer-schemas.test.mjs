@@ -1,0 +1,91 @@
+// An answer is converted to its question's schema, rejected, or delivered with a warning.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { act, answers, delegate } from "../harness/conversations.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { record } from "../harness/step-records.mjs";
+
+const BOOLEAN = { type: "boolean" };
+const FORM = { type: "object", properties: { confirm: BOOLEAN } };
+
+describe("answers and their schemas", () => {
+  const world = onQueues();
+
+  /** Parks a task, or a child of that task, on the question `q`. */
+  async function asking(question, { isChild = false } = {}) {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker({ records: {}, slots: 2 });
+    const task = await fleet.give();
+    let claim = await worker.next();
+    if (isChild) {
+      await delegate(worker, claim);
+      claim = await worker.next();
+    }
+
+    const records = [record(1, "q", { kind: "question", status: "waiting", question: "q", order: undefined })];
+    const questions = [{ id: "q", kind: "input", ...question }];
+    await act(worker, "renew", claim, { records, questions, expires_ms: 60_000 });
+    await act(worker, "release", claim, { wake_at_first: true, unanswered: ["q"] });
+
+    const [{ id }] = (await fleet.show(task)).questions;
+    return {
+      worker,
+      fleet,
+      task,
+      answer: (value) => fleet.ask(fleet.client, `POST /${task.id}/answers`, answers(id, value)),
+      reply: (content) => fleet.ask(fleet.client, `POST /${task.id}/messages`, { content }),
+      received: async () => (await worker.next()).records.records[0].outcome.value,
+      warnings: async () => ((await fleet.show(claim.task)).warnings ?? []).map(({ code }) => code),
+    };
+  }
+
+  test("a boolean, a number or a choice is converted, and an unclear answer leaves the question open", async () => {
+    for (const [schema, unclear, typed, expected] of [
+      [BOOLEAN, "maybe", "No, thanks", false],
+      [{ type: "integer", maximum: 10 }, 11, " 7 ", 7],
+      [{ enum: ["red", "blue"] }, "green", "Blue", "blue"],
+    ]) {
+      const { answer, received, warnings } = await asking({ schema });
+      const { error } = await answer(unclear);
+      assert.deepEqual([error.code, error.details.field], ["VALIDATION_ERROR", "answers[0].value"]);
+      assert.equal((await answer(typed)).status, 200);
+      assert.equal((await answer(typed)).status, 200, "a repeat is no conflict");
+      assert.deepEqual([await received(), await warnings()], [expected, []]);
+    }
+  });
+
+  test("a message that answers a question follows the same rule", async () => {
+    const { reply, received } = await asking({ schema: BOOLEAN });
+    assert.match((await reply("no problem")).error.message, /must be yes or no/);
+    assert.equal((await reply("nope")).status, 201);
+    assert.equal(await received(), false);
+  });
+
+  test("a child's question is checked on the root task", async () => {
+    const { answer, received } = await asking({ schema: BOOLEAN }, { isChild: true });
+    assert.equal((await answer("maybe")).status, 400);
+    await answer("no");
+    assert.equal(await received(), false);
+  });
+
+  test("a default is converted, and the handler's own marker is kept with a warning", async () => {
+    for (const [value, expected, codes] of [
+      ["no", false, []],
+      [null, null, []],
+      ["nobody answered", "nobody answered", ["answer_mismatch"]],
+    ]) {
+      const { received, warnings } = await asking({ schema: BOOLEAN, default: value });
+      await world.advance(61_000);
+      assert.deepEqual([await received(), await warnings()], [expected, codes]);
+    }
+  });
+
+  test("any other mismatch is delivered, and the task that asked gets a warning", async () => {
+    for (const isChild of [false, true]) {
+      const { answer, received, warnings } = await asking({ schema: FORM }, { isChild });
+      await answer({ confirm: "no" });
+      assert.deepEqual([await received(), await warnings()], [{ confirm: "no" }, ["answer_mismatch"]]);
+    }
+  });
+});

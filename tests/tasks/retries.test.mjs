@@ -1,0 +1,110 @@
+// How a task and its retries name each other, and which approvals the retry of a cancelled task may not reuse.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { act, delegate } from "../harness/conversations.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { commit, record } from "../harness/step-records.mjs";
+
+const approved = (number, more) => record(number, "pay?", { kind: "approval", result: { value: true }, ...more });
+const openStep = (number) => record(number, "ship", { status: "running", order: undefined });
+
+describe("retries", () => {
+  const world = onQueues();
+
+  async function claimed(terms) {
+    const fleet = await world.fleet();
+    const worker = await fleet.worker({ records: {}, slots: 5 });
+    const task = await fleet.give(terms);
+    return {
+      fleet,
+      worker,
+      task,
+      claim: await worker.next(),
+      cancel: () => fleet.ok(fleet.client, `POST /${task.id}/cancel`),
+      retry: (body) => fleet.ask(fleet.client, `POST /${task.id}/retry`, body),
+    };
+  }
+
+  /** Starts a child, and stores the parent's record of it. Gives the child's claim. */
+  async function call(worker, parent, number, more) {
+    const { id } = await delegate(worker, parent);
+    const claim = await worker.next();
+    const waiting = { kind: "call", status: "waiting", order: undefined, child: id, ...more };
+    await commit(worker, parent, [record(number, "child", waiting)]);
+    return claim;
+  }
+
+  const inheritedKinds = async (worker) => (await worker.next()).records?.records.map(({ kind }) => kind) ?? [];
+
+  test("a failed task names its newest retry, and a retry names all earlier tasks", async () => {
+    const { fleet, worker, task, claim, retry } = await claimed({ key: "order-7" });
+    const fail = (failing) => act(worker, "fail", failing, { error: "no", retry: false });
+    await fail(claim);
+    assert.equal((await fleet.show(task)).latest_retry, undefined);
+
+    const { data: first } = await retry();
+    await fail(await worker.next());
+    const { data: second } = await fleet.ask(fleet.client, `POST /${first.id}/retry`, { from: 0 });
+    const last = await worker.next();
+    assert.deepEqual([claim.task.earlier_task_ids, last.task.earlier_task_ids], [undefined, [task.id, first.id]]);
+    await act(worker, "complete", last);
+
+    const again = await fleet.give({ key: "order-7" });
+    assert.deepEqual([again.id, again.existed, again.latest_retry], [task.id, true, second.id]);
+    assert.equal((await fleet.show(task)).latest_retry, second.id);
+  });
+
+  test("an approval inside a finished step or race needs `from`, and the number in the error asks again", async () => {
+    for (const kind of ["step", "race"]) {
+      const { worker, claim, cancel, retry } = await claimed();
+      const outer = record(1, "ask", { kind, order: 2 });
+      await commit(worker, claim, [outer, approved(2, { parent: 1, began: 0, order: 1 }), openStep(3)]);
+      await cancel();
+
+      const { error } = await retry();
+      assert.deepEqual([error.details.field, error.details.from], ["from", 2]);
+      assert.equal((await retry({ from: 2 })).status, 201);
+      assert.deepEqual(await inheritedKinds(worker), [kind, "step"]);
+    }
+  });
+
+  test("a later `from` keeps the approval, and so does the retry of a failed task", async () => {
+    for (const isCancelled of [true, false]) {
+      const { worker, claim, cancel, retry } = await claimed();
+      await commit(worker, claim, [record(1, "ask", { order: 2 }), approved(2, { parent: 1, order: 1 }), openStep(3)]);
+      await (isCancelled ? cancel() : act(worker, "fail", claim, { error: "no", retry: false }));
+      assert.equal((await retry(isCancelled ? { from: "ship" } : {})).status, 201);
+      assert.deepEqual(await inheritedKinds(worker), ["step", "approval", "step"]);
+    }
+  });
+
+  test("an approval in a completed descendant needs `from`, unless the handler never sees its result", async () => {
+    for (const [key, expected] of [
+      ["/call:child#1", 2],
+      ["/started:child#1", undefined],
+    ]) {
+      const { worker, claim, cancel, retry } = await claimed();
+      await commit(worker, claim, [record(1, "look")]);
+      const child = await call(worker, claim, 2, { key });
+      const grandchild = await call(worker, child, 1);
+      await commit(worker, grandchild, [approved(1)]);
+      await act(worker, "complete", grandchild, { output: true });
+      await act(worker, "complete", child, { output: true });
+      await cancel();
+      assert.equal((await retry()).error?.details.from, expected);
+    }
+  });
+
+  test("a cancelled child needs `from` only if it would not ask again", async () => {
+    for (const [records, expected] of [
+      [[approved(1)], undefined],
+      [[record(1, "ask", { order: 2 }), approved(2, { parent: 1, order: 1 })], 1],
+    ]) {
+      const { worker, claim, cancel, retry } = await claimed();
+      await commit(worker, await call(worker, claim, 1), records);
+      await cancel();
+      assert.equal((await retry()).error?.details.from, expected);
+    }
+  });
+});
