@@ -2,43 +2,25 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { check } from "./checker/check.mjs";
-import { BALLOT, DAY_MS, PLANNED, ROOT, USER } from "./lib/scenario.mjs";
+import { BALLOT, DAY_MS, PLANNED } from "./lib/scenario.mjs";
+import {
+  A,
+  action,
+  B,
+  cleanup,
+  FINISHED,
+  line,
+  op,
+  printed,
+  ran,
+  retry,
+  sent,
+  settled,
+  task,
+  verdict,
+} from "./lib/written-logs.mjs";
 
-const op = (id, fields) => ({ id, kind: id.replace(/\d+$/, ""), ...fields });
-const task = (id, status, fields) => ({
-  id,
-  status,
-  handler: ROOT,
-  external_client: USER,
-  tags: { org: "acme" },
-  error: { message: PLANNED },
-  ...fields,
-});
-const settled = (...tasks) => ({ type: "settled", tasks });
-const line = (type, id, name, value, fields) => ({
-  type,
-  task: id,
-  attempt: 1,
-  op: name,
-  value,
-  version: 1,
-  ...fields,
-});
-const ran = (id, name, value, fields) =>
-  ["begun", "effect", "returned"].map((type) => line(type, id, name, value, fields));
-const retry = (from, created = "B") => ({ type: "retry", task: "A", created, from });
-const sent = (name, at = 0) => ({ type: "sent", op: name, to: ["A"], ok: true, at });
-const [A, B] = [task("A", "failed"), task("B", "completed", { retry_of: "A" })];
 const STEPS = [op("step1"), op("step2")];
-
-/** The kinds of violation in a log, as one text. */
-function verdict(handler, entries, setup = {}) {
-  const log = entries.flat().map((entry) => ({ at: 0, ...entry }));
-  return check({ setup, handler }, log)
-    .map(({ kind }) => kind)
-    .join("; ");
-}
 
 test("G1: a recorded step may run again only at or after the retry point", () => {
   const after = (from) => verdict(STEPS, [ran("A", "step1", "x"), retry(from), ran("B", "step1", "y"), settled(A, B)]);
@@ -181,8 +163,6 @@ const sale = (id, status, fields) => task(id, status, { parent_task_id: "A", han
 const PRICED = [op("call1", { pay: "price", body: [] })];
 const NEGOTIATED = [op("call1", { pay: "deal", atMost: "3", body: [] })];
 const agreed = (amount) => line("returned", "A", "call1/deal", amount && { id: "deal", amount });
-const action = (kind, fields) => ({ type: "action", kind, ...fields });
-const FINISHED = { type: "finished" };
 
 test("G8: the seller has its completed prices and its charges, and the buyer has the rest", () => {
   const sales = [sale("C", "completed", { price: "4" }), sale("D", "cancelled", { price: "4" })];
@@ -314,9 +294,6 @@ test("G1: a task's text has each word once and in order, with those of a child o
   assert.equal(reading("write1 "), "G3 streamed output was lost");
   for (const wrong of [reading("step3 write1 "), reading("write1 step3 ", false)]) assert.match(wrong, /wrong place$/);
 });
-
-const cleanup = (id, name, fields) => ({ id, op: name, of: "A", status: "completed", ...fields });
-const printed = (name, id = "A") => ["begun", "returned"].map((type) => line(type, id, name));
 
 test("G1 and G3: a cleanup is submitted once if it is due, and otherwise not at all", () => {
   const [lost, surplus] = [

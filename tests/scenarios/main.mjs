@@ -6,7 +6,8 @@ import path from "node:path";
 import { parseArgs } from "node:util";
 import { forget, runFolder } from "../chaos/folders.mjs";
 import { runBatch } from "./lib/batch.mjs";
-import { generate, hasSeller, isLongRunning } from "./lib/generate.mjs";
+import { generate, handlesErrors, hasSeller, isLongRunning } from "./lib/generate.mjs";
+import { Checkout, FEATURES, withoutFeatures, withoutRust } from "./lib/release.mjs";
 import { byKind, describe, trace } from "./lib/report.mjs";
 import { format, LANGUAGES } from "./lib/scenario.mjs";
 import { shrink } from "./lib/shrink.mjs";
@@ -20,6 +21,9 @@ const USAGE = `Usage: scripts/chaos scenarios [OPTION]… [FILE]…
   --cluster            run all on three nodes, two of which are killed in turn
   --market             run only the seeds whose scenarios deal with another owner
   --long-running       run only the seeds whose scenarios have cleanups and drains
+  --errors             run only the seeds whose scenarios branch on errors, undo steps or vary their inputs
+  --checkout FOLDER    use the Python and the built TypeScript library of another checkout, and no Rust worker
+  --without NAME,…     leave out what that checkout lacks: ${Object.keys(FEATURES).join(", ")}
   --minutes N          start no batch after this time, and fail if scenarios are left (40)
   --shrink-minutes N   the time for shrinking afterwards; 0 turns it off (10)
   --batch N            how many scenarios share their nodes (20)
@@ -29,8 +33,11 @@ const MIX = ["embedded", "postgres", "embedded", "cluster", "postgres", "embedde
 const NUMBERS = { seed: randomInt(2 ** 30), count: 1_000, minutes: 40, "shrink-minutes": 10, batch: 20, jobs: 3 };
 
 function readOptions() {
-  const strings = [...Object.keys(NUMBERS), "library", "store"].map((name) => [name, { type: "string" }]);
-  const flags = ["cluster", "market", "long-running", "help"].map((name) => [name, { type: "boolean" }]);
+  const strings = [...Object.keys(NUMBERS), "library", "store", "checkout", "without"].map((name) => [
+    name,
+    { type: "string" },
+  ]);
+  const flags = ["cluster", "market", "long-running", "errors", "help"].map((name) => [name, { type: "boolean" }]);
   const options = Object.fromEntries([...strings, ...flags]);
   const { values, positionals } = parseArgs({ options, allowPositionals: true });
   for (const [name, standard] of Object.entries(NUMBERS)) {
@@ -39,11 +46,16 @@ function readOptions() {
     if (!Number.isInteger(values[name]) || values[name] < least)
       throw new Error(`--${name} must be a whole number, at least ${least}.`);
   }
+  // The Rust interpreter compiles only with the library of its own checkout.
+  const languages = LANGUAGES.filter((language) => !values.checkout || language !== "rust");
+  const without = values.without?.split(",") ?? [];
+  const unknown = without.find((feature) => !(feature in FEATURES));
+  if (unknown) throw new Error(`--without does not know ${unknown}.`);
   const stores = values.cluster ? ["postgres"] : ["embedded", "postgres"];
-  for (const [name, choices] of Object.entries({ library: LANGUAGES, store: stores })) {
+  for (const [name, choices] of Object.entries({ library: languages, store: stores })) {
     if (values[name] && !choices.includes(values[name])) throw new Error(`--${name} must be ${choices.join(" or ")}.`);
   }
-  return { ...values, files: positionals };
+  return { ...values, without, files: positionals };
 }
 
 const chunks = (items, size) =>
@@ -72,7 +84,7 @@ async function search(scenarios, options, folder) {
     const shape = options.cluster ? "cluster" : (options.store ?? MIX[place % MIX.length]);
     const title = `Seeds ${batch[0].seed} to ${batch.at(-1).seed}, ${shape}`;
     try {
-      const { results, nodeKills } = await runBatch(batch, shape);
+      const { results, nodeKills } = await runBatch(batch, shape, { checkout: options.checkout });
       const bad = results.filter(({ error, violations }) => error || violations.length > 0);
       for (const result of bad) save(folder, `seed ${result.scenario.seed}`, result);
       failed.push(...bad);
@@ -86,12 +98,12 @@ async function search(scenarios, options, folder) {
   return { failed, passed };
 }
 
-async function shrinkResult(result, kind, batchSize, end) {
+async function shrinkResult(result, kind, { batch: batchSize, checkout }, end) {
   const failing = new Map();
   const smallest = await shrink(result.scenario, async (candidates) => {
     for (const batch of chunks(candidates, batchSize)) {
       if (Date.now() > end) break;
-      for (const one of (await runBatch(batch, result.shape, kind)).results) {
+      for (const one of (await runBatch(batch, result.shape, { wanted: kind, checkout })).results) {
         if (one.violations.some((found) => found.kind === kind)) failing.set(JSON.stringify(one.scenario), one);
       }
     }
@@ -100,8 +112,9 @@ async function shrinkResult(result, kind, batchSize, end) {
   return failing.get(JSON.stringify(smallest)) ?? result;
 }
 
-function seedsOf({ seed: first, count, market, "long-running": longRunning }) {
-  const isWanted = (seed) => (!market || hasSeller(seed)) && (!longRunning || isLongRunning(seed));
+function seedsOf({ seed: first, count, market, "long-running": longRunning, errors }) {
+  const isWanted = (seed) =>
+    (!market || hasSeller(seed)) && (!longRunning || isLongRunning(seed)) && (!errors || handlesErrors(seed));
   const seeds = [];
   for (let seed = first; seeds.length < count; seed += 1) if (isWanted(seed)) seeds.push(seed);
   return seeds;
@@ -113,7 +126,10 @@ async function main(options) {
     ...JSON.parse(readFileSync(file, "utf8")).scenario,
     ...(library && { language: library }),
   }));
-  const scenarios = files.length > 0 ? saved : seedsOf(options).map((seed) => generate(seed, library));
+  const chosen = files.length > 0 ? saved : seedsOf(options).map((seed) => generate(seed, library));
+  const scenarios = chosen
+    .map((scenario) => withoutFeatures(scenario, options.without))
+    .map((scenario) => (options.checkout ? withoutRust(scenario) : scenario));
   const folder = runFolder("violations");
   console.log(`Failed scenarios and their traces are saved in ${folder}.`);
   const { failed, passed } = await search(scenarios, options, folder);
@@ -122,7 +138,7 @@ async function main(options) {
 
   await inParallel(groups, options.jobs, async ([kind, results]) => {
     try {
-      results[0] = await shrinkResult(results[0], kind, options.batch, end);
+      results[0] = await shrinkResult(results[0], kind, options, end);
     } catch (error) {
       console.log(`"${kind}" could not be shrunk: ${error.message}`);
     }
@@ -151,7 +167,12 @@ try {
   console.error(`${message}\n\n${USAGE}`);
   process.exit(2);
 }
-if (options.help) console.log(USAGE);
-else await main(options);
+if (options.help) {
+  console.log(USAGE);
+} else {
+  const checkout = options.checkout && (await Checkout.open(options.checkout));
+  await main({ ...options, checkout });
+  await checkout?.close();
+}
 // The harness leaves timers behind for the processes that it has ended.
 process.exit();

@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { ACTIONS } from "./lib/actions.mjs";
 import { generate } from "./lib/generate.mjs";
+import { FEATURES, withoutFeatures, withoutRust } from "./lib/release.mjs";
 import { flatten, handlersOf } from "./lib/scenario.mjs";
 import { isWellFormed, shrink } from "./lib/shrink.mjs";
 
@@ -59,6 +60,39 @@ test("a few hundred seeds combine each kind of cleanup with drains and sticky wo
   );
   for (const name of ["defer always", "defer unsuccessful", "hold always", "hold unsuccessful"])
     assert.ok(used.has(name), name);
+});
+
+test("a few hundred seeds use every way to handle an error, on strict workers and on others", () => {
+  const wanted = [
+    ...["class", "nested", "local", "response", "cause", "validation", "opaque"].map((shape) => `only=${shape}`),
+    ...["id", "text", "stable", "date"].map((reference) => `reference=${reference}`),
+    ...["rethrow", "finally", "cleanup", "approach"].map((kind) => `kind=${kind}`),
+    ...["undo=true", "cleanupFault=error", "cleanupFault=fatal", "fault=slow", "next=retry", "next=kill"],
+  ];
+  const fieldsOf = (chosen) => {
+    const operations = chosen.flatMap(({ handler }) => flatten(handler));
+    return new Set(operations.flatMap((op) => Object.entries(op).map((field) => field.join("="))));
+  };
+  const more = Array.from({ length: 800 }, (_, seed) => generate(seed));
+  for (const strict of [true, undefined]) {
+    const half = more.filter(({ setup }) => setup.strict === strict);
+    const used = fieldsOf(half);
+    assert.equal(half.length, 400);
+    assert.deepEqual(
+      wanted.filter((field) => !used.has(field)),
+      [],
+    );
+  }
+});
+
+test("a scenario for an earlier release has nothing that the release lacks", () => {
+  const lacking = /"(strict|undo|stable|rust)"/;
+  assert.match(JSON.stringify(scenarios), lacking);
+  for (const scenario of scenarios) {
+    const reduced = withoutRust(withoutFeatures(scenario, Object.keys(FEATURES)));
+    assert.doesNotMatch(JSON.stringify(reduced), lacking);
+    assert.ok(isWellFormed(reduced));
+  }
 });
 
 test("shrinking leaves only what the failure needs", async () => {

@@ -1,5 +1,7 @@
 // Checks the log of a run against all guarantees.
 
+import * as caughtErrors from "./caught-errors.mjs";
+import * as children from "./children.mjs";
 import * as cleanups from "./cleanups.mjs";
 import * as dealings from "./dealings.mjs";
 import * as delivery from "./delivery.mjs";
@@ -9,11 +11,12 @@ import * as output from "./output.mjs";
 import * as ownership from "./ownership.mjs";
 import * as progress from "./progress.mjs";
 import * as replay from "./replay.mjs";
+import * as undos from "./undos.mjs";
+import * as warnings from "./warnings.mjs";
 import * as workers from "./workers.mjs";
 
-const CHECKS = [replay, delivery, dealings, progress, ownership, money, output, cleanups, workers].flatMap(
-  Object.values,
-);
+const GENERAL = [replay, delivery, dealings, progress, ownership, money, output, cleanups, workers];
+const CHECKS = [...GENERAL, caughtErrors, children, warnings, undos].flatMap(Object.values);
 /** After any other violation the work is in a state that no guarantee describes, so later findings would be noise. */
 const LEAVES_WORK_INTACT = /^G[4678] /;
 

@@ -1,13 +1,7 @@
 // G1 and G3 for cleanups: each one that is due is submitted exactly once, and no other is submitted.
 
-import { DAY_MS, DEFAULT_DEADLINE_DAYS, DEFERS, isOpen } from "../lib/scenario.mjs";
-import { violation } from "./history.mjs";
-
-/** The cleanup tasks that had been seen up to an entry, each in its latest state. Retention deletes them later. */
-function cleanupsUpTo(history, { index }) {
-  const seen = history.entries.slice(0, index + 1).flatMap(({ cleanups = [] }) => cleanups);
-  return [...new Map(seen.map((cleanup) => [cleanup.id, cleanup])).values()];
-}
+import { DAY_MS, DEFAULT_DEADLINE_DAYS, DEFERS, isOpen, PLANNED } from "../lib/scenario.mjs";
+import { isPlainRequest, violation } from "./history.mjs";
 
 /** The task's id, followed by those of the tasks whose records it may have kept. */
 function sinceStart(history, id) {
@@ -23,8 +17,9 @@ function sinceStart(history, id) {
 function isDue(history, op, task) {
   const [own, lineage] = [[task.id], sinceStart(history, task.id)];
   const printed = (tasks, type, id) => history.all(type).some((line) => line.op === id && tasks.includes(line.task));
-  if (op.when === "unsuccessful" && task.status === "completed") return false;
+  if ((op.undo || op.when === "unsuccessful") && task.status === "completed") return false;
   if (!printed(lineage, "begun", op.id)) return false;
+  if (op.undo) return printed(own, "effect", op.id) ? true : undefined;
   // A replayed step does not print the operations inside it.
   const hasReturned = [op, ...op.around].some(({ id }) => printed(own, "returned", id));
   if (hasReturned) return op.kind === "defer";
@@ -41,15 +36,17 @@ export function* submissions(history) {
     // An open task leaves the list only when an erasure cancels it.
     for (const [id, task] of known) if (isOpen(task)) known.set(id, { ...task, status: "cancelled" });
     for (const { id, status } of snapshot.tasks) known.set(id, { ...history.tasks.get(id), status });
-    const cleanups = cleanupsUpTo(history, snapshot);
-    for (const op of history.operations.filter(({ kind }) => DEFERS.includes(kind))) {
+    const cleanups = history.cleanupsUpTo(snapshot);
+    for (const op of history.operations.filter(({ kind, undo }) => undo || DEFERS.includes(kind))) {
       for (const task of [...known.values()].filter(({ handler }) => handler === op.handler)) {
         const count = cleanups.filter((cleanup) => cleanup.of === task.id && cleanup.op === op.id).length;
         const due = !isOpen(task) && isDue(history, op, task);
         const found = (kind) => violation(kind, snapshot, `${op.id} of a ${task.status} task`);
-        if (count > 1) yield found("G1 a cleanup was submitted twice");
-        if (count === 0 && due) yield found("G3 a cleanup that was due was not submitted");
-        if (count === 1 && due === false) yield found("G1 a cleanup was submitted that was not due");
+        const surplus = op.undo ? "G17 an undo" : "G1 a cleanup";
+        const lost = op.undo ? "G17 an undo" : "G3 a cleanup";
+        if (count > 1) yield found(`${surplus} was submitted twice`);
+        if (count === 0 && due) yield found(`${lost} that was due was not submitted`);
+        if (count === 1 && due === false) yield found(`${surplus} was submitted that was not due`);
       }
     }
   }
@@ -80,23 +77,26 @@ function expiredWithoutWorker(history, cleanup) {
 export function* runs(history) {
   const [end] = history.all("finished");
   if (!end) return;
-  const cleanups = cleanupsUpTo(history, end);
+  const cleanups = history.cleanupsUpTo(end);
   const reportOf = ({ id }) => history.all("returned").findLast(({ task }) => task === id);
   const placeOf = ({ op }) => history.operations.indexOf(history.operation(op));
   const isSequential = ({ op }) => !history.operation(op).around.some(({ kind }) => kind === "all");
   for (const cleanup of cleanups) {
     if (expiredWithoutWorker(history, cleanup)) continue;
     const [report, task] = [reportOf(cleanup), history.tasks.get(cleanup.of)];
+    const { undo, cleanupFault } = history.operation(cleanup.op);
+    const later = cleanups.filter((other) => other.of === cleanup.of && placeOf(other) > placeOf(cleanup));
+    if (isSequential(cleanup) && later.some((other) => other.completed_at > cleanup.completed_at))
+      yield violation(`${undo ? "G17 undos" : "G3 cleanups"} did not run in reverse order`, report ?? end, cleanup.op);
+    if (cleanupFault === "fatal" && cleanup.error?.message === PLANNED) continue;
     if (cleanup.status !== "completed" || !report) {
       yield violation("G3 a cleanup did not complete", end, `${cleanup.op}: ${cleanup.error?.type ?? cleanup.status}`);
       continue;
     }
+    if (undo) continue;
     const [id, status] = report.value ?? [];
     if (id !== task?.id || status !== (isOpen(task) ? "cancelled" : task.status))
       yield violation("G3 a cleanup got a wrong outcome", report, `${cleanup.op}: ${status}`);
-    const later = cleanups.filter((other) => other.of === cleanup.of && placeOf(other) > placeOf(cleanup));
-    if (isSequential(cleanup) && later.some((other) => other.completed_at > cleanup.completed_at))
-      yield violation("G3 cleanups did not run in reverse order", report, cleanup.op);
   }
 }
 
@@ -104,8 +104,8 @@ export function* runs(history) {
 export function* retriesAfterCleanup(history) {
   for (const { id, retry_of, handler } of history.tasks.values()) {
     const retry = history.retryThatMade(id);
-    if (!retry || retry.from || history.entries.slice(0, retry.index).some(({ task }) => task === id)) continue;
-    if (cleanupsUpTo(history, retry).some(({ of }) => of === retry_of))
+    if (!isPlainRequest(retry) || history.entries.slice(0, retry.index).some(({ task }) => task === id)) continue;
+    if (history.cleanupsUpTo(retry).some(({ of, op }) => of === retry_of && !history.operation(op).undo))
       yield violation("G2 a retry went on after a cleanup without a retry point", retry, handler);
   }
 }

@@ -2,9 +2,17 @@
 
 import { flatten } from "../lib/scenario.mjs";
 
+export const PARALLEL = new Set(["all", "race", "map"]);
+export const isInside = (op, id) => op.around.some((outer) => outer.id === id);
+/** Whether a caller asked for a retry without naming a retry point. */
+export const isPlainRequest = (retry) => Boolean(retry) && !retry.isContinued && (!retry.from || retry.isImplied);
+/** Whether a task was stopped because its handler took another path after the copy of an error. */
+export const isAfterCopy = ({ error }) => error?.type === "replay_diverged" && /copy of that error/.test(error.message);
+export const hasWarning = (task, code) => Boolean(task?.warnings?.some((warning) => warning.code === code));
+
 /**
  * @typedef {object} Entry
- * @property {string} type Handlers print "begun", "returned", "raised" and "effect". The run writes all others.
+ * @property {string} type Handlers print "begun", "returned", "raised", "effect" and "landed". The run writes all others.
  * @property {number} at The time on the shared clock.
  * @property {string} [task]
  * @property {number} [attempt]
@@ -22,6 +30,8 @@ import { flatten } from "../lib/scenario.mjs";
 export const violation = (kind, { index }, detail) => ({ kind, index, detail });
 
 export class History {
+  #continuations = [];
+
   constructor(scenario, log) {
     this.scenario = scenario;
     this.entries = log.map((entry, index) => ({ ...entry, index }));
@@ -31,10 +41,42 @@ export class History {
     for (const task of log.flatMap(({ tasks = [] }) => tasks)) {
       this.tasks.set(task.id, { ...task, handler: task.handler ?? this.tasks.get(task.id)?.handler });
     }
+    /** Each cleanup task as it was last seen. Retention deletes cleanups, so no single snapshot has them all. */
+    this.cleanups = this.cleanupsUpTo({ index: log.length });
+    this.#addImpliedRetryPoints();
+  }
+
+  /**
+   * A plain retry of a task with undone steps begins at the earliest of those steps. Its entry therefore gets that step as
+   * `from`, and `isImplied`. A child that its parent's retry continues has no entry, so it gets one with `isContinued`.
+   */
+  #addImpliedRetryPoints() {
+    for (const { id, retry_of } of this.tasks.values()) {
+      const isUndone = (op) => op.undo && this.cleanups.some((one) => one.of === retry_of && one.op === op.id);
+      const [earliest, request] = [this.operations.find(isUndone), this.retryThatMade(id)];
+      if (!earliest || request?.from) continue;
+      const first = this.entries.find(({ task, tasks }) => task === id || tasks?.some((one) => one.id === id));
+      const point = { from: earliest.id, isImplied: true };
+      if (request && request.index < first.index) Object.assign(request, point);
+      else this.#continuations.push({ type: "retry", created: id, index: first.index, isContinued: true, ...point });
+    }
   }
 
   all(...types) {
-    return this.entries.filter(({ type }) => types.includes(type));
+    const entries = this.entries.filter(({ type }) => types.includes(type));
+    return types.includes("retry") ? [...this.#continuations, ...entries].sort((a, b) => a.index - b.index) : entries;
+  }
+
+  /** The cleanup tasks that had been seen up to an entry, each in its latest state. */
+  cleanupsUpTo({ index }) {
+    const seen = this.entries.slice(0, index + 1).flatMap(({ cleanups = [] }) => cleanups);
+    return [...new Map(seen.map((cleanup) => [cleanup.id, cleanup])).values()];
+  }
+
+  /** A task in the first snapshot after an entry. It is undefined if the task was deleted, or if the run ended first. */
+  taskAfter(id, { index }) {
+    const snapshot = this.all("settled").find((one) => one.index > index);
+    return snapshot?.tasks.find((task) => task.id === id);
   }
 
   /** The operation with this id, or the one that an id such as "catch1/fallback" is a part of. */
@@ -44,7 +86,7 @@ export class History {
 
   kindOf(id) {
     const part = id.split("/")[1];
-    return part === "fallback" ? "step" : (part ?? this.operation(id)?.kind);
+    return part === "fallback" || part === "otherwise" ? "step" : (part ?? this.operation(id)?.kind);
   }
 
   #chain(id, field) {
@@ -64,6 +106,43 @@ export class History {
   /** The request that created a task, if a caller retried it. */
   retryThatMade(id) {
     return this.all("retry").find(({ created }) => created === id);
+  }
+
+  /** Whether a retry of `handler` from `from` may run an operation again. What runs beside `from` may go either way. */
+  mayRepeat(handler, from, id) {
+    const op = this.operation(id);
+    if (from === "start") return !this.operation(handler) || op.id === handler || isInside(op, handler);
+    const point = this.operation(from);
+    const outermost = point.around.find(
+      (outer) => PARALLEL.has(outer.kind) && this.operation(outer.id).handler === handler,
+    );
+    const placeOf = (one) => this.operations.findIndex((other) => other.id === one.id);
+    return isInside(point, op.id) || placeOf(op) >= placeOf(outermost ?? point);
+  }
+
+  /** The task's id, followed by those of the tasks from which it has kept the outcome of an operation. */
+  lineageKeeping(id, op) {
+    const lineage = this.lineage(id);
+    const repeats = (one) => {
+      const from = this.retryThatMade(one)?.from;
+      return from && this.mayRepeat(op.handler, from, op.id);
+    };
+    const place = lineage.findIndex(repeats);
+    return place < 0 ? lineage : lineage.slice(0, place + 1);
+  }
+
+  /** Whether a task has failed with the error of one of its children. */
+  passesErrorOn({ id, error }) {
+    // A retry replays the failures of the children of the tasks that it retries.
+    const parents = this.lineage(id);
+    const isSource = (child) => parents.includes(child.parent_task_id) && child.error?.type === error.type;
+    return [...this.tasks.values()].some(isSource);
+  }
+
+  /** Whether the attempt that printed a line was strict by then, as every attempt is that has used an undo. */
+  isStrictAt(line) {
+    const hasUsedUndo = ({ type, op }) => type === "returned" && this.operation(op)?.undo;
+    return Boolean(this.scenario.setup.strict) || this.attemptBefore(line.task, line).some(hasUsedUndo);
   }
 
   /** What a task's latest attempt had printed before an entry. */

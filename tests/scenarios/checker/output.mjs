@@ -1,9 +1,10 @@
-// G1 and G3 for streams: a completed task shows each word once, also those of the children that it streams.
+// G1, G3 and G12 for streams: a completed task shows each word once, also those of the children that it streams, and no
+// word of a step that failed.
 
-import { ROOT } from "../lib/scenario.mjs";
-import { violation } from "./history.mjs";
+import { CATCHES, flatten, ROOT } from "../lib/scenario.mjs";
+import { hasWarning, PARALLEL, violation } from "./history.mjs";
 
-const IN_SAME_TASK = ["group", "file", "hold", "all", "race", "catch", "cleanup"];
+const IN_SAME_TASK = ["group", "file", "hold", "all", "race", ...CATCHES];
 
 /** Whether every run that got past `op` has completed `inner`, which is a part of its body. */
 function alwaysCompletes(history, op, inner) {
@@ -40,5 +41,26 @@ export function* streamedText(history) {
       yield found("G3 streamed output was lost");
     if (places.includes(-1) || ordered.some((place, n) => place < ordered[n - 1]))
       yield found("G3 streamed output is in the wrong place");
+  }
+}
+
+/** Whether another operation may have made a failed step's output permanent before the handler caught the failure. */
+function hasNeighbours(step, caught) {
+  const others = flatten(caught.body).filter(({ id, body }) => id !== step.id && !body?.length);
+  return others.length > 0 || step.around.some(({ kind }) => PARALLEL.has(kind));
+}
+
+export function* partialOutput(history) {
+  for (const entry of history.all("output")) {
+    for (const word of entry.text.split(" ")) {
+      const step = history.operation(word);
+      const caught = step?.writes && step.around.findLast(({ kind }) => kind === "catch");
+      if (!caught || history.all("returned").some(({ op }) => op === word)) continue;
+      // The loser of a race did not fail, and keeps its output.
+      if (step.around.some(({ kind }) => kind === "race")) continue;
+      const isReported = [...history.tasks.values()].some((task) => hasWarning(task, "output_not_taken_back"));
+      if (!isReported || !hasNeighbours(step, caught))
+        yield violation("G12 the partial output of a caught failure stayed", entry, word);
+    }
   }
 }

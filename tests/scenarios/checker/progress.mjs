@@ -1,7 +1,7 @@
 // G5 and G10: work ends, and fails only for a reason that the scenario has given it.
 
 import { DAY_MS, DEFAULT_DEADLINE_DAYS, hasUsedAgreement, isOpen, PLANNED } from "../lib/scenario.mjs";
-import { violation } from "./history.mjs";
+import { isAfterCopy, violation } from "./history.mjs";
 
 function badValueBefore(history, entry, task) {
   const line = history
@@ -82,6 +82,8 @@ export function* failures(history) {
         yield violation(`G5 a task expired during ${who} long wait`, snapshot, `${task.handler} during ${sleep.id}`);
       continue;
     }
+    // The checks in warnings.mjs and caught-errors.mjs decide whether these stops have a cause.
+    if (type === "strict_stop" || isAfterCopy(task)) continue;
     const isPassedOn = (child) => child.parent_task_id === task.id && ["failed", "cancelled"].includes(child.status);
     const hasLostItsTries = type === "tries_exhausted" && history.all("killed").length > 0;
     const namesAnotherRetry = task.retry_of && /\bfrom\b/.test(message);

@@ -1,7 +1,7 @@
 // G1, G2 and G9: what a handler has once been given stays the same, unless a caller asks for it to be repeated.
 
 import { isDeepStrictEqual } from "node:util";
-import { violation } from "./history.mjs";
+import { isInside, isPlainRequest, PARALLEL, violation } from "./history.mjs";
 
 const WITH_STABLE_VALUE = new Set([
   "step",
@@ -15,20 +15,8 @@ const WITH_STABLE_VALUE = new Set([
   "vote",
   "message",
 ]);
-const PARALLEL = new Set(["all", "race", "map"]);
-const isInside = (op, id) => op.around.some((outer) => outer.id === id);
-
-/** Whether a retry of `handler` from `from` may run an operation again. What runs beside `from` may go either way. */
-function mayRepeat(history, handler, from, id) {
-  const op = history.operation(id);
-  if (from === "start") return !history.operation(handler) || op.id === handler || isInside(op, handler);
-  const point = history.operation(from);
-  const outermost = point.around.find(
-    (outer) => PARALLEL.has(outer.kind) && history.operation(outer.id).handler === handler,
-  );
-  const placeOf = (one) => history.operations.findIndex((other) => other.id === one.id);
-  return isInside(point, op.id) || placeOf(op) >= placeOf(outermost ?? point);
-}
+/** A child with the date in its input may be bought again, on the terms that children.mjs checks. */
+const dependsOnDate = (op) => Boolean(op) && [op, ...op.around].some(({ reference }) => reference === "date");
 
 /** What each piece of work has seen. A task shares this memory with its children, and with retries without `from`. */
 class Memories {
@@ -53,7 +41,7 @@ class Memories {
     const task = history.tasks.get(created)?.retry_of;
     if (!task || this.#byTask.has(created)) return;
     const [memory, { handler, parent_task_id }] = [this.of(task), history.tasks.get(task)];
-    const repeats = ({ op }) => mayRepeat(history, handler, from, op);
+    const repeats = ({ op }) => history.mayRepeat(handler, from, op);
     // A further branch owes nothing to what the task's other retries have done.
     const isOwn = (entry) => !history.ancestry(entry.task).some((id) => history.lineage(id).indexOf(task) > 0);
     this.#byTask.set(
@@ -71,6 +59,7 @@ export function* recordedValues(history) {
     if (entry.type === "retry") memories.retry(entry);
     if (entry.type === "retry" || !history.tasks.has(entry.task)) continue;
     const { op, task, value } = entry;
+    if (dependsOnDate(history.operation(op))) continue;
     const memory = memories.of(task);
     const [result, effect] = [memory.get(`returned ${op}`), memory.get(`effect ${op}`)];
     const found = (kind) =>
@@ -106,7 +95,9 @@ export function* consistentPast(history) {
         return false;
       const op = history.operation(id);
       const isBeside = (outer) => history.operation(outer.id).handler === op.handler && isInside(op, outer.id);
-      return op.around.at(-1)?.kind !== "race" && !beside.some(isBeside);
+      // A `finally` step is kept although the failed step before it runs again, which caught-errors.mjs checks.
+      const isBeforeFinally = entry.op.startsWith("finally") && isInside(op, history.operation(entry.op).id);
+      return op.around.at(-1)?.kind !== "race" && !beside.some(isBeside) && !isBeforeFinally && !dependsOnDate(op);
     };
     const lines = history.attemptBefore(entry.task, entry).filter(isComparable);
     return new Map(lines.map(({ op, type, value }) => [op, type === "raised" ? type : JSON.stringify(value)]));
@@ -127,11 +118,12 @@ export function* consistentPast(history) {
 export function* caughtFailures(history) {
   for (const acted of history.all("returned").filter(({ op }) => /^catch\d+\/fallback$/.test(op))) {
     const [failed] = history.operation(acted.op).body;
+    if (failed.kind === "approach") continue;
     for (const entry of history.all("returned").filter(({ op, index }) => op === failed.id && index > acted.index)) {
       const lineage = history.lineage(entry.task);
       const retries = lineage.slice(0, lineage.indexOf(acted.task)).map((id) => history.retryThatMade(id));
       const asks = (retry) =>
-        retry?.from && mayRepeat(history, history.operation(failed.id).handler, retry.from, failed.id);
+        retry?.from && history.mayRepeat(history.operation(failed.id).handler, retry.from, failed.id);
       if (lineage.includes(acted.task) && !retries.some(asks)) {
         yield violation("G2 a failure that the handler had acted on became a success", entry, failed.id);
       }
@@ -143,7 +135,7 @@ export function* singleLineOfWork(history) {
   const tasks = [...history.tasks.values()];
   for (const task of tasks.filter(({ retry_of }) => retry_of)) {
     const [retry, first] = [history.retryThatMade(task.id), tasks.find(({ retry_of }) => retry_of === task.retry_of)];
-    if (retry && !retry.from && first !== task)
+    if (isPlainRequest(retry) && first !== task)
       yield violation("G1 a second retry started a second line of work", retry, task.handler);
   }
   for (const retry of history.all("retry").filter(({ created, matches }) => created && matches > 1)) {
@@ -152,6 +144,8 @@ export function* singleLineOfWork(history) {
   if (history.all("retry").some(({ from }) => from)) return;
   const originals = (handler) => tasks.filter((task) => task.handler === handler && !task.retry_of);
   for (const op of history.operations.filter(({ kind }) => ["call", "start", "item", "post"].includes(kind))) {
+    // children.mjs checks the children whose input varies.
+    if (op.kind === "item" ? op.around.at(-1).reference : op.reference) continue;
     const surplus = originals(op.id)[originals(op.handler).length];
     const begun = history.all("begun").find(({ task }) => task === surplus?.id);
     if (!begun || history.all("deleted").length > 0) continue;

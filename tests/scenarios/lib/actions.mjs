@@ -1,10 +1,13 @@
 // What users and operators do to a scenario's work. An action whose target does not exist does nothing.
 
+import { writeFile } from "node:fs/promises";
+import { sleep } from "../../harness/server.mjs";
 import { CHAT, decline, sendFirstMessage, TAGS, tokenFor } from "./page.mjs";
 import {
   BUDGET_TOKENS,
   FUNDS,
   flatten,
+  hasChangedInput,
   hasUsedAgreement,
   isChat,
   isOpen,
@@ -19,6 +22,8 @@ import {
 const FOR_USER = `?external_client=${USER}`;
 const ROUNDS_MAX = 40;
 const REACH_ROUNDS_MAX = 6;
+/** A slow step goes on for this long after its cancellation, which gives a cleanup the time to overtake it. */
+const SLOW_STEP_MS = 1_000;
 /** Rules with the same name replace each other. */
 const RULES = {
   pause: ["running", { running: 0 }],
@@ -33,7 +38,7 @@ const canBeRetried = ({ status }) => status === "failed" || status === "cancelle
 const parentOf = (run, task) => run.tasks.find(({ id }) => id === task.parent_task_id);
 const hasRetry = (run, task) => run.tasks.some(({ retry_of }) => retry_of === task.id);
 const openTurn = (run) => run.tasks.find((task) => isOpen(task) && isTurn(task));
-const asClientOf = (run, task) => ({ ...run.owner, agent: task.client_agent_id });
+export const asClientOf = (run, task) => ({ ...run.owner, agent: task.client_agent_id });
 const post = (run, task, route, body) => run.request(`POST /tasks/${task.id}/${route}`, body, asClientOf(run, task));
 
 export async function submit(run) {
@@ -87,6 +92,23 @@ async function retrySomehow(run, task, options) {
     if (await retry(run, above, { from: "start" })) return;
   }
   run.note("dead end", { task: task.id });
+}
+
+/** Cancels the task of a slow step, or the topmost open task above it, and lets the step finish afterwards. */
+export async function interrupt(run, { id, cancelsAll, next }, taskId, killWorker) {
+  run.note("action", { kind: "interrupt", op: id });
+  let task = (await run.readTasks()).find((one) => one.id === taskId);
+  while (task && cancelsAll && parentOf(run, task) && isOpen(parentOf(run, task))) task = parentOf(run, task);
+
+  if (task) {
+    const entry = run.note("cancel", { task: task.id });
+    entry.ok = (await post(run, task, "cancel", {})).ok;
+    if (next === "kill") await killWorker();
+    if (next === "retry" && entry.ok && !(await retry(run, task))) await retry(run, task, { from: "start" });
+    await sleep(SLOW_STEP_MS);
+  }
+  run.note("released", { op: id });
+  await writeFile(run.project.home.file(`gate-${id}`), "");
 }
 
 async function answer(run, task, { id, kind, prompt }) {
@@ -256,29 +278,40 @@ function hasUsedWholeBudget(run, task) {
 }
 
 /**
- * After a cleanup, the user starts over. Work that needs two skips or more than one budget then fails every time, so the user
+ * After a cleanup, the user starts over, and after an undo, so does a plain retry. Work that needs two skips or more than one budget then fails every time, so the user
  * gives up once a new start has run out of time or tokens and was cleaned up too.
  */
 function cannotFinishInOneRun(run, task) {
-  const hasStartedOver = run.log.some(({ created, from }) => created === task.id && from === "start");
   const endedWithIt = (one) => one === task || (one && canBeRetried(one) && endedWithIt(parentOf(run, one)));
   // Retention can delete a cleanup before its task, so the log is the only complete list of cleanups.
   const cleanups = run.log.flatMap((entry) => entry.cleanups ?? []);
+  const followsUndo = task.retry_of && cleanups.some(({ outcome }) => outcome?.undoing);
+  const hasStartedOver = followsUndo || run.log.some(({ created, from }) => created === task.id && from === "start");
   const wasCleanedUp = cleanups.some(({ of }) => endedWithIt(run.tasks.find(({ id }) => id === of)));
   const hasExpired = task.error?.type === "deadline_exceeded";
   const hasSpentBudget = task.error?.type === "budget_spent" && hasUsedWholeBudget(run, task);
   return (hasExpired || hasSpentBudget) && hasStartedOver && wasCleanedUp;
 }
 
+/** A strict worker stops a handler with the date in a child's input after every skip, also in a new start. */
+function cannotKeepItsInput(run, task) {
+  const stopped = run.log.flatMap(({ tasks = [] }) => tasks).filter(hasChangedInput);
+  return hasChangedInput(task) && stopped.some(({ id, handler }) => handler === ROOT && id !== task.id);
+}
+
+const isHopeless = (run, task) =>
+  cannotPay(run, task) || cannotFinishInOneRun(run, task) || cannotKeepItsInput(run, task);
+
 /** Does the next thing that the work needs from outside. Returns false if there is none. */
 async function advance(run) {
   const [last, open] = [tasksOf(run, ROOT).at(-1), run.tasks.filter(isOpen)];
   const wasTried = () => run.log.some(({ type, task }) => type === "continuing" && task === last.id);
   if (open.some((task) => needsCaller(run, task))) await run.act({ kind: "proceed" });
+  else if (run.awaitsKilledWorker) await run.act({ kind: "skip" });
   else if (mustRetryAtOnce(run, last)) await run.act({ kind: "stop" });
   else if (open.some((task) => task.waiting_for?.includes("time"))) await run.act({ kind: "skip" });
   else if (open.length > 0) return false;
-  else if (last && canBeRetried(last) && !wasTried() && !cannotPay(run, last) && !cannotFinishInOneRun(run, last)) {
+  else if (last && canBeRetried(last) && !wasTried() && !isHopeless(run, last)) {
     run.note("continuing", { task: last.id });
     // Some retries are accepted, and then fail with the advice to name an earlier step. Others only replay a failure that
     // the handler has caught before it raised an error of its own.

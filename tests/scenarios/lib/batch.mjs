@@ -9,10 +9,10 @@ import { World } from "./world.mjs";
  *
  * @param {import("./scenario.mjs").Scenario[]} scenarios
  * @param {"embedded" | "postgres" | "cluster"} shape
- * @param {string} [wanted]
+ * @param {{ wanted?: string, checkout?: import("./release.mjs").Checkout }} [options]
  */
-export async function runBatch(scenarios, shape, wanted) {
-  const world = await World.start(shape);
+export async function runBatch(scenarios, shape, { wanted, checkout } = {}) {
+  const world = await World.start(shape, checkout);
   async function play(scenario) {
     const isDecided = (log) => {
       const violations = check(scenario, log);

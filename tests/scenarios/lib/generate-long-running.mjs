@@ -1,14 +1,6 @@
 // Adds cleanups, drains during steps and reports of `task.moved` to a generated handler.
 
-import { flatten, SEQUENCES } from "./scenario.mjs";
-
-const runsAtSeller = (op) => [op, ...op.around].some(({ kind, pay }) => pay || kind === "message");
-
-/** The lists of operations that the scenario's own agent runs one after another. */
-function sequencesOf(handler, kinds = SEQUENCES) {
-  const nested = flatten(handler).filter((op) => kinds.includes(op.kind) && !runsAtSeller(op));
-  return [handler, ...nested.map(({ body }) => body)];
-}
+import { flatten, sequencesOf } from "./scenario.mjs";
 
 /** @returns {import("./scenario.mjs").Operation[]} */
 export function addLongRunning({ pick, maybe, between }, plain) {

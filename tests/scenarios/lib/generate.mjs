@@ -1,6 +1,7 @@
 // Builds a scenario from a seed. Each seed draws a few features and uses only those, so that they meet often.
 
 import { random } from "../../chaos/scenario.mjs";
+import { addErrorHandling } from "./generate-errors.mjs";
 import { addLongRunning } from "./generate-long-running.mjs";
 import { addDealings, marketSetup } from "./generate-market.mjs";
 import { DEFERS, flatten, isChat, LANGUAGES, ROOT } from "./scenario.mjs";
@@ -11,6 +12,8 @@ const WAITS = ["receive", "callback", "ask", "approve", "sleep"];
 const NESTED = ["group", "catch", "cleanup", "all", "race", "call", "start", "map", "file", "remind"];
 const RETRY_POINTS = ["step", "group", "call", "receive", "callback", "ask", "approve"];
 const STOPS_MEAN = 3;
+/** Caught errors, undos and slow steps disturb the work by themselves. */
+const STOPS_MEAN_WITH_ERRORS = 2;
 const IN_CHATS = ["post", "title", "messages"];
 /** None is a multiple of a skip, so no timer ends close to an action. The last is beyond the default deadline. */
 const DAYS = [1, 2, 5, 9];
@@ -35,7 +38,7 @@ function generateSetup({ pick, maybe }) {
   };
 }
 
-function generateHandler({ pick, maybe, some, between }, setup) {
+function generateHandler({ pick, maybe, some, between }, setup, isShort) {
   const features = [
     "step",
     pick([...WAITS, "receive", isChat(setup) ? "approve" : "sleep"]),
@@ -69,6 +72,7 @@ function generateHandler({ pick, maybe, some, between }, setup) {
     const hasRoom = depth < DEPTH_MAX && count < OPERATIONS_MAX;
     return make(pick(hasRoom ? features : ["step", "step", features[1]]), depth);
   }
+  if (isShort) return [any(0), make("step", 0)];
   return [...some(1, 3, () => any(0)), make("step", 0), ...some(0, 1, () => any(0))];
 }
 
@@ -129,7 +133,7 @@ function disturbancesAt({ pick, maybe, some, between }, operations, stop) {
 }
 
 /** An action mostly does nothing unless the work waits or has failed, so the actions follow the places where it does. */
-function generateActions(dice, setup, handler) {
+function generateActions(dice, setup, handler, stopsMean) {
   const { pick, maybe, some, between } = dice;
   const operations = flatten(handler);
   const features = [
@@ -138,6 +142,9 @@ function generateActions(dice, setup, handler) {
     ),
     ...(setup.rule ? ["rule"] : []),
     ...(operations.some(({ kind }) => DEFERS.includes(kind)) ? ["cancel", "drain"] : []),
+    ...(operations.some(({ undo }) => undo) ? ["cancel", "cancel"] : []),
+    // Only a replay in another process has to rebuild an error's class.
+    ...(operations.some(({ only }) => only) ? ["late", "late", "deploy"] : []),
     ...(setup.seller ? ["cancel", pick(["kill", "lateSeller"])] : []),
     ...(isChat(setup) ? some(1, 2, () => pick(["say", "steer", "steer", "regenerate", "stop"])) : []),
   ];
@@ -165,7 +172,7 @@ function generateActions(dice, setup, handler) {
     ];
   };
   const chosen = (stops.length > 0 ? stops : operations.slice(0, 1)).filter(
-    (stop) => stop === unanswered || maybe(STOPS_MEAN / stops.length, true),
+    (stop) => stop === unanswered || maybe(stopsMean / stops.length, true),
   );
   const first = [
     ...(unanswered ? [{ kind: "away", seller: true, early: true }] : []),
@@ -178,17 +185,28 @@ function generateActions(dice, setup, handler) {
 export const hasSeller = (seed) => seed % 4 === 1;
 /** Whether a seed's scenario has cleanups and drains. Half of these have sticky workers too. */
 export const isLongRunning = (seed) => seed % 7 >= 5;
+/** Whether a seed's scenario branches on errors, undoes steps or varies its children's inputs. */
+export const handlesErrors = (seed) => seed % 5 < 2;
+const isStrict = (seed) => seed % 8 >= 4;
 
 /** @returns {import("./scenario.mjs").Scenario} */
 export function generate(seed, language = LANGUAGES[seed % LANGUAGES.length]) {
   const dice = diceOf(seed);
   const setup = { ...generateSetup(dice), ...(hasSeller(seed) && marketSetup(dice)) };
-  let handler = generateHandler(dice, setup);
+  if (isStrict(seed)) setup.strict = true;
+  // A handler that gains error handling begins shorter, so that its scenario costs about as much as any other.
+  let handler = generateHandler(dice, setup, handlesErrors(seed));
   if (setup.seller) handler = addDealings(dice, setup, handler);
   if (isLongRunning(seed)) {
     setup.sticky = dice.maybe(0.5, true);
     handler = addLongRunning(dice, handler);
   }
+  if (handlesErrors(seed)) {
+    handler = addErrorHandling(dice, handler);
+    // Only another worker can begin a cleanup that the slow step's own worker would hold back.
+    if (flatten(handler).some(({ fault }) => fault === "slow")) setup.replicas = dice.maybe(0.6, true);
+  }
+  const actions = generateActions(dice, setup, handler, handlesErrors(seed) ? STOPS_MEAN_WITH_ERRORS : STOPS_MEAN);
   // JSON drops the fields that are undefined.
-  return JSON.parse(JSON.stringify({ seed, language, setup, handler, actions: generateActions(dice, setup, handler) }));
+  return JSON.parse(JSON.stringify({ seed, language, setup, handler, actions }));
 }

@@ -100,18 +100,6 @@ export class Market {
     if (!this.run.log.some(isSame)) this.run.note(type, fields);
   }
 
-  /** Notes the text that a reader of each completed task gets. */
-  async noteOutput() {
-    const { run } = this;
-    for (const { id, output } of run.tasks.filter(({ status }) => status === "completed")) {
-      if (run.log.some(({ type, task }) => type === "output" && task === id)) continue;
-      const { parts } = (await run.ok(`GET /tasks/${id}/history?last=0`, undefined, run.owner)).at(-1);
-      // The history of a task that has written nothing shows its result instead.
-      const written = parts.filter(({ type, text, parent }) => type === "text" && !parent && text !== output);
-      run.note("output", { task: id, text: written.map(({ text }) => text).join("") });
-    }
-  }
-
   async noteLedger() {
     const { run } = this;
     run.note("ledger", {

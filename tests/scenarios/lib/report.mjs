@@ -17,10 +17,13 @@ export function describe({ scenario, shape, violations }, kind) {
   return `${kind}${detail ? ` (${detail})` : ""}\n${`${shape}, ${format(scenario)}`.replace(/^/gm, "    ")}`;
 }
 
-function showTask({ id, handler, status, waiting_for, held_by, error, retry_of, parent_task_id, price, charged }) {
+function showTask(task) {
+  const { id, handler, status, waiting_for, held_by, error, retry_of, parent_task_id, price, charged } = task;
   const links = [retry_of && `retry of ${retry_of}`, parent_task_id && `child of ${parent_task_id}`];
   const money = [price && `price ${price}`, charged && `charged ${charged}`];
-  return [id, handler, status, waiting_for?.join(), held_by, error?.type, ...money, ...links].filter(Boolean).join(" ");
+  const waits = [waiting_for?.join(), held_by, task.waiting_for_cleanup && "after a cleanup"];
+  const warnings = (task.warnings ?? []).map(({ code }) => `[${code}]`);
+  return [id, handler, status, ...waits, error?.type, ...warnings, ...money, ...links].filter(Boolean).join(" ");
 }
 
 const showCleanup = ({ id, op, of, status }) => `${id} ${op} ${status} cleanup of ${of}`;

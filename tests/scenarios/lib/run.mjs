@@ -4,9 +4,10 @@ import { randomUUID } from "node:crypto";
 import { sleep, until } from "../../harness/server.mjs";
 import { Project } from "../../libraries/lib/project.mjs";
 import { History } from "../checker/history.mjs";
-import { ACTIONS, finish, submit } from "./actions.mjs";
+import { ACTIONS, asClientOf, finish, interrupt, submit } from "./actions.mjs";
+import { Latecomer } from "./latecomer.mjs";
 import { Market } from "./market.mjs";
-import { handlerOf, handlersOf, isOpen, isTurn } from "./scenario.mjs";
+import { flatten, handlerOf, handlersOf, isOpen, isTurn, undosOf } from "./scenario.mjs";
 import { Worker } from "./worker.mjs";
 import { GIVE_UP_MS } from "./world.mjs";
 
@@ -16,6 +17,9 @@ const CHILD_POLL_MS_MAX = 15_000;
 const LINES_MAX = 5_000;
 /** No scenario takes this long, so a task that waits for an absent worker counts as stuck. */
 const STICKY_MS = 3_600_000;
+
+/** The server rewrites a waiting cleanup or retry whenever it checks what that task waits for. */
+const withoutCheckTimes = (name, value) => (name === "available_at" || name === "updated_at" ? undefined : value);
 
 class Ended extends Error {}
 
@@ -35,19 +39,24 @@ export class Run {
   #ownWorkers;
   /** @type {Market | undefined} */
   market;
+  #latecomer = new Latecomer(this);
+  /** For each slow step that has begun: whether the run is still busy with cancelling its task. */
+  #interruptions = new Map();
   #closers = [];
 
   /** The run ends early once `isDecided(log)` is true. */
   constructor(world, scenario, isDecided) {
     Object.assign(this, { world, scenario, isDecided, code: { version: 1, language: scenario.language } });
-    const { sticky } = scenario.setup;
+    this.operations = flatten(scenario.handler);
+    const { sticky, replicas } = scenario.setup;
     const settings = () => ({
       ...this.code,
       ...(sticky && { stickyMs: STICKY_MS }),
-      handlers: this.market?.handlers ?? handlersOf(scenario),
+      handlers: this.#latecomer.addressedIn(this.market?.handlers ?? handlersOf(scenario)),
+      undos: undosOf(scenario),
       env: this.market?.buyerEnvironment,
     });
-    this.#ownWorkers = Array.from({ length: sticky ? 2 : 1 }, () => new Worker(this, settings));
+    this.#ownWorkers = Array.from({ length: sticky || replicas ? 2 : 1 }, () => new Worker(this, settings));
   }
 
   async play() {
@@ -79,6 +88,16 @@ export class Run {
   async act({ id, ...action }) {
     this.note("action", action);
     await ACTIONS[action.kind](this, action);
+  }
+
+  /** Cancels the task of a slow step that has begun for the first time. This happens beside the scenario's actions. */
+  interruptIfSlow(effect, killWorker) {
+    const op = this.operations.find(({ id, fault }) => id === effect.op && fault === "slow");
+    if (!op || this.#interruptions.has(op.id)) return;
+    this.#interruptions.set(op.id, true);
+    interrupt(this, op, effect.task, killWorker)
+      .catch((error) => this.note("error", { message: error.stack }))
+      .finally(() => this.#interruptions.set(op.id, false));
   }
 
   note(type, fields) {
@@ -113,7 +132,7 @@ export class Run {
   }
 
   get workers() {
-    return this.market ? [...this.#ownWorkers, this.market.worker] : this.#ownWorkers;
+    return [...this.#ownWorkers, this.#latecomer.worker, ...(this.market ? [this.market.worker] : [])];
   }
 
   get #hasWorker() {
@@ -146,7 +165,11 @@ export class Run {
     const tasks = [...(await read("script")), ...(this.market ? await read(this.market.name) : [])];
     this.cleanups = tasks
       .filter(({ outcome }) => outcome)
-      .map(({ input, ...task }) => ({ ...task, op: handlerOf({ input })?.split("/")[0], of: task.outcome.task_id }));
+      .map(({ input, ...task }) => ({
+        ...task,
+        op: task.outcome.undoing?.step ?? handlerOf({ input })?.split("/")[0],
+        of: task.outcome.task_id,
+      }));
     this.tasks = tasks
       .filter(({ outcome }) => !outcome)
       .map(({ input, ...task }) => ({ ...task, handler: handlerOf({ input }) }));
@@ -170,6 +193,17 @@ export class Run {
       .some((op) => (op.kind === "vote" || negotiates(op)) && this.market.isAnswered(op));
   }
 
+  /**
+   * Whether cleanups may be waiting for a killed worker to report that its steps have stopped. A skip then stands in for the
+   * minute that they wait. A killed node can lose such a report too.
+   */
+  get awaitsKilledWorker() {
+    const open = this.cleanups.filter(isOpen);
+    const isKill = ({ type, signal }) => type === "signalled" && signal === "SIGKILL";
+    const mayLackReport = this.world.isCluster || this.log.some(isKill);
+    return this.#hasWorker && mayLackReport && open.length > 0 && open.every(({ attempt }) => attempt === 0);
+  }
+
   /** Whether a task should change without a further action. */
   #isBusy(task) {
     const isSold = Boolean(task.price ?? task.up_to);
@@ -178,6 +212,7 @@ export class Run {
     // The end of a parent only marks its children, and a later transaction cancels them.
     const parent = this.tasks.find(({ id }) => id === task.parent_task_id);
     if (["failed", "cancelled"].includes(parent?.status) && !task.retry_of) return true;
+    if (task.waiting_for_cleanup) return !this.cleanups.some(isOpen);
     const waits = task.waiting_for ?? [];
     const others = this.tasks.filter((other) => other !== task && isOpen(other));
     // A parent does not wait for a retry that a client has made of its child, because it has the child's failure already.
@@ -203,7 +238,7 @@ export class Run {
   /** Sends a task through the same node and each worker. Counting these measures time in the machine's own speed. */
   async #probe() {
     await sleep(1_000);
-    for (const worker of this.workers.filter(({ isPresent }) => isPresent)) {
+    for (const worker of this.workers.filter((one) => one.isPresent && one !== this.#latecomer.worker)) {
       const provider = this.#ownWorkers.includes(worker) ? {} : { provider_agent_id: this.market.sellerId };
       const { id } = await this.ok("POST /tasks", { capability: "probe", input: { text: "probe" }, ...provider });
       const isOver = async () => worker.program.code !== undefined || !isOpen(await this.ok(`GET /tasks/${id}`));
@@ -216,11 +251,16 @@ export class Run {
     const begun = Date.now();
     for (let [last, unchanged, probes] = ["", 0, 0]; ; ) {
       for (const worker of this.workers) await this.#replaceIfDead(worker);
-      const state = JSON.stringify([await this.readTasks(), this.cleanups, await this.market?.read(), this.log.length]);
+      const observed = [await this.readTasks(), this.cleanups, await this.market?.read(), this.log.length];
+      const state = JSON.stringify(observed, withoutCheckTimes);
       [last, unchanged, probes] = state === last ? [last, unchanged + 1, probes] : [state, 0, 0];
+      await this.#latecomer.serveIfAsked();
       const busy = this.tasks.filter(isBusy);
-      const isCleaningUp = this.#hasWorker && this.cleanups.some(isOpen);
-      const isAtRest = busy.length === 0 && !isCleaningUp && !this.market?.isBusy;
+      // A cleanup that a probe has overtaken is waiting for something other than a worker.
+      const isHeld = this.awaitsKilledWorker && probes > 0;
+      const isCleaningUp = this.#hasWorker && this.cleanups.some(isOpen) && !isHeld;
+      const isInterrupting = [...this.#interruptions.values()].includes(true);
+      const isAtRest = busy.length === 0 && !isCleaningUp && !isInterrupting && !this.market?.isBusy;
       if (unchanged > 0 && isAtRest) break;
       if (probes === PROBES_MAX || this.log.length > LINES_MAX) {
         this.note("stuck", {
@@ -238,8 +278,33 @@ export class Run {
     this.note("settled", { tasks: this.tasks, cleanups: this.cleanups, market: this.market?.state });
     await this.#readUsage();
     await this.market?.noteDeliveries();
-    await this.market?.noteOutput();
+    await this.#readOutput();
+    await this.#readFailedCleanups();
+    await this.#latecomer.registerIfMissed();
     if (this.isDecided(this.log)) throw new Ended();
+  }
+
+  /** Notes the text that a reader of each completed task gets. */
+  async #readOutput() {
+    if (!this.market && !this.operations.some(({ writes }) => writes)) return;
+    for (const { id, output } of this.tasks.filter(({ status }) => status === "completed")) {
+      if (this.log.some(({ type, task }) => type === "output" && task === id)) continue;
+      const { parts } = (await this.ok(`GET /tasks/${id}/history?last=0`, undefined, this.owner)).at(-1);
+      // The history of a task that has written nothing shows its result instead.
+      const written = parts.filter(({ type, text, parent }) => type === "text" && !parent && text !== output);
+      this.note("output", { task: id, text: written.map(({ text }) => text).join("") });
+    }
+  }
+
+  /** Notes what a task's client is told about each of its cleanups that has failed. */
+  async #readFailedCleanups() {
+    for (const { id, of, op } of this.cleanups.filter(({ status }) => status === "failed")) {
+      const task = this.tasks.find((one) => one.id === of);
+      if (!task || this.log.some(({ type, cleanup }) => type === "listed" && cleanup === id)) continue;
+      const { cleanups } = await this.ok(`GET /tasks/${of}/cleanups`, undefined, asClientOf(this, task));
+      const listed = cleanups.find(({ task_id }) => task_id === id);
+      this.note("listed", { task: of, cleanup: id, op, value: listed?.task_status });
+    }
   }
 
   async #readUsage() {

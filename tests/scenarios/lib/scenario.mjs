@@ -17,6 +17,8 @@
  * @property {string} [rule] A rule that exists before the work is submitted.
  * @property {number} [slots]
  * @property {boolean} [sticky] The agent has two workers, and its handler is sticky.
+ * @property {boolean} [replicas] The agent has two workers.
+ * @property {boolean} [strict] All workers are strict.
  * @property {string} [seller] The language of another owner's agent, which takes paid calls, messages and votes.
  * @property {string} [paid] The budget's limit on prices. It needs `ifSpent`.
  *
@@ -37,6 +39,8 @@ export const ROOT = "main";
 export const PLANNED = "planned-failure";
 /** Stands for the seller's name in scripts, which each run chooses anew. */
 export const SELLER = "<seller>";
+/** Stands in the same way for the DID of an agent that does not exist at first. */
+export const LATECOMER = "<latecomer>";
 export const FUNDS = "1000";
 export const PRICE = "4";
 export const FLOOR = "2.5";
@@ -46,6 +50,8 @@ export const BALLOT = "yes";
 export const CHANNEL = "progress";
 export const WITH_SELLER = ["message", "publish", "vote"];
 export const DEFERS = ["defer", "hold"];
+/** The operations that run a fallback step after a failure in their body. */
+export const CATCHES = ["catch", "cleanup", "rethrow", "finally"];
 /** The operations whose bodies may have any operations, one after another. */
 export const SEQUENCES = ["group", "file", "hold", "call", "start", "item", "post", "remind"];
 
@@ -61,12 +67,21 @@ export function flatten(operations, around = [], handler = ROOT) {
   ]);
 }
 
+export const runsAtSeller = (op) => [op, ...op.around].some(({ kind, pay }) => pay || kind === "message");
+
+/** The lists of operations that the scenario's own agent runs one after another. */
+export function sequencesOf(handler, kinds = SEQUENCES) {
+  const nested = flatten(handler).filter((op) => kinds.includes(op.kind) && !runsAtSeller(op));
+  return [handler, ...nested.map(({ body }) => body)];
+}
+
 /** The name of the handler that a task runs. */
 export const handlerOf = ({ input }) => input?.text || input?.options?.[0]?.[1]?.replace("/handler", "");
 export const isOpen = ({ status }) => status === "pending" || status === "in_progress";
 export const isTurn = (task) => Boolean(task.conversation_id) && !task.parent_task_id;
 export const isChat = ({ entry }) => entry !== undefined && entry !== "schedule";
 export const isOverPaidBudget = ({ error }) => /a price of .* would exceed the budget/.test(error?.message);
+export const hasChangedInput = ({ error }) => /with a new input/.test(error?.message);
 export const hasUsedAgreement = ({ error }) => /agreement_used/i.test(JSON.stringify(error));
 
 /** The open negotiations and votes whose handler has no open task. */
@@ -86,13 +101,21 @@ const FAULTS = {
   drain: ["watch", "drain", [["pause", 300]]],
 };
 
-function step({ id, fault, tokens, acquires, retries, writes }) {
+/** The script fails only the first time that any worker runs it. With `error`, it raises an error of that shape. */
+function failsOnce(name, fault, error) {
+  if (!fault) return [];
+  return [["once", name.replace("/", "-"), [error ? ["decline", error, PLANNED] : FAULTS[fault]]]];
+}
+
+function step({ id, fault, error, tokens, acquires, retries, writes, undo }) {
+  const options = { name: id, ...(retries && { retries, backoffMs: 1 }), ...(undo && { undo: "script" }) };
+  // The run cancels the task when it sees this step's effect, and opens the gate afterwards.
+  if (fault === "slow") return ["slowStep", options, id];
+
   const usage = tokens ? [["watch", `${id}/use`, [[acquires ? "acquire" : "use", { tokens }]]]] : [];
-  const failure = fault ? [["once", id, [FAULTS[fault]]]] : [];
   // The pause lets the word reach its readers, so that a failure has to take it back.
   const output = writes ? [["write", `${id} `], ...(fault ? [["pause", 200]] : [])] : [];
-  const options = { name: id, ...(retries && { retries, backoffMs: 1 }) };
-  return ["stepWith", options, [["effect", id], ...usage, ...output, ...failure]];
+  return ["stepWith", options, [["effect", id], ...usage, ...output, ...failsOnce(id, fault, error)]];
 }
 
 /** The terms of a call for the instruction "hire". */
@@ -105,29 +128,42 @@ function termsOf({ pay, discovers, offer, atMost, stream = false }) {
 }
 
 const script = (operations) => operations.map((op) => ["watch", op.id, SCRIPTS[op.kind](op)]);
-const handlerScript = ({ id, body }) => [["watch", `${id}/handler`, script(body)], ["taskId"]];
-const fallback = (id) => script([{ id: `${id}/fallback`, kind: "step" }]);
-const cleanupScript = (id) => [["watch", `${id}/outcome`, [["outcome"]]]];
+const handlerScript = ({ id, body = [] }) => [["watch", `${id}/handler`, script(body)], ["taskId"]];
+const fallback = ({ id, fault }, name = "fallback") => script([{ id: `${id}/${name}`, kind: "step", fault }]);
+const cleanupScript = ({ id, cleanupFault }, report) => [
+  ["watch", `${id}/${report}`, [[report], ...failsOnce(`${id}/${report}`, cleanupFault)]],
+];
+
+function catching(op) {
+  if (!op.only) return ["catch", script(op.body), fallback(op)];
+  return ["catchIf", op.only, script(op.body), fallback(op), op.otherwise ? fallback(op, "otherwise") : null];
+}
+
+function calling(op) {
+  if (op.pay || op.stream) return ["hire", `${op.id}/deal`, termsOf(op), handlerScript(op)];
+  return op.reference ? ["refer", "call", op.reference, handlerScript(op)] : ["call", "script", handlerScript(op)];
+}
 
 const SCRIPTS = {
   step: (op) => [step(op)],
   group: ({ id, body }) => [["step", id, script(body)]],
-  catch: ({ id, body }) => [["catch", script(body), fallback(id)]],
-  cleanup: ({ id, body }) => [["catch", script(body), [...fallback(id), FAULTS.fatal]]],
-  defer: ({ id, when = null }) => [["defer", cleanupScript(id), when]],
+  catch: (op) => [catching(op)],
+  cleanup: (op) => [["catch", script(op.body), [...fallback(op), FAULTS.fatal]]],
+  rethrow: (op) => [["rethrow", script(op.body), fallback(op)]],
+  finally: (op) => [["always", script(op.body), fallback(op)]],
+  approach: (op) => [["approach", op.how, LATECOMER, handlerScript(op)]],
+  defer: (op) => [["defer", cleanupScript(op, "outcome"), op.when ?? null]],
   hold: ({ id, when = null, body }) => [
-    ["deferWhile", cleanupScript(id), when, [["watch", `${id}/body`, script(body)]]],
+    ["deferWhile", cleanupScript({ id }, "outcome"), when, [["watch", `${id}/body`, script(body)]]],
   ],
   moved: () => [["moved"]],
   all: ({ body }) => [["all", ...body.map((op) => script([op]))]],
   race: ({ body }) => [["race", ...body.map((op) => [`${op.id}/branch`, script([op])])]],
-  call: (op) => [
-    op.pay || op.stream
-      ? ["hire", `${op.id}/deal`, termsOf(op), handlerScript(op)]
-      : ["call", "script", handlerScript(op)],
+  call: (op) => [calling(op)],
+  start: (op) => [op.reference ? ["refer", "start", op.reference, handlerScript(op)] : ["start", handlerScript(op)]],
+  map: ({ body, limit = 1, reference }) => [
+    reference ? ["refer", "map", reference, handlerScript(body[0])] : ["map", body.map(handlerScript), limit],
   ],
-  start: (op) => [["start", handlerScript(op)]],
-  map: ({ body, limit = 1 }) => [["map", body.map(handlerScript), limit]],
   receive: ({ id, days }) => [days ? ["receive", id, days * DAY_MS, "timeout"] : ["receive", id]],
   callback: ({ id }) => [
     ["watch", `${id}/url`, [["urlOf", id]]],
@@ -141,7 +177,7 @@ const SCRIPTS = {
   remind: ({ id }) => [["schedule", id, id, { afterMs: SCHEDULE_MS }]],
   title: ({ id }) => [["setTitle", id]],
   messages: () => [["pending"]],
-  bad: ({ id, place, value }) => [["catch", [["bad", id, place, value]], fallback(id)]],
+  bad: ({ id, place, value }) => [["catch", [["bad", id, place, value]], fallback({ id })]],
   write: ({ id }) => [["write", `${id} `]],
   // A charge that would pass the maximum is refused, and the handler goes on without it.
   charge: ({ id, amount }) => [["catch", [["watch", `${id}/paid`, [["charge", amount]]]], []]],
@@ -165,6 +201,12 @@ export function handlersOf({ handler }) {
     [ROOT]: handlerScript({ id: ROOT, body: handler }),
     ...Object.fromEntries(later.map((op) => [op.id, HANDLERS[op.kind](op)])),
   };
+}
+
+/** The scripts of the undos, by the names of their steps. */
+export function undosOf({ handler }) {
+  const steps = flatten(handler).filter(({ undo }) => undo);
+  return Object.fromEntries(steps.map((op) => [op.id, cleanupScript(op, "undoing")]));
 }
 
 const fieldsOf = (fields) =>

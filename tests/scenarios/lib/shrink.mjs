@@ -1,6 +1,6 @@
 // Makes a failing scenario smaller. A run mostly waits, so each round tries many candidates at once.
 
-import { flatten, WITH_SELLER } from "./scenario.mjs";
+import { CATCHES, flatten, WITH_SELLER } from "./scenario.mjs";
 
 const OPTIONAL = [
   "fault",
@@ -23,8 +23,16 @@ const OPTIONAL = [
   "abstains",
   "pay",
   "when",
+  "error",
+  "only",
+  "otherwise",
+  "undo",
+  "cleanupFault",
+  "cancelsAll",
+  "next",
+  "reference",
 ];
-const BODY_LENGTH_MIN = { race: 2, all: 1, map: 1, catch: 1, cleanup: 1, message: 1 };
+const BODY_LENGTH_MIN = { race: 2, all: 1, map: 1, catch: 1, cleanup: 1, rethrow: 1, finally: 1, message: 1 };
 const without = (object, field) => Object.fromEntries(Object.entries(object).filter(([name]) => name !== field));
 
 export const sizeOf = ({ setup, handler, actions }) => JSON.stringify([setup, handler, actions]).length;
@@ -61,7 +69,8 @@ export function isWellFormed({ setup, handler }) {
     if ((pay || WITH_SELLER.includes(kind)) && !setup.seller) return false;
     if (kind === "charge") return outer?.pay === "upTo";
     if (body.length < (BODY_LENGTH_MIN[kind] ?? 0) || (kind === "item") !== (outer?.kind === "map")) return false;
-    if (["catch", "cleanup"].includes(outer?.kind)) return outer.body.length === 1 && ["step", "call"].includes(kind);
+    if (kind === "approach") return outer?.kind === "catch" && outer.body.length === 1;
+    if (CATCHES.includes(outer?.kind)) return outer.body.length === 1 && ["step", "call", "group"].includes(kind);
     if (outer?.kind === "race") return ["sleep", "receive", "ask", "call", "vote"].includes(kind);
     if (outer?.kind === "all") return ["step", "call", "receive", "ask", "group", ...WITH_SELLER].includes(kind);
     return setup.sender !== undefined || !["post", "title", "messages"].includes(kind);

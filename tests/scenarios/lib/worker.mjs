@@ -31,8 +31,9 @@ export class Worker {
     const { run } = this;
     const { version, language, env, ...settings } = this.settings();
     const name = `worker${run.project.programs.length + 1}`;
-    const program = run.project.startWorker({
+    const program = run.world.startWorker(run.project, {
       ...settings,
+      ...(run.scenario.setup.strict && { strict: true }),
       name,
       drainMs: 2 * GIVE_UP_MS,
       language,
@@ -48,8 +49,11 @@ export class Worker {
       // A kill can cut the last line short.
       if (!line.endsWith("}")) return;
       const { type, ...fields } = JSON.parse(line);
-      run.note(type, { ...fields, version, language, worker: name });
-      if (type === "effect") run.world.killNode();
+      const entry = run.note(type, { ...fields, version, language, worker: name });
+      if (type === "effect") {
+        run.world.killNode();
+        run.interruptIfSlow(entry, () => this.#signal(program, "SIGKILL"));
+      }
       if ((run.linesUntilKill -= 1) === 0 || fields.op === "crash") this.#signal(program, "SIGKILL");
       // A second SIGTERM would end the drain.
       if (((run.linesUntilDrain -= 1) === 0 || fields.op === "drain") && !program.signal)

@@ -34,9 +34,12 @@ export class World {
   #killing;
   #fleet;
 
-  /** @param {keyof SHAPES} shape */
-  static async start(shape) {
-    const world = Object.assign(new World(), { folder: runFolder("scenarios") });
+  /**
+   * @param {keyof SHAPES} shape
+   * @param {import("./release.mjs").Checkout} [checkout] Has the workers' libraries, if they are not today's.
+   */
+  static async start(shape, checkout) {
+    const world = Object.assign(new World(), { folder: runFolder("scenarios"), checkout });
     // Every batch begins early on the first of a month, so the periods of rules do not depend on the real date.
     world.#moveClock(Date.UTC(new Date().getUTCFullYear() + 1, 2, 1, 2) - Date.now());
     world.environment = clockInFile(path.join(world.folder, "clock"));
@@ -53,6 +56,10 @@ export class World {
     world.workerUrl = (world.cluster.front ?? world.node).url;
     world.isCluster = shape === "cluster";
     return world;
+  }
+
+  startWorker(project, settings) {
+    return this.checkout ? this.checkout.startWorker(project, settings) : project.startWorker(settings);
   }
 
   now() {

@@ -1,0 +1,91 @@
+// G11 and G12: once a handler has acted on a failure, every replay takes the same branch, and the failure stays one.
+// G15 and G16 cover the exception: a handler that raises the error again gets a warning, or a strict worker stops it.
+
+import { CATCHES } from "../lib/scenario.mjs";
+import { hasWarning, isAfterCopy, isInside, violation } from "./history.mjs";
+
+/** A record cannot hold what the handler tests in errors of these shapes, so their replays may stop. */
+const LOSSY_SHAPES = ["opaque", "local"];
+
+const isBranchOf = (op, line) => [`${op.id}/fallback`, `${op.id}/otherwise`].includes(line.op);
+
+/** The lines of a handler that a later line builds on, because no retry has asked to repeat `op` in between. */
+function linesKeptAt(history, op, entry) {
+  const lineage = history.lineageKeeping(entry.task, op);
+  return history.entries.slice(0, entry.index).filter(({ task, attempt }) => attempt && lineage.includes(task));
+}
+
+/** The last effect with which a handler acted on a failure in the body of `op`. A `finally` step also runs without one. */
+function reactionBefore(history, op, entry) {
+  const followsFailure = (effect) =>
+    history.attemptBefore(effect.task, effect).some((line) => line.type === "raised" && line.op === op.body[0].id);
+  const effects = linesKeptAt(history, history.operation(op.body[0].id), entry).filter(
+    (line) => line.type === "effect" && isBranchOf(op, line),
+  );
+  return effects.findLast(followsFailure);
+}
+
+/** The lines which show that the body of `op` is running, or has succeeded. A child may also run because of its own retry. */
+function runsOfBody(history, op) {
+  const [body] = op.body;
+  const isOwnEffect = ({ type, op: id }) => {
+    const step = history.operation(id);
+    return type === "effect" && step.handler === op.handler && isInside(step, op.id);
+  };
+  return history.all("effect", "returned").filter((line) => isOwnEffect(line) || line.op === body.id);
+}
+
+/** The last line with which `op` raised an error between two entries, and the lines of its branches in that attempt. */
+function lastRaise(history, op, reaction, entry) {
+  const lineage = history.lineage(entry.task);
+  const isRaise = (line) => line.op === op.id && lineage.includes(line.task);
+  const raise = history
+    .all("raised")
+    .findLast((line) => isRaise(line) && line.index > reaction.index && line.index < entry.index);
+  const branchLines = raise ? history.attemptBefore(raise.task, raise).filter((line) => isBranchOf(op, line)) : [];
+  return { raise, branchLines };
+}
+
+export function* reopenedFailures(history) {
+  for (const op of history.operations.filter(({ kind }) => CATCHES.includes(kind))) {
+    for (const entry of runsOfBody(history, op)) {
+      const reaction = reactionBefore(history, op, entry);
+      if (!reaction) continue;
+      const { raise, branchLines } = lastRaise(history, op, reaction, entry);
+      const found = (kind) => violation(kind, entry, op.body[0].id);
+
+      const raisesAgain = op.kind === "rethrow" || op.kind === "finally";
+      if (raisesAgain && raise?.task === entry.task && branchLines.at(-1)?.type === "returned") {
+        const task = history.taskAfter(entry.task, entry);
+        if (history.isStrictAt(raise)) yield found("G16 a strict worker tried again after a possible rollback");
+        else if (task && !hasWarning(task, "step_after_failure"))
+          yield found("G15 a possible rollback was tried again without a warning");
+      } else if (op.only && raise && branchLines.length === 0) {
+        yield found("G11 the copy of an error was not caught, and the failed step ran again");
+      } else if (op.body[0].kind === "approach") {
+        yield found("G12 a rejection that the handler had acted on became a success");
+      } else {
+        yield found("G12 a caught failure was reopened");
+      }
+    }
+  }
+}
+
+export function* branches(history) {
+  for (const op of history.operations.filter(({ only }) => only)) {
+    for (const entry of history.all("effect").filter((line) => isBranchOf(op, line))) {
+      const reaction = reactionBefore(history, op, entry);
+      if (reaction && reaction.op !== entry.op)
+        yield violation("G11 the copy of an error took another branch", entry, `${entry.op} after ${reaction.op}`);
+    }
+  }
+}
+
+export function* stopsAfterCopies(history) {
+  for (const { task, snapshot } of history.firstSeen(isAfterCopy)) {
+    if (history.passesErrorOn(task)) continue;
+    const isLossy = ({ handler, error }) => handler === task.handler && LOSSY_SHAPES.includes(error);
+    if (task.handler && !history.operations.some(isLossy))
+      yield violation("G11 an error that can be restored stopped its replay", snapshot, task.error.message);
+  }
+}
