@@ -3,7 +3,7 @@
 from muster_agents import Task, Worker
 
 ARCHIVIST = "did:web:archivist"
-worker = Worker()
+worker = Worker(strict=True)
 
 
 @worker.task("plan")
