@@ -13,12 +13,11 @@ use muster_protocol::tasks::lifecycle::periods::{TaskPeriod, periods};
 use muster_protocol::tasks::record::Task;
 
 use super::Admin;
-use crate::ports::store::{PageRequest, StepSelection, StoreResult, if_found};
+use crate::ports::store::{PageRequest, StepSelection, StoreResult};
 use crate::tasks::access::{TaskInspector, TaskRole};
 
 const PERIODS_MAX: usize = 500;
 const CHILDREN_MAX: usize = 100;
-const CLEANUP_TASKS_MAX: usize = 100;
 const STEPS_MAX: usize = 200;
 
 impl Admin {
@@ -112,6 +111,7 @@ impl Admin {
             trigger: self.trigger_row(task, user).await?,
             cleanup_of: task.cleanup().map(|cleanup| cleanup.task_id),
             cleanups: Box::pin(self.cleanup_rows(task, user)).await?,
+            waiting_for_cleanup: task.awaited_cleanup().cloned(),
             last_seq: output.as_ref().map_or(0, |output| output.last_seq),
             parts: output.and_then(|output| output.parts),
             questions: task.open_questions().cloned().collect(),
@@ -134,21 +134,13 @@ impl Admin {
         user: Option<UserId>,
     ) -> StoreResult<Vec<CleanupRow>> {
         let mut rows = Vec::new();
-        let mut reads = 0;
         for cleanup in self.core.store.cleanups(task.id).await? {
-            let mut task_status = None;
-            if reads < CLEANUP_TASKS_MAX
-                && let Some(id) = cleanup.task_id
-            {
-                reads += 1;
-                let found = if_found(self.core.store.task_without_input(id).await)?;
-                task_status = found
-                    .filter(|task| user.is_none() || task.client_owner == user)
-                    .map(|task| task.status);
-            }
-
+            let task_status = match user {
+                Some(_) => cleanup.task_status_for(task, user),
+                None => cleanup.task_status(),
+            };
             rows.push(CleanupRow {
-                cleanup,
+                cleanup: cleanup.view,
                 task_status,
             });
         }

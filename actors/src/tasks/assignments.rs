@@ -140,34 +140,45 @@ impl Assignments {
 
     /// A *cleanup* is a task that starts after another task has ended. That other task, called the
     /// original, registered the cleanup. If `task` is a cleanup, this adds the original's output or
-    /// error to it.
+    /// error to it. If `task` is the undo of a step, this also adds that step's result.
     pub(crate) async fn add_outcome_for_cleanup<'a>(
         &self,
         mut task: Cow<'a, Task>,
     ) -> Result<Cow<'a, Task>, Refusal> {
-        let Some(original_task_id) = task.cleanup().map(|cleanup| cleanup.task_id) else {
+        let Some(cleanup) = task.cleanup() else {
+            return Ok(task);
+        };
+        let undone_step = cleanup.undoes.as_ref().map(|step| step.number);
+        let Some(original) = Box::pin(self.load_original(cleanup.task_id, &task)).await? else {
             return Ok(task);
         };
 
-        let document = Box::pin(self.load_outcome_for_cleanup(original_task_id, &task)).await?;
+        let step_record = match undone_step {
+            Some(number) => if_found(self.context.store.step_record(original.id, number).await)?,
+            None => None,
+        };
         if let Some(cleanup) = task
             .to_mut()
             .queue
             .as_mut()
             .and_then(|record| record.cleanup_of.as_mut())
         {
-            cleanup.document = document;
+            cleanup.document = original.output.or(original.error);
+            if let Some((step, record)) = cleanup.undoes.as_mut().zip(step_record) {
+                step.load_result(record);
+            }
         }
 
         Ok(task)
     }
 
-    /// Loads the output or error of the task that registered a cleanup, if the cleanup may see it.
-    async fn load_outcome_for_cleanup(
+    /// Loads the task that registered a cleanup, if the cleanup may see that task's results. The
+    /// task is boxed to keep the callers' futures small.
+    async fn load_original(
         &self,
         original_task_id: TaskId,
         cleanup: &Task,
-    ) -> StoreResult<Option<Json>> {
+    ) -> StoreResult<Option<Box<Task>>> {
         let store = &self.context.store;
         let Some(original) = if_found(store.task_without_input(original_task_id).await)? else {
             return Ok(None);
@@ -195,10 +206,6 @@ impl Assignments {
                 .access
                 .may_see_results(&original, TaskInspector::Agent(cleanup.client))
                 .await?;
-        if !may_see {
-            return Ok(None);
-        }
-
-        Ok(original.output.or(original.error))
+        Ok(may_see.then(|| Box::new(original)))
     }
 }

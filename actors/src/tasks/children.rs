@@ -348,6 +348,10 @@ impl ChildTasks {
                         // restart from (`from`). No client is involved when a parent runs again by
                         // itself, so start the new child from the beginning.
                         child.deduct_charges_of(&previous);
+                        let request = RetryRequest::default();
+                        let continuation = &self.continuation;
+                        Box::pin(continuation.wait_for_cleanups(&mut child, &previous, &request))
+                            .await?;
                         (child.into(), 0)
                     }
                     continued => continued?,

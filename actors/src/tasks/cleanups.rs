@@ -1,18 +1,22 @@
 //! Registers and withdraws cleanups. A running task can register a cleanup, which is a separate
 //! task that starts after the running task has ended. The transaction that ends a task also submits
-//! its cleanups.
+//! its cleanups. An *undo* is a cleanup that reverses one step. This module also takes the workers'
+//! reports on whether their steps have stopped, for which cleanups wait.
 //!
 //! A *job* is a queue entry, usually a task. A `JobEvent` is an input to the job's state machine.
 //! `upgrades` checks that every node of the cluster is new enough to support a `Feature`.
 
 use std::sync::Arc;
 
+use muster_protocol::admin::report::CleanupRow;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::tasks::cleanups::stopping::{LateResult, StoppedRequest, StoppingAttempt};
+use muster_protocol::tasks::cleanups::undos::UndoRequest;
 use muster_protocol::tasks::cleanups::{
-    CleanupChange, CleanupId, CleanupView, DeferRequest, WithdrawCleanupRequest,
+    CleanupChange, CleanupId, DeferRequest, WithdrawCleanupRequest,
 };
 use muster_protocol::tasks::lifecycle::event::{
     JobEvent, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity,
@@ -52,6 +56,61 @@ impl TaskCleanups {
             .map(|()| id)
     }
 
+    /// Registers the undo of a step that the worker is about to run.
+    pub async fn register_undo(
+        &self,
+        worker: &Agent,
+        task: TaskId,
+        request: UndoRequest,
+    ) -> Result<CleanupId, Refusal> {
+        let task = self
+            .access
+            .load_claimed_task(worker, task, "task_id")
+            .await?;
+        self.context.upgrades.require(Feature::Undos).await?;
+
+        let store = &self.context.store;
+        let stored_step = store.step_with_key(task.id, request.step.clone()).await?;
+        let attempt = request.attempt;
+        let undo = request.validate(worker, &task, stored_step, &self.context.limits)?;
+        let id = undo.id;
+        self.apply(worker, &task, attempt, CleanupChange::Defer(undo))
+            .await
+            .map(|()| id)
+    }
+
+    /// Records that one of the worker's attempts has left a step running.
+    pub async fn report_stopping(
+        &self,
+        worker: &Agent,
+        task: TaskId,
+        attempt: Option<u32>,
+    ) -> Result<(), Refusal> {
+        let store = &self.context.store;
+        let task = store.task_without_input(task).await?;
+        let attempt = StoppingAttempt::reported_by(worker.id, &task, attempt)?;
+        let now = self.context.environment.now();
+        Ok(store.mark_stopping(attempt, now).await?)
+    }
+
+    /// Records that no step of one of the worker's attempts is running any more.
+    pub async fn report_stopped(
+        &self,
+        worker: &Agent,
+        task: TaskId,
+        request: StoppedRequest,
+    ) -> Result<(), Refusal> {
+        let store = &self.context.store;
+        let task = store.task_without_input(task).await?;
+        let attempt = StoppingAttempt::reported_by(worker.id, &task, request.attempt)?;
+        let results = request.into_results(&task, &self.context.limits)?;
+
+        let bytes = results.iter().map(LateResult::bytes).sum();
+        store.mark_stopped(attempt, results).await?;
+        self.context.quotas.add(task.client_owner, bytes);
+        Ok(())
+    }
+
     /// Withdraws a cleanup of a task that the worker is running. This also works if an earlier
     /// worker of the same owner registered the cleanup.
     pub async fn withdraw(
@@ -69,12 +128,19 @@ impl TaskCleanups {
     }
 
     /// Lists the task's cleanups, oldest first. The caller must check who may see them.
-    pub async fn list(&self, task: &Task) -> StoreResult<Vec<CleanupView>> {
-        if task.has_cleanups() {
-            self.context.store.cleanups(task.id).await
-        } else {
-            Ok(Vec::new())
+    pub async fn list(&self, task: &Task) -> StoreResult<Vec<CleanupRow>> {
+        if !task.has_cleanups() {
+            return Ok(Vec::new());
         }
+
+        let mut rows = Vec::new();
+        for cleanup in self.context.store.cleanups(task.id).await? {
+            rows.push(CleanupRow {
+                task_status: cleanup.task_status_for(task, None),
+                cleanup: cleanup.view,
+            });
+        }
+        Ok(rows)
     }
 
     /// Stores a change to the task's cleanups. The change must take effect only if the worker still

@@ -8,16 +8,20 @@
 //! Terms used here:
 //!
 //! * A *turn* is the task that answers one message of a conversation.
-//! * A *cleanup* is a task that starts after the task that registered it has ended.
+//! * A *cleanup* is a task that starts after the task that registered it has ended. An
+//!   *undo* is a cleanup that reverses one step.
 //! * A request's `from` is the first step that should run again. Without it, the new task inherits
-//!   all finished steps.
+//!   all finished steps up to the earliest one that was undone.
 
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::conversations::steering::is_steering;
-use muster_protocol::tasks::cleanups::check_none_submitted;
+use muster_protocol::tasks::cleanups::progress::{
+    check_only_undos_submitted, progress_of, undone_steps,
+};
 use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::hold::{CleanupProgress, CleanupWait, Hold};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
@@ -42,21 +46,34 @@ impl TaskContinuation {
         previous: &Task,
         request: &RetryRequest,
     ) -> Result<(Submission, usize), Refusal> {
-        // A cleanup may have undone some of the previous task's steps. If any cleanup has been
-        // started, require the client to choose the step to restart from (`from`).
-        if request.from.is_none() && previous.has_cleanups() {
-            check_none_submitted(&self.context.store.cleanups(previous.id).await?)?;
-        }
+        Box::pin(self.wait_for_cleanups(&mut task, previous, request)).await?;
+        let cleanups = if previous.has_cleanups() {
+            self.context.store.cleanups(previous.id).await?
+        } else {
+            Vec::new()
+        };
 
         // Decide which step records the new task inherits. An outline is a record without its
         // result.
         let records = self.context.store.step_outlines(previous.id).await?;
-        let inheritance = request.plan(previous.id, previous.status, &records)?;
+        let undone = undone_steps(&cleanups);
+        let inheritance = request.plan(previous.id, previous.status, &records, &undone)?;
+
+        // Any other cleanup may have reversed steps too, so the client must choose the step to
+        // restart from. The exception is a retry in which the undos make all work run again.
+        let relies_on_earlier_work = inheritance
+            .as_ref()
+            .is_some_and(|inherited| inherited.relies_on_earlier_work(&records));
+        if request.from.is_none() && (undone.is_empty() || relies_on_earlier_work) {
+            check_only_undos_submitted(&cleanups)?;
+        }
+
+        let has_retry_point = request.from.is_some() || !undone.is_empty();
         if let Some(record) = &mut task.queue {
-            record.continue_from(previous, inheritance.is_some(), request.from.is_some());
+            record.continue_from(previous, inheritance.is_some(), has_retry_point);
         }
         // The new task does not repeat the earlier work, so it must not charge for that work again.
-        if request.from.is_none() {
+        if !has_retry_point {
             task.deduct_charges_of(previous);
         }
 
@@ -86,6 +103,50 @@ impl TaskContinuation {
             },
             bytes,
         ))
+    }
+
+    /// Keeps `task` from starting until the cleanups of the task `previous` have ended. A cleanup
+    /// that ran beside `task` could release what `task` has just acquired.
+    pub(crate) async fn wait_for_cleanups(
+        &self,
+        task: &mut Task,
+        previous: &Task,
+        request: &RetryRequest,
+    ) -> Result<(), Refusal> {
+        let store = &self.context.store;
+        let mut tasks = Vec::new();
+        let mut needs_undos = request.from.is_none();
+        if previous.has_cleanups() {
+            tasks.push(previous.id);
+        }
+
+        // The previous task may be a retry that ended while it was still waiting.
+        if let Some(earlier_wait) = previous.hold().and_then(Hold::cleanup_wait) {
+            tasks.extend(earlier_wait.tasks.iter().copied());
+            needs_undos &= earlier_wait.needs_undos;
+        }
+        // With `from`, a client can retry a task whose retry has ended and is being cleaned up.
+        if request.from.is_some() {
+            tasks.extend(store.current_retry(previous.id).await?);
+        }
+
+        let mut cleanups = Vec::new();
+        for id in &tasks {
+            cleanups.extend(store.cleanups(*id).await?);
+        }
+        let progress = progress_of(&cleanups, needs_undos);
+        if progress == CleanupProgress::Ended {
+            return Ok(());
+        }
+
+        // Keep the list bounded. The oldest tasks come last, and only they can have run any step.
+        let excess = tasks.len().saturating_sub(QueueRecord::PREDECESSORS_MAX);
+        task.hold_back(Hold::Cleanups(CleanupWait {
+            tasks: tasks.split_off(excess),
+            needs_undos,
+            progress,
+        }));
+        Ok(())
     }
 
     /// Checks that a task has not been retried too many times in a row.

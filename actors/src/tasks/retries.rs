@@ -21,6 +21,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::conversation::{FollowingTurns, NewTurn};
 use muster_protocol::conversations::request::{TurnBusyPolicy, TurnInput};
 use muster_protocol::tasks::record::budget::{BUDGET_SPENT, Budget};
+use muster_protocol::tasks::record::hold::Hold;
 use muster_protocol::tasks::record::links::TaskLinks;
 use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::queue_record::QueueRecord;
@@ -98,7 +99,9 @@ impl TaskRetries {
             // If the error asks the client to retry with `from`, also tell the client to use the
             // newest retry for that. Retrying the original task would repeat the steps that its
             // retries have completed.
-            if id != requested_id && refusal.field.as_deref() == Some("from") {
+            // An error about a failed undo already names the task to retry.
+            let names_task = refusal.message_or_default().contains(&requested_id.to_string());
+            if id != requested_id && refusal.field.as_deref() == Some("from") && !names_task {
                 refusal.message = refusal.message.map(|text| {
                     format!(
                         "{text}. Your task was already retried as {id}, so send further retry requests to \
@@ -212,6 +215,10 @@ impl TaskRetries {
 
         let (submission, copied_bytes) =
             self.continuation.prepare(task, &original, request).await?;
+        if let Some(failure) = submission.task.hold().and_then(Hold::undo_failure) {
+            let message = format!("is required for this retry, because {failure}");
+            return Err(Refusal::field(ErrorCode::InvalidPayload, "from", message));
+        }
         if request.from.is_some() {
             Box::pin(
                 self.checks

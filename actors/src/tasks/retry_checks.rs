@@ -171,7 +171,7 @@ impl RetryChecks {
             _ => {
                 let records = store.step_outlines(descendant).await?;
                 let plan =
-                    RetryRequest::default().plan(descendant, TaskStatus::Cancelled, &records);
+                    RetryRequest::default().plan(descendant, TaskStatus::Cancelled, &records, &[]);
                 Ok(plan.ok().flatten().is_some_and(|inheritance| {
                     approvals::first_inherited(&records, &inheritance).is_some()
                 }))

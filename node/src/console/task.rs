@@ -108,6 +108,7 @@ pub async fn page(
     page["warnings"] = json!(report.warnings);
     page["trigger"] = json!(report.trigger);
     page["cleanups"] = json!(report.cleanups);
+    page["waiting_for_cleanup"] = json!(report.waiting_for_cleanup);
     page["cleanup_of"] = json!(report.cleanup_of);
     page["payments"] = json!(payments);
     page["other_payments"] = report

@@ -262,6 +262,9 @@ fn task_routes(routes: Routes) -> Routes {
         .endpoint(endpoints!(steps::create_children))
         .endpoint(endpoints!(cleanups::list_cleanups, cleanups::defer_cleanup))
         .endpoint(endpoints!(cleanups::withdraw_cleanup))
+        .endpoint(endpoints!(cleanups::register_undo))
+        .endpoint(endpoints!(cleanups::report_stopping))
+        .endpoint(endpoints!(cleanups::report_stopped))
         .endpoint(endpoints!(usage::show_task_usage, usage::report_usage))
         .endpoint(endpoints!(usage::change_budget))
         .endpoint_with(

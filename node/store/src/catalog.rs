@@ -142,6 +142,7 @@ pub const TABLES: &[CatalogTable] = &[
     table("worker_checkpoints", &[of_task(Delete)], PerTask(&["state"])),
     table("steps", &[of_task(Delete)], ByOwnQuery),
     table("cleanups", &[of_task(Delete), WithAccount("task, id", OF_AGENT)], PerTask(&["input"])),
+    table("stopping_attempts", &[of_task(Keep), WithAccount("task, attempt, agent", OF_AGENT)], NotCounted),
     table("task_logs", &[of_task(Delete), WithAccount("task, id", OF_AGENT)],
         PerTask(&["message"])),
     table("answered_questions", &[of_task(Delete)], NotCounted),

@@ -16,6 +16,7 @@ use crate::tasks::cleanups::CleanupView;
 use crate::tasks::events::view::TaskEvent;
 use crate::tasks::lifecycle::periods::TaskPeriod;
 use crate::tasks::record::TaskStatus;
+use crate::tasks::record::hold::AwaitedCleanup;
 use crate::tasks::record::questions::TaskQuestion;
 use crate::tasks::record::queue_record::ScheduledBy;
 use crate::tasks::record::warnings::WarningView;
@@ -48,8 +49,8 @@ pub struct TriggerRow {
 pub struct CleanupRow {
     #[serde(flatten)]
     pub cleanup: CleanupView,
-    /// The status of the cleanup task. Only the cleanup's owner can see it. It is reported only for
-    /// the first 100 cleanups that were submitted.
+    /// The status of the cleanup's task, or of that task's newest retry. It is absent if the cleanup was not submitted.
+    /// It is also absent for another owner's cleanup, unless that cleanup is an undo.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub task_status: Option<TaskStatus>,
 }
@@ -66,6 +67,8 @@ pub struct TaskReport {
     pub cleanup_of: Option<TaskId>,
     /// The task's cleanups, in the order in which the task deferred them.
     pub cleanups: Vec<CleanupRow>,
+    /// The cleanup of an earlier task that must end before this retry starts.
+    pub waiting_for_cleanup: Option<AwaitedCleanup>,
     /// The last 500 periods.
     pub periods: Vec<PeriodRow>,
     /// The newest 100 children that the caller can see.

@@ -43,4 +43,7 @@ pub enum Feature {
     /// `open` limit, a schedule's `latest_ms`, and remembering a conversation's last worker. An
     /// older node would ignore all of these.
     Cleanups,
+    /// Steps that name their undo. An older node would give an undo no idempotency key, and would
+    /// let a retry skip a step that was undone.
+    Undos,
 }

@@ -407,6 +407,7 @@ impl<'a> Assigner<'a> {
         let replay_support = chosen_worker.filter.records.as_ref();
         job.state.version = replay_support.and_then(|reader| reader.version);
         job.state.is_strict = replay_support.is_some_and(|reader| reader.strict);
+        job.state.reports_stops = replay_support.map(|reader| reader.reports_stops);
         if let Some(name) = &chosen_worker.filter.name {
             job.record_worker_change(chosen_worker.worker.agent, name, previous_worker.as_ref());
             if batch.may_store_last_worker {

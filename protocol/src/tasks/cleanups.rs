@@ -7,13 +7,24 @@
 //!
 //! An agent's *owner* is the user to whom the agent belongs. `owner_of_client` returns the owner's
 //! id, or the agent's own id if the agent has no owner.
+//!
+//! # Layout
+//! * [`undos`] registers a cleanup that reverses one step.
+//! * [`stopping`] decides when the original task's code has stopped, so that its cleanups may start.
+//! * [`progress`] tells readers and retries how the cleanups are doing.
+
+pub mod progress;
+pub mod stopping;
+#[cfg(test)]
+mod tests;
+pub mod undos;
 
 use std::collections::HashMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::position::owner_of_client;
-use super::record::cleanup::CleanupOf;
+use super::position::{owner_of, owner_of_client};
+use super::record::cleanup::{CleanupOf, UndoneStep};
 use super::record::last_worker::LastWorker;
 use super::record::options::invalid_field;
 use super::record::policy::DEADLINE_MS_DEFAULT;
@@ -145,6 +156,7 @@ impl DeferRequest {
             capability,
             input,
             when,
+            undoes: None,
         })
     }
 }
@@ -188,6 +200,8 @@ pub struct PendingCleanup {
     pub capability: String,
     pub input: Json,
     pub when: CleanupCondition,
+    /// The step that the cleanup reverses, if the cleanup is an undo.
+    pub undoes: Option<UndoneStep>,
 }
 
 /// A worker's change to the cleanups of its task. Repeating a change has no effect.
@@ -276,21 +290,16 @@ pub struct CleanupView {
     /// The cleanup task, once it has been submitted.
     #[schema(required)]
     pub task_id: Option<TaskId>,
+    /// The name of the step that the cleanup reverses. `null` unless the cleanup is an undo.
+    #[schema(required)]
+    pub undoes: Option<String>,
 }
 
-/// Fails if any cleanup of a failed task was submitted. Call this before retrying the task from its
-/// failed step. Such a retry relies on resources that earlier steps acquired, but the cleanup may
-/// have released those resources.
-pub fn check_none_submitted(cleanups: &[CleanupView]) -> Result<(), Refusal> {
-    let Some(cleanup) = cleanups.iter().find(|cleanup| cleanup.task_id.is_some()) else {
-        return Ok(());
-    };
-    let message = format!(
-        "is required for this retry, because the cleanup '{}' may have undone some of the original task's \
-         steps. Set the retry's `from` field to the earliest step that must run again",
-        cleanup.capability
-    );
-    Err(invalid_field("from", message))
+/// Returns whether everyone who may read `task` may also see the status of a cleanup's own task.
+/// Another owner's cleanups are that owner's business. An undo is the exception, because a failed
+/// undo leaves an effect that the task's client has to know about.
+fn shares_status(task: &Task, cleanup_owner: [u8; 16], is_undo: bool) -> bool {
+    is_undo || cleanup_owner == owner_of(task)
 }
 
 /// Builds the tasks for the pending cleanups of an ended task. `pending` lists the cleanups oldest
@@ -325,7 +334,8 @@ pub fn build_cleanup_tasks(
 
         let entropy = derive_id(&[ended_task.id.as_bytes(), &cleanup.id]);
         let id = TaskId::new(now, entropy.first_chunk().copied().unwrap_or_default());
-        let next = newest_task_by_owner.insert(owner_of_client(cleanup.agent, owner), id);
+        let cleanup_owner = owner_of_client(cleanup.agent, owner);
+        let next = newest_task_by_owner.insert(cleanup_owner, id);
         let mut record = QueueRecord::for_named_provider(
             cleanup.agent,
             now,
@@ -336,6 +346,8 @@ pub fn build_cleanup_tasks(
             status: ended_task.status,
             next,
             document: None,
+            shares_status: shares_status(ended_task, cleanup_owner, cleanup.undoes.is_some()),
+            undoes: cleanup.undoes,
         }));
 
         record.named_worker.clone_from(&worker);

@@ -4,9 +4,12 @@
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepRecord};
-use muster_protocol::tasks::cleanups::{CleanupId, CleanupTotals, CleanupView};
+use muster_protocol::tasks::cleanups::progress::StoredCleanup;
+use muster_protocol::tasks::cleanups::stopping::{LateResult, StoppingAttempt};
+use muster_protocol::tasks::cleanups::{CleanupId, CleanupTotals};
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::steps::view::EndedWait;
 
@@ -47,9 +50,19 @@ pub trait StepStore: Send + Sync + 'static {
     async fn step_bytes(&self, task: TaskId) -> StoreResult<usize>;
     /// Lists the task's cleanups, oldest first. A cleanup is a separate task that starts after this
     /// task has ended.
-    async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<CleanupView>>;
+    async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<StoredCleanup>>;
     /// Counts the task's cleanups, and looks for the one with this id.
     async fn cleanup_totals(&self, task: TaskId, id: CleanupId) -> StoreResult<CleanupTotals>;
+    /// Returns the number and the name of the step record with this key.
+    async fn step_with_key(&self, task: TaskId, key: String) -> StoreResult<Option<(u32, String)>>;
+    /// Records that the steps of an ended attempt are still running, so that cleanups wait for them.
+    async fn mark_stopping(&self, attempt: StoppingAttempt, now: Timestamp) -> StoreResult<()>;
+    /// Records that the attempt's steps have stopped, and stores the results that their undos need.
+    async fn mark_stopped(
+        &self,
+        attempt: StoppingAttempt,
+        results: Vec<LateResult>,
+    ) -> StoreResult<()>;
     /// Returns the id of the retry that continues this task's work. If there were several retries,
     /// this is usually the last one. The retry may have been deleted since.
     async fn current_retry(&self, task: TaskId) -> StoreResult<Option<TaskId>>;

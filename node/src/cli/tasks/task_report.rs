@@ -122,10 +122,12 @@ fn period_line(period: &Value) -> String {
 }
 
 fn cleanup_line(cleanup: &Value) -> String {
-    let condition = if cleanup["when"] == "unsuccessful" {
-        " (only if unsuccessful)"
+    let condition = if !cleanup["undoes"].is_null() {
+        format!(" (undoes {})", format_value(&cleanup["undoes"]))
+    } else if cleanup["when"] == "unsuccessful" {
+        " (only if unsuccessful)".to_owned()
     } else {
-        ""
+        String::new()
     };
     let task = cleanup["task_id"]
         .as_str()
@@ -137,6 +139,14 @@ fn cleanup_line(cleanup: &Value) -> String {
         "{status:<12}{}{condition}{task}",
         format_value(&cleanup["capability"])
     )
+}
+
+fn format_awaited_cleanup(cleanup: &Value) -> String {
+    if cleanup.is_null() {
+        return format_value(cleanup);
+    }
+    let [capability, task] = ["capability", "task_id"].map(|field| format_value(&cleanup[field]));
+    format!("the cleanup {capability}  {task}")
 }
 
 fn step_line(step: &Value) -> String {
@@ -260,6 +270,10 @@ pub(crate) fn render(task: &Value, now: Timestamp) -> String {
         ("Schedule", format_schedule(&task["schedule"])),
         ("Trigger", format_trigger(&task["trigger"])),
         ("Cleanup of", format_value(&task["cleanup_of"])),
+        (
+            "Waits for",
+            format_awaited_cleanup(&task["waiting_for_cleanup"]),
+        ),
         ("Payment", format_payment(task)),
         ("Tags", format_tags(&task["tags"])),
         ("Input", format_value(&task["preview"])),

@@ -279,6 +279,8 @@ fn cleanup_of(number: u8) -> Box<CleanupOf> {
         status: TaskStatus::Failed,
         next: None,
         document: Some(decoy_json()),
+        undoes: None,
+        shares_status: false,
     })
 }
 

@@ -130,6 +130,7 @@ const STORE_MIGRATIONS: &[Migration] = &[
     step!("57_handlers"),
     step!("58_cleanups"),
     step!("59_members", postgres),
+    step!("60_undos"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.

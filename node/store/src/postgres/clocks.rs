@@ -79,6 +79,7 @@ pub const fn first_format_with(feature: Feature) -> usize {
         Feature::PaidWork => 52,
         Feature::Handlers => 53,
         Feature::Cleanups => 54,
+        Feature::Undos => 56,
     }
 }
 

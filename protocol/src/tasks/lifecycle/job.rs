@@ -16,6 +16,7 @@
 //! submitted it, and its *provider* is the agent that runs it.
 
 mod assignment;
+mod holds;
 mod queue_position;
 mod records;
 mod sticky_worker;
@@ -43,6 +44,7 @@ use crate::tasks::record::questions::TaskQuestion;
 use crate::tasks::record::queue_record::{
     HandoffStage, Lane, QueueAudience, QueueRecord, ReplayRequirements,
 };
+use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{NOBODY, Task, TaskAction, TaskStatus};
 use crate::tasks::steps::retry::InheritedRecords;
 
@@ -539,6 +541,10 @@ impl Job {
                 }
                 JobEvent::AddChild { by, .. } if *by != task.provider => {
                     return Err(claim_lost(record.attempt));
+                }
+                JobEvent::Warn(warning) => {
+                    self.warn(TaskWarning::clone(warning), now);
+                    return Ok(());
                 }
                 JobEvent::AddRetriedChild(_) if record.is_erased => {
                     return Err(ErrorCode::NotFound.into());

@@ -201,6 +201,10 @@ pub struct JobState {
     /// a repeated, skipped or unpaid effect.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_strict: bool,
+    /// Whether the newest claim's worker reports when its steps have stopped. It is `None` if the
+    /// worker runs no steps.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub reports_stops: Option<bool>,
     /// How many of the task's steps had completed when an attempt last ended. It is `None` if the
     /// task had no step records.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -244,6 +248,7 @@ impl JobState {
             cancellation: None,
             version: None,
             is_strict: false,
+            reports_stops: None,
             completed_steps: None,
             fair_tag: None,
             restored_at: None,

@@ -1,11 +1,13 @@
 //! Links a cleanup task to the task that registered it. A cleanup is a task that Muster starts
-//! after another task ends, for example to delete temporary files.
+//! after another task ends, for example to delete temporary files. An *undo* is a cleanup that
+//! reverses one step of that task.
 
 use serde::{Deserialize, Serialize};
 
 use super::TaskStatus;
 use crate::base::ids::TaskId;
-use crate::base::json::Json;
+use crate::base::json::{Json, is_default};
+use crate::step_records::record::{StepRecord, StepStatus};
 
 /// Marks a task as a cleanup, and describes the ended task that registered it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -19,6 +21,74 @@ pub struct CleanupOf {
     /// claims the cleanup. Erasing the ended task therefore leaves no copy behind.
     #[serde(skip)]
     pub document: Option<Json>,
+    /// The step that this cleanup reverses, if the cleanup is an undo.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub undoes: Option<UndoneStep>,
+    /// Whether the ended task's readers may learn that this cleanup has failed.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub shares_status: bool,
+}
+
+/// The step that an undo reverses.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UndoneStep {
+    /// The number of the step's record.
+    pub number: u32,
+    pub name: String,
+    pub idempotency_key: String,
+    /// The step's record, if the step has completed. Like [`CleanupOf::document`], this field is not
+    /// stored.
+    #[serde(skip)]
+    completed_record: Option<Box<StepRecord>>,
+}
+
+impl UndoneStep {
+    #[must_use]
+    pub const fn new(number: u32, name: String, idempotency_key: String) -> Self {
+        Self {
+            number,
+            name,
+            idempotency_key,
+            completed_record: None,
+        }
+    }
+
+    /// Takes the step's result from the record that has the step's number. The name is compared,
+    /// because a reassigned task loses its records and uses their numbers again.
+    pub fn load_result(&mut self, record: StepRecord) {
+        if record.status == StepStatus::Completed && record.name == self.name {
+            self.completed_record = Some(Box::new(record));
+        }
+    }
+
+    fn view(&self) -> Undoing<'_> {
+        let record = self.completed_record.as_deref();
+        Undoing {
+            step: &self.name,
+            key: &self.idempotency_key,
+            finished: record.is_some(),
+            result: record.and_then(|record| record.result.as_ref()),
+            state: record.and_then(|record| record.state.as_ref()),
+        }
+    }
+}
+
+/// The step that an undo must reverse.
+#[derive(Debug, Serialize, utoipa::ToSchema)]
+pub struct Undoing<'a> {
+    /// The step's name.
+    pub step: &'a str,
+    /// The step's idempotency key.
+    pub key: &'a str,
+    /// Whether the step is known to have completed. If not, its effect may or may not have happened. This is only ever
+    /// true in a claim, and only if the step's task has not been erased.
+    pub finished: bool,
+    /// The `result` of a finished step's record.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub result: Option<&'a Json>,
+    /// The `state` of a finished step's record, which says how the result is encoded.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub state: Option<&'a Json>,
 }
 
 /// The outcome of the task that registered a cleanup.
@@ -30,6 +100,9 @@ pub struct CleanupOutcome<'a> {
     pub output: Option<&'a Json>,
     /// The finished task's error. Included only in a claim, and only if that task has not been deleted.
     pub error: Option<&'a Json>,
+    /// Present only if the cleanup is the undo of a step.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub undoing: Option<Undoing<'a>>,
 }
 
 impl CleanupOf {
@@ -42,6 +115,7 @@ impl CleanupOf {
             status: self.status,
             output: if has_completed { document } else { None },
             error: if has_completed { None } else { document },
+            undoing: self.undoes.as_ref().map(UndoneStep::view),
         }
     }
 }

@@ -3,8 +3,8 @@
 //!
 //! # Layout
 //! * [`Task`] is the record, [`TaskRequest`] creates a task, and [`TaskView`] is what clients see.
-//! * [`queue_record`], [`policy`], [`links`] and [`waits`] define the data that only a queued task
-//!   has.
+//! * [`queue_record`], [`policy`], [`links`], [`waits`] and [`hold`] define the data that only a
+//!   queued task has.
 //! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`],
 //!   [`progress`] and [`warnings`] define the other values in the record.
 
@@ -14,6 +14,7 @@ pub mod budget;
 pub mod charges;
 pub mod cleanup;
 mod errors;
+pub mod hold;
 pub mod last_worker;
 pub mod links;
 pub(crate) mod options;

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::cleanup::{CleanupOf, CleanupOutcome};
+use super::hold::AwaitedCleanup;
 use super::payment::EscrowState;
 use super::questions::TaskQuestion;
 use super::queue_record::{Priority, QueueRecord, ScheduledBy};
@@ -110,6 +111,9 @@ pub struct TaskView<'a> {
     /// The name of the rule that is keeping the task queued.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub held_by: Option<&'a str>,
+    /// The cleanup of an earlier task that must end before this retry starts.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub waiting_for_cleanup: Option<&'a AwaitedCleanup>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent_task_id: Option<TaskId>,
     /// The conversation. Present only on a turn.
@@ -276,6 +280,7 @@ impl Task {
                 .map(expired_questions)
                 .filter(|expired| !expired.is_empty()),
             held_by: queue.and_then(|queue| queue.waits.blocking_rule()),
+            waiting_for_cleanup: self.awaited_cleanup(),
             parent_task_id: self.parent(),
             conversation_id: self.conversation_if_turn(),
             previous_task_id: self

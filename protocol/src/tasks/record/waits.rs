@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use super::TaskStatus;
 use super::budget::BudgetState;
+use super::hold::Hold;
 use super::questions::{QuestionKind, Respondent, TaskAnswer, TaskQuestion, invalid_item};
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{MessageId, TaskId};
@@ -125,6 +126,9 @@ pub struct TaskWaits {
     /// or for a rule.
     #[serde(rename = "is_withheld")]
     pub is_blocked: bool,
+    /// The earlier work that must be over before the task first starts.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hold: Option<Box<Hold>>,
     /// The name of the rule (an owner's limit, such as on concurrency) that has delayed the task.
     /// It is cleared when a worker claims the task.
     #[serde(skip_serializing_if = "is_default")]
@@ -258,7 +262,7 @@ impl TaskWaits {
     }
 
     /// Returns [`Self::waiting_for`] as text for operators. A task that waits for an earlier turn
-    /// of its conversation gets the reason `turn`.
+    /// of its conversation gets the reason `turn`, and a held task gets `steps` or `cleanup`.
     #[must_use]
     pub fn reasons(&self) -> Vec<String> {
         let reasons: Vec<String> = self
@@ -266,11 +270,16 @@ impl TaskWaits {
             .iter()
             .map(|reason| reason.as_str().into())
             .collect();
-        if reasons.is_empty() && self.is_blocked {
-            vec!["turn".into()]
-        } else {
-            reasons
+        if !reasons.is_empty() || !self.is_blocked {
+            return reasons;
         }
+
+        let reason = match self.hold.as_deref() {
+            Some(Hold::Steps(_)) => "steps",
+            Some(Hold::Cleanups(_)) => "cleanup",
+            None => "turn",
+        };
+        vec![reason.into()]
     }
 
     /// Rejects a question whose id was used before. The exception is an exact repeat of a question

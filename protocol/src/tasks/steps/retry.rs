@@ -13,11 +13,13 @@
 
 #[cfg(test)]
 mod tests;
+mod undone;
 
 use std::collections::{HashMap, HashSet};
 
 use serde::Deserialize;
 
+use self::undone::UndoneSteps;
 use super::handled_failures::handled_calls;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
@@ -31,7 +33,7 @@ const START: &str = "start";
 #[derive(Clone, Debug, Default, Deserialize, utoipa::ToSchema)]
 pub struct RetryRequest {
     /// The name or number of the first step to run again, or `"start"` or 0 for all of them. When absent, the retry
-    /// continues at the step that failed.
+    /// continues at the step that failed, or at the earliest step that was undone.
     pub from: Option<Json>,
 }
 
@@ -47,6 +49,20 @@ pub struct InheritedRecords {
     /// The numbers of the records that are copied without their results. These operations run
     /// again, but keep their idempotency keys and their child tasks.
     pub reopened: Vec<u32>,
+}
+
+impl InheritedRecords {
+    /// Returns whether the retry skips a step or a child, and so relies on that work's effect.
+    /// `records` are all records of the earlier task.
+    #[must_use]
+    pub fn relies_on_earlier_work(&self, records: &[StepRecord]) -> bool {
+        records.iter().any(|record| {
+            matches!(record.kind, StepKind::Step | StepKind::Call)
+                && record.status == StepStatus::Completed
+                && self.dropped.binary_search(&record.number).is_err()
+                && self.reopened.binary_search(&record.number).is_err()
+        })
+    }
 }
 
 fn invalid_from(message: String) -> Refusal {
@@ -105,8 +121,8 @@ fn check_no_cleanup(records: &[StepRecord]) -> Result<(), Refusal> {
     )))
 }
 
-/// What a retry does with one record of the earlier task.
-#[derive(PartialEq, Eq)]
+/// What a retry does with one record of the earlier task. A later variant keeps less of the record.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum RecordAction {
     /// The record is copied, so the operation is replayed.
     Kept,
@@ -144,14 +160,16 @@ fn action_for_retry_point(
     }
 
     let is_later = record.cleanup || first.order.is_some_and(|order| record.began >= order);
+    (record.number == first.number || is_later).then(|| action_for_repeating(record))
+}
+
+/// Returns what the retry does with the record of an operation that must run again.
+fn action_for_repeating(record: &StepRecord) -> RecordAction {
     // A step without a result may still have had its side effect, so it keeps its idempotency key.
-    let needs_new_key = record.status == StepStatus::Completed || record.kind != StepKind::Step;
-    if record.number != first.number && !is_later {
-        None
-    } else if needs_new_key {
-        Some(RecordAction::Dropped)
+    if record.status == StepStatus::Completed || record.kind != StepKind::Step {
+        RecordAction::Dropped
     } else {
-        Some(RecordAction::Reopened)
+        RecordAction::Reopened
     }
 }
 
@@ -168,7 +186,8 @@ fn ancestors_of(records: &[StepRecord], inner: &StepRecord) -> HashSet<u32> {
 
 impl RetryRequest {
     /// Decides which records the retry inherits. `records` must be sorted by number. Returns `None`
-    /// if the retry inherits no record.
+    /// if the retry inherits no record. `undone` has the numbers of the steps that were undone, in
+    /// the order in which those steps began.
     ///
     /// An enclosing step has a lower number than the operations inside it. So one pass is enough,
     /// and each decision can depend on the decision for the record's parent.
@@ -177,15 +196,18 @@ impl RetryRequest {
         task: TaskId,
         status: TaskStatus,
         records: &[StepRecord],
+        undone: &[u32],
     ) -> Result<Option<InheritedRecords>, Refusal> {
         let retry_point = match &self.from {
-            None => {
-                check_no_cleanup(records)?;
-                None
-            }
+            None => None,
             Some(from) if means_beginning(records, from)? => return Ok(None),
             Some(from) => Some(find_step(records, from)?),
         };
+        let undone_steps = UndoneSteps::find(records, undone);
+        if let Some(retry_point) = retry_point {
+            undone_steps.check_retry_point(records, retry_point)?;
+        }
+
         let ancestors = retry_point
             .map(|retry_point| ancestors_of(records, retry_point))
             .unwrap_or_default();
@@ -227,6 +249,7 @@ impl RetryRequest {
                 _ if is_parent_closed.is_some() => RecordAction::Kept,
                 _ => retry_point
                     .and_then(|retry_point| action_for_retry_point(record, retry_point, &ancestors))
+                    .max(undone_steps.action_for(record))
                     .or_else(|| {
                         handled_failures
                             .contains(&record.number)
@@ -257,11 +280,17 @@ impl RetryRequest {
         }
 
         let count = records.len() - dropped.len();
-        Ok((count > 0).then_some(InheritedRecords {
+        let inherited = InheritedRecords {
             from: task,
             count,
             dropped,
             reopened,
-        }))
+        };
+
+        // If the undos make all work run again, no other rollback can matter.
+        if self.from.is_none() && (undone.is_empty() || inherited.relies_on_earlier_work(records)) {
+            check_no_cleanup(records)?;
+        }
+        Ok((count > 0).then_some(inherited))
     }
 }

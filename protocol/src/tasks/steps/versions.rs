@@ -20,6 +20,9 @@ pub struct ReplaySupport {
     /// Whether the server fails a task instead of warning that the task may have repeated or skipped an effect.
     #[serde(default)]
     pub strict: bool,
+    /// Whether the worker calls `POST /tasks/{id}/stopped` after it has lost a claim.
+    #[serde(default)]
+    pub reports_stops: bool,
 }
 
 impl ReplaySupport {

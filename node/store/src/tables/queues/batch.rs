@@ -39,7 +39,7 @@ use crate::tables::rules::RuleCache;
 use crate::tables::rules::batch::LimitCounterLoader;
 use crate::tables::rules::limit_counters::LimitCounterAccess;
 use crate::tables::tasks::jobs::{self, CachedAssumptions, QueueWriteContext, locks, positions};
-use crate::tables::tasks::{cleanups, events, steps, waits};
+use crate::tables::tasks::{cleanups, events, holds, steps, waits};
 use crate::tables::{conversations, rules};
 
 /// The cached rules and the locking mode with which a batch runs.
@@ -221,6 +221,9 @@ async fn decide(
         job.enter_era(failover);
     }
     Box::pin(steps::batch::load_step_data(sql, batch, &mut jobs)).await?;
+    if jobs.iter().any(|job| job.open_hold().is_some()) {
+        Box::pin(holds::review(sql, &mut jobs, batch.now)).await?;
+    }
     let inboxes = Box::pin(events::batch::read_inboxes(sql, batch, &jobs)).await?;
 
     let mut assigner = Assigner::new(batch, rules, candidates, claims);

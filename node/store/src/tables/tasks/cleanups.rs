@@ -5,7 +5,8 @@
 //! A worker sends a new cleanup when it renews its claim (its exclusive right to run the task). The
 //! transaction that ends the task, called a batch, also creates a task for each cleanup. The batch
 //! reads this table only if the ended task has `has_cleanups` set. Cleanup tasks have no parent or
-//! conversation. They run one at a time: each is blocked until the previous one ends.
+//! conversation. They run one at a time: each is blocked until the previous one ends. The first
+//! one is *held* (see [`super::holds`]) if steps or children of the ended task may still be running.
 //!
 //! The ended task's result is not copied into its cleanups. It is read from the task whenever a
 //! worker claims a cleanup. Erasing the task therefore leaves no copy of the result behind.
@@ -13,7 +14,9 @@
 use std::collections::HashSet;
 
 use muster_protocol::base::ids::{TaskId, UserId};
+use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::cleanups::progress::StoredCleanup;
 use muster_protocol::tasks::cleanups::{
     self, CleanupChange, CleanupCondition, CleanupId, CleanupStatus, CleanupTotals, CleanupView,
     PendingCleanup, format_id,
@@ -21,13 +24,17 @@ use muster_protocol::tasks::cleanups::{
 use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::record::cleanup::UndoneStep;
+use muster_protocol::tasks::record::hold::Hold;
 
+use super::{retries, stopping};
 use crate::append::steps::hash_of;
 use crate::damage::Damage;
-use crate::sql::row::damaged_row_error;
+use crate::sql::row::{Cell, damaged_row_error};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
-const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, input";
+const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, input, undoes";
 
 /// Stores the cleanups that a batch has registered or withdrawn. Returns new jobs (queue entries)
 /// for the cleanups of the tasks that ended in the batch.
@@ -50,7 +57,7 @@ pub async fn save_and_submit(
         }
 
         if job.has_just_ended() {
-            ended_tasks.push(task);
+            ended_tasks.push((job, task));
             reads.push(pending_cleanups(sql, job.id));
         }
     }
@@ -60,19 +67,33 @@ pub async fn save_and_submit(
     }
 
     let pending_by_task = sql.pipelined(reads).await?;
+    let ended_ids = ended_tasks.iter().map(|(job, _)| job.id).collect();
+    let stopping_ids = stopping::tasks_among(sql, ended_ids).await?;
+
     let mut new_jobs = Vec::new();
     let mut submitted_rows = Vec::new();
-    for (task, pending) in ended_tasks.into_iter().zip(pending_by_task) {
-        for (id, cleanup) in cleanups::build_cleanup_tasks(task, pending, now) {
-            submitted_rows.push(Vec::from(values![task.id, id, cleanup.id]));
-            new_jobs.push(Job::new_task(cleanup.into()));
-        }
-    }
+    for ((job, task), pending) in ended_tasks.into_iter().zip(pending_by_task) {
+        let may_still_run = job.interrupted_attempt().is_some()
+            || stopping_ids.contains(&job.id)
+            || job.record().is_some_and(|record| record.links.has_children);
+        let cleanup_tasks = cleanups::build_cleanup_tasks(task, pending, now);
+        let follower_ids: HashSet<TaskId> = cleanup_tasks
+            .iter()
+            .filter_map(|(_, cleanup)| cleanup.cleanup()?.next)
+            .collect();
 
-    // Cleanups run one at a time, so block every cleanup that follows another one.
-    let blocked_ids: HashSet<TaskId> = new_jobs.iter().filter_map(Job::next_cleanup).collect();
-    for job in &mut new_jobs {
-        job.wait_for_predecessors_if(blocked_ids.contains(&job.id));
+        for (id, mut cleanup) in cleanup_tasks {
+            submitted_rows.push(Vec::from(values![task.id, id, cleanup.id]));
+
+            // Cleanups run one at a time, so only the first of each chain needs a hold.
+            let is_follower = follower_ids.contains(&cleanup.id);
+            if may_still_run && !is_follower {
+                cleanup.hold_back(Hold::Steps(task.id));
+            }
+            let mut new_job = Job::new_task(cleanup.into());
+            new_job.wait_for_predecessors_if(is_follower);
+            new_jobs.push(new_job);
+        }
     }
 
     sql.defer_each(
@@ -98,10 +119,11 @@ async fn store_change(
             capability,
             input,
             when,
+            undoes,
         }) => {
             let insert = format!(
                 "INSERT INTO cleanups (task, {COLUMNS})
-                VALUES (?1, ?2, (SELECT coalesce(max(number), 0) + 1 FROM cleanups WHERE task = ?1), ?3, ?4, ?5, ?6, ?7, ?8)
+                VALUES (?1, ?2, (SELECT coalesce(max(number), 0) + 1 FROM cleanups WHERE task = ?1), ?3, ?4, ?5, ?6, ?7, ?8, ?9)
                 ON CONFLICT (task, id) DO UPDATE SET withdrawn_by = NULL"
             );
             sql.defer(
@@ -114,7 +136,8 @@ async fn store_change(
                     when.as_str(),
                     change.bytes(),
                     capability,
-                    input
+                    input,
+                    undoes.as_ref().map(Json::from_value)
                 ],
             )
             .await
@@ -131,6 +154,15 @@ async fn store_change(
     }
 }
 
+/// Reads the column `undoes`. An undo whose column is damaged counts as an ordinary cleanup, so a
+/// retry of its task requires `from`.
+fn read_undone_step(row: &mut Row<'_>) -> Result<Option<UndoneStep>, SqlFailure> {
+    match row.cell()? {
+        Cell::Null => Ok(None),
+        cell => cell.document_or_report(Damage::somewhere_in("cleanups")),
+    }
+}
+
 /// Returns the cleanups that have yet to be submitted, each with the owner of its agent.
 async fn pending_cleanups(
     sql: &Sql<'_>,
@@ -138,7 +170,8 @@ async fn pending_cleanups(
 ) -> Result<Vec<(PendingCleanup, Option<UserId>)>, SqlFailure> {
     // Cleanups of banned agents are skipped. When an account is erased, its agents are banned
     // first, and the erasure relies on no new tasks being created for those agents.
-    let query = "SELECT id, step, agent, runs_when, capability, input, (SELECT a.owner FROM agents a WHERE a.id = c.agent)
+    let query = "SELECT id, step, agent, runs_when, capability, input, undoes,
+            (SELECT a.owner FROM agents a WHERE a.id = c.agent)
         FROM cleanups c WHERE task = ?1 AND withdrawn_by IS NULL AND submitted IS NULL
             AND (SELECT a.status FROM agents a WHERE a.id = c.agent) <> 'banned' ORDER BY number";
     let read = |row: &mut Row<'_>| {
@@ -152,6 +185,7 @@ async fn pending_cleanups(
                 .cell()?
                 .json_or(PLACEHOLDER, Damage::somewhere_in("cleanups"))
                 .ok_or_else(damaged_row_error)?,
+            undoes: read_undone_step(row)?,
         };
         Ok((cleanup, row.take()?))
     };
@@ -199,27 +233,53 @@ pub async fn totals(
     sql.one(query, &values![task, id], read).await
 }
 
-pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<CleanupView>, SqlFailure> {
+/// Lists a task's cleanups, oldest first.
+pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<StoredCleanup>, SqlFailure> {
     let query = "SELECT submitted, withdrawn_by IS NOT NULL, (SELECT t.ended_at FROM tasks t WHERE t.id = ?1) IS NOT NULL,
-        id, capability, runs_when FROM cleanups WHERE task = ?1 ORDER BY number";
-    let read = |row: &mut Row<'_>| {
-        let task_id: Option<TaskId> = row.take()?;
-        let is_withdrawn: bool = row.take()?;
-        let has_ended: bool = row.take()?;
-        let status = match task_id {
-            Some(_) => CleanupStatus::Submitted,
-            None if is_withdrawn => CleanupStatus::Withdrawn,
-            None if has_ended => CleanupStatus::Skipped,
-            None => CleanupStatus::Pending,
-        };
+            (SELECT t.status FROM tasks t WHERE t.id = c.submitted), undoes, id, capability, runs_when, task,
+            coalesce((SELECT a.owner FROM agents a WHERE a.id = c.agent), agent)
+        FROM cleanups c WHERE task = ?1 ORDER BY number";
+    let mut cleanups = sql.many(query, &values![task], read_stored).await?;
 
-        Ok(CleanupView {
+    // A cleanup that did not complete may have been retried.
+    for cleanup in &mut cleanups {
+        if let Some((id, TaskStatus::Failed | TaskStatus::Cancelled)) = cleanup.newest_task
+            && let Some(retry) = retries::current_retry(sql, id).await?
+        {
+            let status_query = "SELECT status FROM tasks WHERE id = ?1";
+            let read = |row: &mut Row<'_>| row.parse_name(TaskStatus::parse);
+            let status = sql.optional(status_query, &values![retry], read).await?;
+            cleanup.newest_task = status.map(|status| (retry, status));
+        }
+    }
+    Ok(cleanups)
+}
+
+fn read_stored(row: &mut Row<'_>) -> Result<StoredCleanup, SqlFailure> {
+    let task_id: Option<TaskId> = row.take()?;
+    let is_withdrawn: bool = row.take()?;
+    let has_ended: bool = row.take()?;
+    let status = match task_id {
+        Some(_) => CleanupStatus::Submitted,
+        None if is_withdrawn => CleanupStatus::Withdrawn,
+        None if has_ended => CleanupStatus::Skipped,
+        None => CleanupStatus::Pending,
+    };
+
+    let task_status: Option<String> = row.take()?;
+    let undone_step = read_undone_step(row)?;
+    Ok(StoredCleanup {
+        view: CleanupView {
             id: format_id(row.take()?),
             capability: row.take()?,
             when: row.parse_name(CleanupCondition::parse)?,
             status,
             task_id,
-        })
-    };
-    sql.many(query, &values![task], read).await
+            undoes: undone_step.as_ref().map(|step| step.name.clone()),
+        },
+        registered_in: row.take()?,
+        owner: row.take()?,
+        undone_step: undone_step.map(|step| step.number),
+        newest_task: task_id.zip(task_status.as_deref().and_then(TaskStatus::parse)),
+    })
 }

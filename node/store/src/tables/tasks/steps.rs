@@ -16,14 +16,17 @@ use muster_actors::ports::store::{
     PageRequest, ResultPage, StepList, StepSelection, StepStore, StoreResult,
 };
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::step_records::log::LogLine;
 use muster_protocol::step_records::record::{RecordPage, StepKind, StepRecord, StepStatus};
-use muster_protocol::tasks::cleanups::{CleanupId, CleanupTotals, CleanupView};
+use muster_protocol::tasks::cleanups::progress::StoredCleanup;
+use muster_protocol::tasks::cleanups::stopping::{LateResult, StoppingAttempt};
+use muster_protocol::tasks::cleanups::{CleanupId, CleanupTotals};
 use muster_protocol::tasks::damage::PLACEHOLDER;
 use muster_protocol::tasks::record::Task;
 
 use super::columns::{WITHOUT_INPUT, read_task};
-use super::{cleanups, retries};
+use super::{cleanups, retries, stopping};
 use crate::SqlStore;
 use crate::append::steps::{DETAIL_COLUMNS, SUMMARY_COLUMNS, hash_of};
 use crate::damage::Damage;
@@ -324,13 +327,42 @@ impl StepStore for SqlStore {
             .await
     }
 
-    async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<CleanupView>> {
+    async fn cleanups(&self, task: TaskId) -> StoreResult<Vec<StoredCleanup>> {
         self.read(transaction!(|sql| cleanups::list(sql, task).await))
             .await
     }
 
     async fn cleanup_totals(&self, task: TaskId, id: CleanupId) -> StoreResult<CleanupTotals> {
         self.read_shared(transaction!(|sql| cleanups::totals(sql, task, id).await))
+            .await
+    }
+
+    async fn step_with_key(&self, task: TaskId, key: String) -> StoreResult<Option<(u32, String)>> {
+        // The step is usually the task's newest.
+        let query = "SELECT number, name FROM steps WHERE task = ?1 AND key = ?2 ORDER BY number DESC LIMIT 1";
+        let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+        self.read(transaction!(|sql| sql
+            .optional(query, &values![task, &key], read)
+            .await))
+            .await
+    }
+
+    async fn mark_stopping(&self, attempt: StoppingAttempt, now: Timestamp) -> StoreResult<()> {
+        self.write(transaction!(|sql| sql
+            .defer(stopping::INSERT, &stopping::row(attempt, now))
+            .await))
+            .await
+    }
+
+    async fn mark_stopped(
+        &self,
+        attempt: StoppingAttempt,
+        results: Vec<LateResult>,
+    ) -> StoreResult<()> {
+        self.write(transaction!(|sql| stopping::mark_stopped(
+            sql, attempt, &results
+        )
+        .await))
             .await
     }
 

@@ -12,6 +12,7 @@ use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{ClaimEndReason, JobEffect};
 use crate::tasks::lifecycle::state::{JobPhase, JobState};
+use crate::tasks::record::hold::Hold;
 use crate::tasks::record::policy::DEADLINE_MS_DEFAULT;
 use crate::tasks::record::questions::{AnsweredBy, TaskAnswer, TaskQuestion};
 use crate::tasks::record::{TaskOutcome, TaskStatus};
@@ -20,6 +21,8 @@ use crate::tasks::record::{TaskOutcome, TaskStatus};
 pub const DEADLINE_EXCEEDED: &str = "deadline_exceeded";
 /// The error type of a task whose question expires without a default answer.
 pub const INPUT_EXPIRED: &str = "input_expired";
+/// The error type of a retry that cannot start, because a step of the earlier task was not undone.
+const UNDO_FAILED: &str = "undo_failed";
 
 /// Applies all timeouts that are due at `now`.
 pub(super) fn apply_all(
@@ -37,6 +40,7 @@ pub(super) fn apply_all(
 
     apply_wait_timeouts(state, effects, now);
     enforce_deadline(state, effects, now);
+    fail_if_undo_failed(state, effects, now);
     expire_lease(state, effects, now, jitter);
 
     match state.phase {
@@ -94,6 +98,17 @@ fn enforce_deadline(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Tim
         "the deadline has passed",
         None,
     );
+}
+
+/// Fails a retry that was waiting for an undo, if the latest check found that the undo has failed.
+fn fail_if_undo_failed(state: &mut JobState, effects: &mut Vec<JobEffect>, now: Timestamp) {
+    let failure = state.waits.hold.as_deref().and_then(Hold::undo_failure);
+    let Some(message) = failure.filter(|_| !state.status().is_final()) else {
+        return;
+    };
+
+    let error = Json::from_value(&json!({ "type": UNDO_FAILED, "message": message }));
+    ending::end(state, effects, now, TaskOutcome::failed(error), None);
 }
 
 /// Carries out a pending cancellation, or else expires questions and ends a finished sleep.

@@ -29,7 +29,17 @@ fn plan(
     status: TaskStatus,
     from: Option<Json>,
 ) -> Result<Option<[Vec<u32>; 2]>, String> {
-    let planned = RetryRequest { from }.plan(TaskId::from_bytes([1; 16]), status, &records(lines));
+    plan_after_undos(lines, status, from, &[])
+}
+
+fn plan_after_undos(
+    lines: &[&str],
+    status: TaskStatus,
+    from: Option<Json>,
+    undone: &[u32],
+) -> Result<Option<[Vec<u32>; 2]>, String> {
+    let task = TaskId::from_bytes([1; 16]);
+    let planned = RetryRequest { from }.plan(task, status, &records(lines), undone);
     let planned = planned.map_err(|refusal| refusal.message_or_default().to_owned())?;
     Ok(planned.map(
         |InheritedRecords {
@@ -233,4 +243,93 @@ fn the_children_that_lost_a_race_are_continued_only_if_that_race_runs_again() {
         after_failure(&race("race race completed 0 1"), None),
         Some([vec![], vec![4]])
     );
+}
+
+fn after_undos(
+    lines: &[&str],
+    undone: &[u32],
+    from: Option<&str>,
+) -> Result<Option<[Vec<u32>; 2]>, String> {
+    plan_after_undos(
+        lines,
+        TaskStatus::Failed,
+        from.map(Json::from_value),
+        undone,
+    )
+}
+
+#[test]
+fn a_retry_starts_at_the_earliest_undone_step_and_rejects_a_later_from() {
+    assert_eq!(
+        after_undos(&ORDER, &[2], None),
+        Ok(Some([vec![2], vec![3]]))
+    );
+    assert_eq!(after_undos(&ORDER, &[3], None), Ok(Some([vec![3], vec![]])));
+    assert_eq!(after_undos(&ORDER, &[1, 2, 3], None), Ok(None));
+    assert_eq!(
+        after_undos(&ORDER, &[2, 3], Some("pay")),
+        Ok(Some([vec![2, 3], vec![]]))
+    );
+    assert_eq!(after_undos(&ORDER, &[3], Some("reserve")), Ok(None));
+
+    let refusal = after_undos(&ORDER, &[2, 3], Some("ship")).unwrap_err();
+    assert!(refusal.contains("Set `from` to 2"), "{refusal}");
+}
+
+#[test]
+fn parallel_steps_run_again_only_if_they_were_undone() {
+    let lines = [
+        "pay step completed 0 2",
+        "reserve step running 0 -",
+        "notify step completed 0 1",
+    ];
+    assert_eq!(
+        after_undos(&lines, &[1, 2], None),
+        Ok(Some([vec![1, 2], vec![]]))
+    );
+    assert_eq!(
+        after_undos(&lines, &[1, 2], Some("reserve")),
+        Ok(Some([vec![1, 2], vec![]]))
+    );
+}
+
+#[test]
+fn an_undone_step_reopens_the_steps_and_races_around_it() {
+    let nested = [
+        "order step completed 0 3",
+        "quote step completed 0 1 1",
+        "pay step completed 1 2 1",
+        "ship step failed 3 4",
+    ];
+    assert_eq!(
+        after_undos(&nested, &[3], None),
+        Ok(Some([vec![3], vec![1, 4]]))
+    );
+    assert!(after_undos(&nested, &[1], Some("quote")).is_err());
+
+    let race = [
+        "race race completed 0 2",
+        "slow branch withdrawn 0 - 1",
+        "pay step running 0 - 2",
+        "quick branch completed 0 1 1",
+        "ship step completed 2 3",
+    ];
+    assert_eq!(
+        after_undos(&race, &[3], None),
+        Ok(Some([vec![3, 5], vec![1, 2]]))
+    );
+}
+
+#[test]
+fn a_step_after_the_failure_requires_from_only_if_work_is_kept() {
+    let lines = [
+        "reserve step completed 0 1",
+        "pay step failed 1 2",
+        "notify! step completed 2 3",
+    ];
+    assert_eq!(
+        after_undos(&lines, &[1], None),
+        Ok(Some([vec![1, 3], vec![2]]))
+    );
+    assert!(after_undos(&lines, &[2], None).is_err());
 }

@@ -5,6 +5,8 @@
 //! * The task stops counting against its owner's limits on open tasks.
 //! * A task can be created to handle a message (its `trigger`). The message now gets its final
 //!   status (the `verdict`), unless it expired first.
+//! * A worker may still be running the task's steps. Its attempt is recorded as stopping, so that
+//!   cleanups wait for it.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling;
@@ -12,6 +14,7 @@ use muster_protocol::rules::open_tasks::counting_owner;
 use muster_protocol::tasks::lifecycle::job::Job;
 
 use crate::sql::{CombinedWrites, values};
+use crate::tables::tasks::stopping;
 
 pub fn write(jobs: &[Job], now: Timestamp, writes: &mut CombinedWrites<'_>) {
     let ended = || {
@@ -22,6 +25,13 @@ pub fn write(jobs: &[Job], now: Timestamp, writes: &mut CombinedWrites<'_>) {
     writes.add(
         "UPDATE deal_waits SET due_at = ?2, revision = revision + 1 WHERE task IN (?1)",
         ended().map(|task| Vec::from(values![task.id, now])),
+    );
+
+    writes.add(
+        stopping::INSERT,
+        jobs.iter()
+            .filter_map(Job::interrupted_attempt)
+            .map(|attempt| stopping::row(attempt, now)),
     );
 
     writes.add(

@@ -1,0 +1,120 @@
+//! Keeps the table `stopping_attempts`. It has a row for each attempt (one worker's run of a task)
+//! that has ended while its steps may still be running. The worker deletes the row by reporting that
+//! the steps have stopped. Without a report, the row stays until its task is deleted.
+
+use muster_protocol::base::ids::TaskId;
+use muster_protocol::base::time::Timestamp;
+use muster_protocol::tasks::cleanups::stopping::{
+    LateResult, RunningWork, STOP_WAIT_MS, StoppingAttempt, UNREPORTED_STOP_WAIT_MS,
+};
+
+use super::damaged;
+use crate::append::steps::hash_of;
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::tables::json_markers::preselect;
+
+/// Inserts a [`row`].
+pub const INSERT: &str = "INSERT INTO stopping_attempts (task, attempt, agent, since, will_report)
+    VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT (task, attempt, agent) DO NOTHING";
+
+/// Defines `tree`, which has the ended task `?1` and its failed or cancelled descendants. The
+/// children of a completed descendant are left out, because they are meant to keep running.
+const TREE: &str = "WITH RECURSIVE tree (id) AS (SELECT ?1::uuid
+    UNION ALL SELECT c.id FROM tree JOIN tasks c ON c.parent = tree.id
+        WHERE c.status <> 'completed' AND c.ended_at IS NOT NULL)";
+
+/// The most queue entries that one search for a cancelled child reads.
+const CHILDREN_READ_MAX: usize = 20;
+
+pub fn row(stopping: StoppingAttempt, now: Timestamp) -> Vec<Value<'static>> {
+    let StoppingAttempt {
+        task,
+        attempt,
+        agent,
+        will_report,
+    } = stopping;
+    Vec::from(values![task, attempt, agent, now, will_report])
+}
+
+/// Deletes the attempt's row, and completes the records of the steps in `results`. Only a step whose
+/// undo the same agent has registered is changed.
+pub async fn mark_stopped(
+    sql: &Sql<'_>,
+    stopping: StoppingAttempt,
+    results: &[LateResult],
+) -> Result<(), SqlFailure> {
+    let StoppingAttempt {
+        task,
+        attempt,
+        agent,
+        ..
+    } = stopping;
+
+    let complete = "UPDATE steps SET status = 'completed', result = ?3, state = ?4, bytes = bytes + ?5
+        WHERE task = ?1 AND key = ?2 AND status <> 'completed'
+            AND EXISTS (SELECT 1 FROM cleanups c WHERE c.task = ?1 AND c.step = ?6 AND c.agent = ?7 AND c.undoes IS NOT NULL)";
+    for late in results {
+        let parameters = values![
+            task,
+            &late.step,
+            late.result.as_ref(),
+            late.state.as_ref(),
+            late.bytes(),
+            hash_of(&late.step),
+            agent
+        ];
+        sql.defer(complete, &parameters).await?;
+    }
+
+    let delete = "DELETE FROM stopping_attempts WHERE task = ?1 AND attempt = ?2 AND agent = ?3";
+    sql.defer(delete, &values![task, attempt, agent]).await
+}
+
+/// Returns those of `tasks` that have a stopping attempt.
+pub async fn tasks_among(sql: &Sql<'_>, tasks: Vec<TaskId>) -> Result<Vec<TaskId>, SqlFailure> {
+    let query = "SELECT task FROM stopping_attempts WHERE task = ANY(?1)";
+    sql.many(query, &[Value::ids(tasks)], |row| row.take())
+        .await
+}
+
+/// Finds what may still be running of an ended task and of its unsuccessful descendants.
+pub async fn running_work(sql: &Sql<'_>, task: TaskId) -> Result<RunningWork, SqlFailure> {
+    // The children come first. A child that ends between the two queries gets its row of
+    // `stopping_attempts` in the same commit, so one of the queries sees the child.
+    if has_open_cancelled_child(sql, task).await? {
+        return Ok(RunningWork {
+            has_open_cancelled_child: true,
+            awaited_until: None,
+        });
+    }
+
+    let query = format!(
+        "{TREE} SELECT max(a.since + CASE WHEN a.will_report = true
+                OR EXISTS (SELECT 1 FROM steps s WHERE s.task = a.task AND s.kind = 'step' AND s.status = 'running')
+            THEN {STOP_WAIT_MS} ELSE {UNREPORTED_STOP_WAIT_MS} END)
+        FROM stopping_attempts a WHERE a.task = ANY(ARRAY(SELECT id FROM tree))"
+    );
+    Ok(RunningWork {
+        has_open_cancelled_child: false,
+        awaited_until: sql.one(&query, &values![task], |row| row.take()).await?,
+    })
+}
+
+/// Returns whether a descendant is marked as cancelled, but has not ended yet.
+async fn has_open_cancelled_child(sql: &Sql<'_>, task: TaskId) -> Result<bool, SqlFailure> {
+    let query = format!(
+        "{TREE} SELECT id, state FROM work
+        WHERE id = ANY(ARRAY(SELECT c.id FROM tree JOIN tasks c ON c.parent = tree.id WHERE c.ended_at IS NULL))
+            AND {} LIMIT {CHILDREN_READ_MAX}",
+        preselect("state", "?2")
+    );
+    let is_cancelled = |row: &mut Row<'_>| {
+        let id = row.take()?;
+        let state = damaged::read_work_state(row.cell()?, id)?;
+        Ok(state.cancellation.is_some())
+    };
+
+    let parameters = values![task, "\"cancellation\""];
+    let marks = sql.many(&query, &parameters, is_cancelled).await?;
+    Ok(marks.contains(&true))
+}

@@ -1,0 +1,151 @@
+//! Tells how far the cleanups of an ended task have come, and what that means for a retry of the
+//! task. A cleanup is a task that runs after another task has ended, and an *undo* is a cleanup that
+//! reverses one step.
+
+use super::{CleanupView, shares_status};
+use crate::base::error_code::Refusal;
+use crate::base::ids::{TaskId, UserId};
+use crate::base::time::Timestamp;
+use crate::tasks::record::hold::{AwaitedCleanup, CleanupProgress};
+use crate::tasks::record::options::invalid_field;
+use crate::tasks::record::warnings::TaskWarning;
+use crate::tasks::record::{Task, TaskStatus};
+
+/// A cleanup, with the state of the task that carries it out.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StoredCleanup {
+    pub view: CleanupView,
+    /// The task that registered the cleanup.
+    pub registered_in: TaskId,
+    /// The id of the user who owns the registering agent, or that agent's own id.
+    pub owner: [u8; 16],
+    /// The number of the step record that the cleanup reverses, if the cleanup is an undo.
+    pub undone_step: Option<u32>,
+    /// The cleanup's task, or that task's newest retry. It is `None` if the cleanup was not
+    /// submitted, or if the task has been deleted.
+    pub newest_task: Option<(TaskId, TaskStatus)>,
+}
+
+impl StoredCleanup {
+    /// Returns the status of the cleanup's newest task, whoever asks.
+    #[must_use]
+    pub fn task_status(&self) -> Option<TaskStatus> {
+        self.newest_task.map(|(_, status)| status)
+    }
+
+    /// Returns the status of the cleanup's newest task, if a reader of `task` may see that status.
+    /// `task` registered the cleanup, and `user` is the reader's user if that is known.
+    #[must_use]
+    pub fn task_status_for(&self, task: &Task, user: Option<UserId>) -> Option<TaskStatus> {
+        let is_own = user.is_some_and(|user| *user.as_bytes() == self.owner);
+        let may_see = is_own || shares_status(task, self.owner, self.undone_step.is_some());
+        self.task_status().filter(|_| may_see)
+    }
+
+    const fn is_submitted(&self) -> bool {
+        self.view.task_id.is_some()
+    }
+}
+
+/// Returns the numbers of the steps whose undos were submitted, in the order in which the steps
+/// began. `cleanups` are those of one task, oldest first.
+#[must_use]
+pub fn undone_steps(cleanups: &[StoredCleanup]) -> Vec<u32> {
+    cleanups
+        .iter()
+        .filter(|cleanup| cleanup.is_submitted())
+        .filter_map(|cleanup| cleanup.undone_step)
+        .collect()
+}
+
+/// Fails if a cleanup other than an undo was submitted. Call this before retrying the task without
+/// `from`. Such a retry relies on resources that earlier steps acquired, and nothing says which of
+/// those resources the cleanup has released.
+pub fn check_only_undos_submitted(cleanups: &[StoredCleanup]) -> Result<(), Refusal> {
+    let is_unexplained =
+        |cleanup: &&StoredCleanup| cleanup.is_submitted() && cleanup.undone_step.is_none();
+    let Some(cleanup) = cleanups.iter().find(is_unexplained) else {
+        return Ok(());
+    };
+
+    let mut message = format!(
+        "is required for this retry, because the cleanup '{}' may have undone some of the original task's \
+         steps. Set the retry's `from` field to the earliest step that must run again",
+        cleanup.view.capability
+    );
+    if let Some(number) = undone_steps(cleanups).first() {
+        message.push_str(&format!(", which is step {number} at the latest"));
+    }
+    Err(invalid_field("from", message))
+}
+
+/// Returns how far `cleanups` have come. Each task's cleanups are listed oldest first. If
+/// `needs_undos` is false, a failed undo counts as ended, like any other failed cleanup.
+#[must_use]
+pub fn progress_of(cleanups: &[StoredCleanup], needs_undos: bool) -> CleanupProgress {
+    let mut progress = CleanupProgress::Ended;
+    for cleanup in cleanups {
+        let Some((task_id, status)) = cleanup.newest_task else {
+            continue;
+        };
+
+        if !status.is_final() {
+            // Cleanups run newest first, so the last open one is the one that runs now.
+            progress = CleanupProgress::Open(AwaitedCleanup {
+                task_id,
+                capability: cleanup.view.capability.clone(),
+            });
+        } else if needs_undos && cleanup.undone_step.is_some() && status != TaskStatus::Completed {
+            return CleanupProgress::UndoFailed(undo_failure_message(cleanups, cleanup, task_id));
+        }
+    }
+
+    progress
+}
+
+/// Explains why a retry cannot start. With its old key the step might be skipped although it was
+/// reversed, and with a new key its effect might happen twice. Only a person can tell which.
+fn undo_failure_message(
+    cleanups: &[StoredCleanup],
+    undo: &StoredCleanup,
+    undo_task: TaskId,
+) -> String {
+    let original = undo.registered_in;
+    let step = undo.view.undoes.as_deref().unwrap_or_default();
+    let earliest_number = cleanups
+        .iter()
+        .filter(|cleanup| cleanup.registered_in == original && cleanup.is_submitted())
+        .find_map(|cleanup| cleanup.undone_step)
+        .unwrap_or(0);
+
+    format!(
+        "the undo of the step '{step}' did not complete, so a retry could repeat the step's effect. Retry the \
+         undo's task {undo_task} first. To run the step again regardless, retry the task {original} with `from` \
+         set to {earliest_number}"
+    )
+}
+
+/// If `task` is a cleanup that has failed, returns the warning for the task that registered it.
+#[must_use]
+pub fn failure_warning(task: &Task, now: Timestamp) -> Option<TaskWarning> {
+    let cleanup = task.cleanup()?;
+    if task.status != TaskStatus::Failed || !cleanup.shares_status {
+        return None;
+    }
+
+    let capability = &task.capability;
+    let message = match &cleanup.undoes {
+        Some(step) => format!(
+            "The undo '{capability}' has failed, so the step '{}' may still be in effect.",
+            step.name
+        ),
+        None => format!("The cleanup '{capability}' has failed."),
+    };
+    let remedy = "The task's list of cleanups names the cleanup's own task. Fix the cause, and retry that task.";
+    Some(TaskWarning::from_server(
+        "cleanup_failed",
+        message,
+        remedy,
+        now,
+    ))
+}

@@ -1,0 +1,106 @@
+//! Renews or lifts the *hold* that keeps a job (a task with its queue state) from starting while
+//! earlier work may still have effects. See [`crate::tasks::record::hold`].
+//!
+//! The store calls these methods before it applies an event to a held job. That event then queues
+//! the job if the hold is gone, and copies the changes to the task's record.
+
+use super::{Job, JobSubject, QueuePlacement};
+use crate::base::time::Timestamp;
+use crate::tasks::cleanups::stopping::{
+    RunningWork, StopProgress, StoppingAttempt, early_start_warning,
+};
+use crate::tasks::lifecycle::event::JobEffect;
+use crate::tasks::lifecycle::state::JobPhase;
+use crate::tasks::record::TaskStatus;
+use crate::tasks::record::hold::{CleanupProgress, Hold};
+
+/// The time between two checks of a hold is this fraction of the task's age. Short waits thus end
+/// promptly, and many long waits cause little load.
+const CHECK_INTERVAL_DIVISOR: i64 = 4;
+const CHECK_INTERVAL_MS_MIN: i64 = 100;
+const STEPS_CHECK_INTERVAL_MS_MAX: i64 = 1_000;
+const CLEANUPS_CHECK_INTERVAL_MS_MAX: i64 = 30_000;
+
+impl Job {
+    /// Returns the hold of a job that has not ended.
+    #[must_use]
+    pub fn open_hold(&self) -> Option<&Hold> {
+        let is_delayed = matches!(self.state.phase, JobPhase::Delayed(_));
+        self.state.waits.hold.as_deref().filter(|_| is_delayed)
+    }
+
+    /// Reviews the hold of a cleanup. `work` is what may still be running of the ended task.
+    pub fn review_steps_hold(&mut self, work: &RunningWork, now: Timestamp) {
+        // A cleanup is created by the transaction that ends the other task.
+        let ended_at = self.task().map_or(now, |task| task.created_at);
+        match work.progress(ended_at, now) {
+            StopProgress::Stopping => self.renew_hold(STEPS_CHECK_INTERVAL_MS_MAX, now),
+            StopProgress::Stopped => self.lift_hold(now),
+            StopProgress::Unconfirmed => {
+                self.warn(early_start_warning(now), now);
+                self.lift_hold(now);
+            }
+        }
+    }
+
+    /// Reviews the hold of a retry. If an undo has failed, the job's next timeout fails the job.
+    pub fn review_cleanups_hold(&mut self, progress: CleanupProgress, now: Timestamp) {
+        if progress == CleanupProgress::Ended {
+            return self.lift_hold(now);
+        }
+
+        if let Some(Hold::Cleanups(wait)) = self.state.waits.hold.as_deref_mut() {
+            wait.progress = progress;
+        }
+        self.renew_hold(CLEANUPS_CHECK_INTERVAL_MS_MAX, now);
+    }
+
+    fn renew_hold(&mut self, interval_ms_max: i64, now: Timestamp) {
+        let age_ms = self.task().map_or(0, |task| now.ms_since(task.created_at));
+        let interval_ms =
+            (age_ms / CHECK_INTERVAL_DIVISOR).clamp(CHECK_INTERVAL_MS_MIN, interval_ms_max);
+        self.state.phase = JobPhase::Delayed(now.plus_ms(interval_ms));
+    }
+
+    fn lift_hold(&mut self, now: Timestamp) {
+        self.state.waits.hold = None;
+
+        // The task may also have a delay of its own, which has not passed yet.
+        if let JobSubject::Task(task) = &mut self.subject
+            && let Some(record) = &mut task.queue
+        {
+            record.available_at = record.available_at.max(now);
+            self.state.phase = JobPhase::Delayed(record.available_at);
+        }
+    }
+
+    /// Returns the attempt whose steps may still be running, if this transaction has ended the task
+    /// without the attempt's worker. An attempt is returned only if a cleanup of the task or of an
+    /// ancestor could have to wait for it.
+    #[must_use]
+    pub fn interrupted_attempt(&self) -> Option<StoppingAttempt> {
+        let (status, ended_by) = self.effects.iter().find_map(|effect| match effect {
+            JobEffect::Ended(outcome, by) => Some((outcome.status, *by)),
+            _ => None,
+        })?;
+        let QueuePlacement::Stored(entry) = &self.placement else {
+            return None;
+        };
+        let task = self.task()?;
+        let claim = entry.state.active_claim().and(self.state.claim)?;
+
+        // An agent can be both a task's client and its worker, and only a client cancels.
+        let is_ended_by_worker = ended_by == Some(claim.agent) && status != TaskStatus::Cancelled;
+        let may_be_awaited = task.has_cleanups() || task.parent().is_some();
+        if is_ended_by_worker || !may_be_awaited {
+            return None;
+        }
+
+        Some(StoppingAttempt {
+            task: self.id,
+            attempt: self.state.attempt,
+            agent: claim.agent,
+            will_report: self.state.reports_stops?,
+        })
+    }
+}

@@ -1,0 +1,104 @@
+//! A *hold* keeps a new task from starting while earlier work may still have effects. A *cleanup*
+//! (a task that runs after another task has ended) waits for that task's steps to stop, and a retry
+//! waits for the cleanups of the task that it retries.
+//!
+//! A held task is a delayed task. Whenever the delay ends, the store checks the reason for the hold,
+//! and the task either starts or is delayed again. No notification is involved, so none can be
+//! lost. A node of an older release sees only the delay, so it never leaves the task stuck.
+
+use serde::{Deserialize, Serialize};
+
+use super::Task;
+use crate::base::ids::TaskId;
+
+/// The delay before the first check of a hold.
+const FIRST_CHECK_MS: i64 = 20;
+
+/// What a held task waits for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Hold {
+    /// The task is a cleanup. The steps and cancelled children of this ended task must stop first.
+    Steps(TaskId),
+    /// The task is a retry.
+    Cleanups(CleanupWait),
+}
+
+/// A retry's wait for the cleanups of earlier tasks.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CleanupWait {
+    /// The tasks whose cleanups must end.
+    pub tasks: Vec<TaskId>,
+    /// Whether the undos among those cleanups must also complete. This is false if the client chose
+    /// the step at which the retry starts.
+    pub needs_undos: bool,
+    /// The result of the latest check.
+    pub progress: CleanupProgress,
+}
+
+/// How far the cleanups that a retry waits for have come.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum CleanupProgress {
+    Open(AwaitedCleanup),
+    /// An undo has failed or was cancelled. The text explains this, and names the remedies.
+    UndoFailed(String),
+    Ended,
+}
+
+/// The cleanup that a retry is waiting for.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct AwaitedCleanup {
+    /// The cleanup's own task.
+    pub task_id: TaskId,
+    pub capability: String,
+}
+
+impl Hold {
+    #[must_use]
+    pub const fn cleanup_wait(&self) -> Option<&CleanupWait> {
+        match self {
+            Self::Cleanups(wait) => Some(wait),
+            Self::Steps(_) => None,
+        }
+    }
+
+    /// Returns why the task must never start, if an undo that the task needs has failed.
+    #[must_use]
+    pub fn undo_failure(&self) -> Option<&str> {
+        match &self.cleanup_wait()?.progress {
+            CleanupProgress::UndoFailed(message) => Some(message),
+            CleanupProgress::Open(_) | CleanupProgress::Ended => None,
+        }
+    }
+}
+
+impl Task {
+    /// Puts a hold on a task that is not stored yet. The task's deadline is paused meanwhile.
+    pub fn hold_back(&mut self, hold: Hold) {
+        let Some(record) = &mut self.queue else {
+            return;
+        };
+
+        let first_check_at = self.created_at.plus_ms(FIRST_CHECK_MS);
+        record.available_at = record.available_at.max(first_check_at);
+        record.waits.hold = Some(Box::new(hold));
+        record.waits.is_blocked = true;
+        record.waits.paused_at = Some(self.created_at);
+    }
+
+    /// Returns the task's hold. A task that ended while it was held keeps its hold.
+    #[must_use]
+    pub fn hold(&self) -> Option<&Hold> {
+        self.queue.as_ref()?.waits.hold.as_deref()
+    }
+
+    /// Returns the cleanup that keeps this open retry from starting.
+    #[must_use]
+    pub fn awaited_cleanup(&self) -> Option<&AwaitedCleanup> {
+        match &self.hold()?.cleanup_wait()?.progress {
+            CleanupProgress::Open(cleanup) if !self.status.is_final() => Some(cleanup),
+            _ => None,
+        }
+    }
+}
