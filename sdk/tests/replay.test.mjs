@@ -69,7 +69,7 @@ function run(actions) {
     fail: (key) => replay.recordFailure(scopes[key], FAILURE, { error: {} }),
     wait: (key) => replay.setWait(scopes[key], { until: 1 }),
     leave: (key) => replay.leave(scopes[key]),
-    prepare_retry: (keys) => assert.deepEqual(keysOf(replay.failures.prepareRetry(FAILURE, replay.root)), keys),
+    prepare_retry: (keys) => assert.deepEqual(keysOf(replay.failures.prepareRetry(FAILURE, replay.root).failed), keys),
     leave_behind(key, expected) {
       const names = replay.flagUnreached(scopes[key]).map(({ name }) => name);
       assert.deepEqual(names, expected);

@@ -9,7 +9,7 @@
 
 import * as ai from "ai";
 import type { Json } from "../client/values.js";
-import { warn } from "../worker/attempt/attempt.js";
+import { optionIgnored, SUMMARY_UNUSABLE } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
 import type { WorkerTask } from "../worker/task.js";
 import { throwFatalIfSdkError } from "./errors.js";
@@ -130,6 +130,10 @@ export async function run(task: WorkerTask<unknown>, agent: object, options: obj
 
   const defaultMemoryName = input === undefined ? `ai-sdk${id ? `:${id}` : ""}` : null;
   const memoryName = agentRun.isInStep || memory === null ? null : (memory ?? defaultMemoryName);
+  if (memory && agentRun.isInStep && task.conversation !== null) {
+    agentRun.attempt.warn(optionIgnored("memory", "run() was called inside a step or another run"));
+  }
+
   const summaryOptions = summary ? checkedSummary(summary, memoryName !== null) : undefined;
   const identity = [id, instructions ?? settings.system, input, settings.options];
   const [, { messages: history, save: saveHistory }] = await Promise.all([
@@ -215,10 +219,7 @@ async function writeSummary(
   const text = (await result.text).trim();
   const reason = await result.finishReason;
   if (text && reason !== "length" && reason !== "content-filter") return text;
-  warn(
-    `the conversation's summary is empty or truncated (finish reason: ${reason}), so this turn uses the ` +
-      "full conversation",
-  );
+  agentRun.attempt.warn(SUMMARY_UNUSABLE);
   return undefined;
 }
 

@@ -1,7 +1,7 @@
 // Reports the tokens and the cost of a model request to Muster.
 
 import type { Amount } from "../client/tasks/options.js";
-import { warnOnce } from "../worker/attempt/attempt.js";
+import { usageMissing } from "../worker/attempt/warnings.js";
 import { Fatal } from "../worker/errors.js";
 import { use } from "../worker/operations/usage.js";
 import type { AgentRun } from "./run.js";
@@ -13,7 +13,8 @@ export type Cost = (model: string, usage: BilledUsage) => Amount | null | undefi
 /** Call this inside the request's step, even if the response was stopped or interrupted. */
 export async function reportUsage(run: AgentRun, model: string, reported: ReportedUsage): Promise<void> {
   const usage = reported.billed();
-  if (!usage.inputTokens && !usage.outputTokens) return reported.isFinal ? warnOfNoUsage(model) : undefined;
+  if (!usage.inputTokens && !usage.outputTokens)
+    return reported.isFinal ? run.attempt.warn(usageMissing(model)) : undefined;
 
   const counts = {
     input_tokens: usage.inputTokens,
@@ -46,8 +47,4 @@ function checkedCost(amount: Amount | null | undefined): Amount | undefined {
     );
   }
   return amount;
-}
-
-function warnOfNoUsage(model: string): void {
-  warnOnce(`the model "${model}" reported no usage, so its tokens and cost do not count towards any budget`);
 }

@@ -189,6 +189,7 @@ export class CheckAttempt extends Attempt {
       await this.runIn(this.replay.root, handler);
       this.hasReturned = true;
     } catch (error) {
+      if (!this.hasEnded) this.checkThrown(this.replay.root, error);
       this.error = error instanceof Error ? error : new Error(String(error));
     }
     this.changed.notify();

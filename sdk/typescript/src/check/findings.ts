@@ -7,7 +7,7 @@
 
 import { Conflict, NotFound, Unauthorized, Unavailable } from "../client/errors.js";
 import { type Part, textOf } from "../client/values.js";
-import { isFatal, ReplayDiverged, Retry } from "../worker/errors.js";
+import { isFatal, ReplayDiverged, Retry, StrictStop } from "../worker/errors.js";
 import { isOpen, ROOT, type StepRecord } from "../worker/replay/records.js";
 import { type CheckAttempt, hasFunction } from "./attempt.js";
 
@@ -115,6 +115,10 @@ function judgeError(attempt: CheckAttempt, error: Error, unreached: StepRecord |
     const problem = `The task would fail with replay_diverged: ${error.message}.`;
     return finding("diverges", "replay_diverged", attempt.diverged?.label ?? null, problem, NEW_VERSION);
   }
+  if (error instanceof StrictStop) {
+    const problem = `The task would fail with strict_stop: ${error.message}`;
+    return finding("diverges", "strict_stop", unreached?.name ?? null, problem, NEW_VERSION);
+  }
   if ([NotFound, Unauthorized, Conflict, Unavailable].some((Class) => error instanceof Class)) return unreadable(error);
 
   const step = unreached?.name ?? null;
@@ -188,7 +192,7 @@ function hasSameText({ droppedOutput: dropped, stored, replay }: CheckAttempt, s
  */
 function hasAllOutput({ kind, status, tries, digest, state }: StepRecord): boolean {
   // `relayed` is set for a call that copies the output of its child task into this task's stream.
-  if (state?.relayed !== undefined) return status !== "waiting" && !state.output_omitted;
+  if (state?.relayed !== undefined) return status === "completed" && !state.output_omitted;
   if (kind !== "step") return kind !== "handler" && kind !== "race";
   return digest !== undefined && !state?.output_omitted && status === "completed" && tries === 1;
 }

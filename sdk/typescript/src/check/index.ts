@@ -102,6 +102,7 @@ export class Check {
     if (!claim.records && !claim.checkpoint) return undefined;
     const { parts: streamed } = await api.turn(id);
     const attempt = new CheckAttempt(api, claim, this.added);
+    attempt.isStrict = registration.isStrict ?? false;
     await attempt.start(() => callHandler(registration, createWorkerTask(attempt)));
     const deadline = performance.now() + this.timeoutMs;
     await attempt.untilStopped(deadline);

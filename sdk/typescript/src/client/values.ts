@@ -80,6 +80,18 @@ export interface ConversationView {
 /** The status of a task. `completed`, `failed` and `cancelled` are final. */
 export type TaskStatus = "pending" | "in_progress" | "completed" | "failed" | "cancelled";
 
+/** A problem that Muster noticed in a task, but that did not fail the task. */
+export interface TaskWarning {
+  /** A stable name for the kind of problem, such as `child_input_changed`. */
+  code: string;
+  /** A sentence that says what happened. */
+  message: string;
+  /** A sentence that says what to do about it. */
+  remedy: string;
+  /** The time at which Muster stored the warning. */
+  at?: string;
+}
+
 /** A task as returned by the REST API. */
 export interface TaskView {
   id: string;
@@ -92,6 +104,16 @@ export interface TaskView {
   metadata?: unknown;
   claims?: Fields;
   tags?: Record<string, string>;
+  /** The task's warnings, oldest first. If no connected worker may claim a queued task, a warning says why. */
+  warnings?: TaskWarning[];
+  /** The id of the task that this task retries. */
+  retry_of?: string | null;
+  /** The ids of all tasks that this task retries or continues, oldest first. Only the task's worker receives them. */
+  earlier_task_ids?: string[];
+  /** The id of the newest retry, if the task has failed or was cancelled, and has been retried. */
+  latest_retry?: string;
+  /** Set while a retry waits for a cleanup of the task that it retries. */
+  waiting_for_cleanup?: { task_id: string | null; capability: string };
   /** The name of the rule that is keeping the task queued. */
   held_by?: string;
   /** The time of a database failover that may have lost some of the task's output. */
@@ -128,7 +150,14 @@ export interface TaskView {
    * Only cleanup tasks have this field. It describes how the task that called `task.defer` ended. The fields `output`
    * and `error` are sent only to the worker that runs the cleanup.
    */
-  outcome?: { task_id: string; status: "completed" | "failed" | "cancelled"; output?: unknown; error?: unknown };
+  outcome?: {
+    task_id: string;
+    status: "completed" | "failed" | "cancelled";
+    output?: unknown;
+    error?: unknown;
+    /** The step to reverse, if the cleanup is the undo of a step. */
+    undoing?: { step: string; key: string; finished: boolean; result?: unknown };
+  };
 }
 
 /**

@@ -59,6 +59,11 @@ export interface AgentOptions {
    * agent id instead of by capability.
    */
   taskSlots?: number;
+  /**
+   * If true, a task of `onTask` fails before an effect that may be repeated, skipped or left unpaid. By default, the
+   * task gets a warning and continues.
+   */
+  strict?: boolean;
   /** Whether the instance name is sent to clients when they connect. The default is true. */
   sendIdentityOnConnect?: boolean;
   /** How long an idle instance stays in memory, in milliseconds. The default is 30,000. */

@@ -114,6 +114,8 @@ export function announcementOf({ Class, name, marketplace, options }: HostedClas
     marketplace,
     task_slots: taskSlots,
     records: true,
+    reports_stops: true,
+    strict: options.strict || undefined,
   };
 }
 
@@ -123,6 +125,7 @@ const OPTION_NAMES: string[] = [
   "raw",
   "marketplace",
   "taskSlots",
+  "strict",
   "sendIdentityOnConnect",
   "sleepAfterMs",
   "retry",

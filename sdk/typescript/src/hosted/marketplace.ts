@@ -151,9 +151,10 @@ export async function handleTask(
   instance.attempts.add(attempt);
 
   let running: Promise<unknown> | undefined;
-  await supervise(attempt, () => (running = callHandler(instance, task))).finally(() =>
-    instance.attempts.delete(attempt),
-  );
+  await supervise(attempt, () => (running = callHandler(instance, task))).finally(() => {
+    instance.attempts.delete(attempt);
+    void attempt.stopReports.reportStopped();
+  });
 
   // Muster normally completes the task when this event ends. But the task may instead have paused to wait for
   // something, or gone back to the queue. This message tells Muster to leave such a task open.

@@ -23,7 +23,7 @@ import {
 import type { Amount } from "../client/tasks/options.js";
 import type { Accepted, Parsed, Schema } from "../client/typed/schema.js";
 import type { TaskType } from "../client/typed/task-type.js";
-import type { Json, Part, Question } from "../client/values.js";
+import type { Json, Part, Question, TaskWarning } from "../client/values.js";
 import { now, clockOffset } from "../worker/attempt/clock.js";
 import type { Handler } from "../worker/runtime/consumer.js";
 import { awaitedLater } from "../worker/errors.js";
@@ -77,6 +77,8 @@ export interface Outcome<Output = Json> {
   result: Output;
   text: string;
   parts: Part[];
+  /** The warnings that Muster has stored with the task. */
+  warnings: TaskWarning[];
   task: TaskHandle<Output>;
 }
 
@@ -119,7 +121,7 @@ function comparable(outcome: Outcome): object {
     }
   }
 
-  return { ...outcome, parts, task: undefined };
+  return { ...outcome, parts, warnings: undefined, task: undefined };
 }
 
 const describe = ({ waiting, capability }: TaskRow): string =>
@@ -240,8 +242,8 @@ export class TestServer {
   serve(worker: Worker, { agent, children = {}, steps = {} }: ServeOptions = {}): Promise<void> {
     const { MUSTER_KEY: key, MUSTER_SIGNING_KEY: signingKey } = (agent ?? this).env;
     const stepMocks = new Map<string, unknown>(Object.entries(steps)) as StepMocks;
-    const { name } = worker.options;
-    const serving = new TestWorker({ url: this.url, key, signingKey, name }, this.#controls, stepMocks);
+    const { name, strict } = worker.options;
+    const serving = new TestWorker({ url: this.url, key, signingKey, name, strict }, this.#controls, stepMocks);
     for (const [capability, handler] of Object.entries(children)) serving.task(capability, handler);
 
     for (const [capability, real] of worker.registrations) {
@@ -444,7 +446,8 @@ export class TestServer {
     const written = parts.filter(({ type }) => !SERVER_PART_TYPES.includes(type));
     let text = "";
     for await (const piece of task.textStream()) text += piece;
-    return { result, text, parts: written, task };
+    const { warnings = [] } = await task.get();
+    return { result, text, parts: written, warnings, task };
   }
 
   /**

@@ -4,11 +4,13 @@
 // when the wait has ended.
 
 import { inspect } from "node:util";
-import { MusterError, TaskFailed, Unavailable } from "../client/errors.js";
+import { InvalidRequest, MusterError, TaskFailed, Unavailable } from "../client/errors.js";
 import { TypeMismatch } from "../client/typed/task-type.js";
 import { asText } from "../client/values.js";
 
 const ERROR_CHARS_MAX = 6_000;
+/** The limit on the errors that are examined in a chain of causes. */
+export const CAUSES_MAX = 100;
 
 /**
  * Throw this error in a handler to fail the task without retrying. End users do not see the error's `message`. To show
@@ -78,6 +80,25 @@ export class ReplayDiverged extends Fatal {
 }
 
 /**
+ * A strict worker has failed the task instead of storing a warning and continuing. The task's error has the type
+ * `strict_stop`. The task fails even if the handler catches errors.
+ */
+export class StrictStop extends Fatal {
+  override name = "strict_stop";
+
+  /** @param details The details of the task's error. `details.warning` is the code of the warning. */
+  constructor(
+    message: string,
+    readonly details: { warning: string; step?: string | undefined; cause?: unknown },
+  ) {
+    super(message);
+  }
+}
+
+/** An operation was given an option that it cannot honour. Another try would pass the same option. */
+export class RejectedOption extends InvalidRequest {}
+
+/**
  * Tells a handler to stop, because its task was parked or cancelled. If the handler continues anyway, every task method
  * throws this error again. The handler's return value is ignored.
  */
@@ -94,7 +115,23 @@ export class Interrupted extends DOMException {
 export class ChildFailed extends TaskFailed {}
 
 export const isFatal = (error: unknown): boolean =>
-  error instanceof Fatal || error instanceof ChildFailed || error instanceof TypeMismatch;
+  [Fatal, ChildFailed, TypeMismatch, RejectedOption].some((Class) => error instanceof Class);
+
+/** Returns an error's `cause`, and the members of an `AggregateError`. */
+export function directCausesOf(error: unknown): unknown[] {
+  if (!(error instanceof Error)) return [];
+  const members: unknown[] = error instanceof AggregateError && Array.isArray(error.errors) ? error.errors : [];
+  return error.cause === undefined ? members : [error.cause, ...members];
+}
+
+/** Returns an error and its direct and indirect causes, nearest first. */
+export function causesOf(error: unknown): unknown[] {
+  const causes = [error];
+  for (let index = 0; index < Math.min(causes.length, CAUSES_MAX); index += 1) {
+    causes.push(...directCausesOf(causes[index]).slice(0, CAUSES_MAX));
+  }
+  return causes;
+}
 
 /** Whether the server has rejected a request and would reject it again. */
 export const isPermanent = (error: unknown): error is MusterError =>
@@ -102,12 +139,16 @@ export const isPermanent = (error: unknown): error is MusterError =>
 
 export const isNotFound = (error: unknown): boolean => error instanceof MusterError && error.code === "not_found";
 
+/** Wraps a rejection in `Fatal`, which prevents retries. The task's error then has the rejection's code as its type. */
+export const asFatalRejection = (rejection: MusterError): Fatal =>
+  Object.assign(new Fatal(rejection.message, { cause: rejection }), { code: rejection.code });
+
 /**
  * Rethrows an error. If the server would reject the same request again, the error is wrapped in `Fatal`, which prevents
  * retries.
  */
 export function throwFatalIfPermanent(error: unknown): never {
-  throw isPermanent(error) ? Object.assign(new Fatal(error.message, { cause: error }), { code: error.code }) : error;
+  throw isPermanent(error) ? asFatalRejection(error) : error;
 }
 
 /**
@@ -128,17 +169,29 @@ export function printable(value: unknown): string {
   }
 }
 
+/** Returns the code of an error from Muster, also if `asFatalRejection` has wrapped that error. */
+function codeOf(error: Error): string | undefined {
+  if (error instanceof MusterError) return error.code;
+  return error instanceof Fatal && error.cause instanceof MusterError ? error.code : undefined;
+}
+
 // Returns the JSON form of an error, as the server stores it.
-export function errorToJson(thrown: unknown, step?: string): object {
+export function errorToJson(thrown: unknown, step?: string): { type: string; message: string; details: object } {
   const error = thrown instanceof Error ? thrown : new Error(inspect(thrown));
   const name = error.name === "Error" ? error.constructor.name : printable(error.name);
   const rejectedStep = error instanceof MusterError && !(error instanceof TaskFailed) ? error.details.step : undefined;
-  const field = error instanceof TypeMismatch ? error.details.field : undefined;
+  const field = error instanceof TypeMismatch || error instanceof RejectedOption ? error.details.field : undefined;
   const user_message = error instanceof Fatal && typeof error.userMessage === "string" ? error.userMessage : undefined;
 
   return {
-    type: error instanceof MusterError ? error.code : name,
+    type: codeOf(error) ?? name,
     message: printable(error.message).slice(0, ERROR_CHARS_MAX) || name,
-    details: { traceback: error.stack?.slice(0, ERROR_CHARS_MAX), step: step ?? rejectedStep, field, user_message },
+    details: {
+      traceback: error.stack?.slice(0, ERROR_CHARS_MAX),
+      step: step ?? rejectedStep,
+      field,
+      user_message,
+      ...(error instanceof StrictStop && error.details),
+    },
   };
 }

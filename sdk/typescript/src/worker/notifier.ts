@@ -10,8 +10,8 @@ export class Notifier {
     for (const wake of this.#waiters) wake(true);
   }
 
-  /** Resolves to false if the time runs out first. */
-  wait(ms?: number): Promise<boolean> {
+  /** Resolves to false if the time runs out first. With `ref: false`, the wait does not keep the process alive. */
+  wait(ms?: number, { ref = true } = {}): Promise<boolean> {
     return new Promise((resolve) => {
       const wake = (wasNotified: boolean): void => {
         this.#waiters.delete(wake);
@@ -19,6 +19,7 @@ export class Notifier {
         resolve(wasNotified);
       };
       const timer = ms === undefined ? undefined : setTimeout(wake, ms, false);
+      if (!ref) timer?.unref();
       this.#waiters.add(wake);
     });
   }

@@ -27,6 +27,7 @@ import {
 import { call, type CallOptions, map, type MapOptions, type MapResult } from "./operations/calls.js";
 import { charge } from "./deals/charges.js";
 import { type Cleanup, defer, type DeferOptions, outcomeOf, type TaskOutcome } from "./operations/cleanups.js";
+import { earlierIdsOf } from "./replay/earlier-ids.js";
 import { checkedDepth, checkedJson, checkedString } from "./replay/encoding.js";
 import { awaitedLater, Fatal } from "./errors.js";
 import { receive, type ReceiveOptions, type TaskEvent, url } from "./operations/events.js";
@@ -38,6 +39,7 @@ import { race } from "./operations/races.js";
 import { keepState, readState } from "./operations/turn-states.js";
 import { currentStep, idempotencyKey, step, type StepOptions } from "./operations/steps.js";
 import type { StopReason } from "./attempt/stop-reason.js";
+import { type Undoing, undoingOf } from "./operations/undos.js";
 import { transfersOf, upload } from "./operations/uploads.js";
 import { vote, type VoteOptions } from "./deals/votes.js";
 import { messages, sleep } from "./operations/waits.js";
@@ -85,7 +87,13 @@ export type Stored<T> = 0 extends 1 & T
  * outside `step` can therefore run more than once.
  */
 export interface WorkerTask<Input = Json> {
+  /** The id of the task. A retry is a new task, which has a new id. */
   id: string;
+  /**
+   * An id that stays the same across retries. It is the id of the first task that this task retries, or the task's own id.
+   * Use it as a reference in a child's input or in another system.
+   */
+  workId: string;
   /** The input that the client submitted. */
   input: Input;
   /** The `text` field of the input. If the whole input is a string, `task.text` is that string. */
@@ -161,6 +169,17 @@ export interface WorkerTask<Input = Json> {
    * contains that task's final status, and its result or error. Outside a cleanup task, the field is null.
    */
   outcome: TaskOutcome | null;
+  /**
+   * Tells an undo task which step to reverse. An undo task is one that a step has named in its `undo` option. The field
+   * contains the step's idempotency key, and its result if the step finished. In any other task, the field is null.
+   *
+   * ```ts
+   * worker.task("refund", (task) => {
+   *   console.log("Refunding the charge with the key", task.undoing?.key);
+   * });
+   * ```
+   */
+  undoing: Undoing | null;
   /** Appends text to the task's output stream. The call waits only if the send buffer is full. */
   write: (text: string | null | undefined) => Promise<void>;
   /** Appends a structured part to the task's output stream, such as `{"type": "reasoning", "text": "..."}`. */
@@ -271,8 +290,9 @@ export interface WorkerTask<Input = Json> {
    */
   approve: (prompt: string, options?: QuestionOptions<boolean> & { call?: string }) => Promise<boolean>;
   /**
-   * Asks a person a question, and returns the answer. `schema` is a JSON Schema that describes the expected answer. The
-   * answer can be any JSON value, so you must validate it.
+   * Asks a person a question, and returns the answer. `schema` is a JSON Schema that describes the expected answer. If the
+   * schema is a boolean, a number or an enum, Muster converts the answer or rejects it. With any other schema, the answer
+   * can be any JSON value, so you must validate it.
    *
    * ```ts
    * worker.task("greet", async (task) => {
@@ -575,6 +595,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
 
   return {
     id,
+    workId: earlierIdsOf(attempt.task)[0] ?? id,
     input,
     text: typeof fields.text === "string" ? fields.text : "",
     options: fields.options ?? {},
@@ -598,6 +619,7 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     },
     moved: attempt.hasMoved,
     outcome: outcomeOf(attempt.task),
+    undoing: undoingOf(attempt.task),
     write: (text) =>
       (text ?? "") === "" ? Promise.resolve() : attempt.write({ type: "text", text: checkedString("a text", text) }),
     part: (part: unknown) => attempt.write(checkedPart(part)),

@@ -201,7 +201,11 @@ export class Worker {
       throw new TypeError(`"${duplicate.capability}" already has a handler: register only one handler for each name`);
     }
     for (const registration of registrations) {
-      this.#registrations.set(registration.capability, { ...registration, middleware: this.#middleware });
+      this.#registrations.set(registration.capability, {
+        ...registration,
+        middleware: this.#middleware,
+        isStrict: this.#options.strict,
+      });
     }
     return this;
   }
@@ -293,7 +297,8 @@ export class Worker {
       watchdog.renewKey(api);
       containUncaught();
 
-      const context = { api, agent, name, signer, watchdog, unwinding, onReadinessChange };
+      const isStrict = Boolean(this.#options.strict);
+      const context = { api, agent, name, isStrict, signer, watchdog, unwinding, onReadinessChange };
       for (const registration of this.#registrations.values()) {
         for (let remainingSlots = registration.slots; remainingSlots > 0; remainingSlots -= SLOTS_MAX) {
           consumers.push(this.consumer(context, { ...registration, slots: Math.min(remainingSlots, SLOTS_MAX) }));
@@ -305,8 +310,8 @@ export class Worker {
       void this.#untilStop(1).then(onReadinessChange);
       await Promise.race([...consumers.map((consumer) => consumer.run()), this.#drainWhenStopped(consumers, drainMs)]);
     } finally {
-      for (const consumer of consumers) consumer.close();
-      await unwinding.changed.until(() => unwinding.isEmpty);
+      await Promise.all(consumers.map((consumer) => consumer.close()));
+      await unwinding.awaitAll();
       await watchdog.close();
     }
   }

@@ -29,10 +29,7 @@ export interface DiscoveredAgent extends AgentSummary {
 
 /** The filters of `discover`. */
 export interface DiscoverOptions {
-  /**
-   * If true, only connected agents are returned. This option is ignored if you also set the `status` filter, as in
-   * `status: "busy"`.
-   */
+  /** If true, only connected agents are returned. */
   online?: boolean | undefined;
   status?: AgentSummary["status"] | "any" | undefined;
   /** The minimum base price of an agent. */
@@ -75,7 +72,11 @@ export async function discover(
     if (value !== undefined && value !== null) query.set(parameter, String(value));
   }
 
-  const found = await api.list<AgentSummary>(`/api/v1/agents/discover?${query.toString()}`, limit);
+  // The server ignores `online_only` beside `status`, so that filter is applied here, before the limit.
+  const filtersHere = Boolean(filters.online && filters.status);
+  const path = `/api/v1/agents/discover?${query.toString()}`;
+  const listed = await api.list<AgentSummary>(path, filtersHere ? undefined : limit);
+  const found = filtersHere ? listed.filter(({ online }) => online).slice(0, limit) : listed;
   // Remove duplicates. Each page is ranked separately, so an agent that goes offline meanwhile can appear on two pages.
   return [...new Map(found.map((agent) => [agent.id, { ...agent, capability }])).values()];
 }

@@ -109,6 +109,13 @@ export class Api {
     return (envelope.data ?? envelope) as T;
   }
 
+  /** Like `request`, but does not retry if the server is unavailable. */
+  async requestOnce<T>(method: string, path: string, body?: object): Promise<T> {
+    const headers = headersWith(await this.key.current());
+    const envelope = await this.#sendOnce(path, { method, body: body ? JSON.stringify(body) : null, headers });
+    return (envelope.data ?? envelope) as T;
+  }
+
   /** Uploads a file. Retrying is safe, because the server stores a repeated upload only once. */
   async upload<T>(path: string, body: Blob, mediaType: string): Promise<T> {
     const retryState: RetryState = { key: await this.key.current(), failures: [] };

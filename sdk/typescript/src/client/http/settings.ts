@@ -56,8 +56,12 @@ export class Key {
     }
     const missing = `Set ${name} to an agent key, or run \`muster dev\` in this folder to create one.`;
     this.latest = asKey(configured || setting([name, "MUSTER_KEY"]), missing);
-    const isToken = this.latest.includes(".");
-    if (!isToken) this.advice = `: set ${name} to the key of an agent on that server`;
+    if (!this.isToken) this.advice = `: set ${name} to the key of an agent on that server`;
+  }
+
+  /** Whether the latest key is an end user's token, as opposed to an agent's key. */
+  get isToken(): boolean {
+    return this.latest.includes(".");
   }
 
   get isRenewable(): boolean {

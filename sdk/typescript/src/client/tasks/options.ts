@@ -47,7 +47,7 @@ interface CommonOptions {
   external_client?: Maybe<string>;
   /**
    * An idempotency key. If you submit the same key again, Muster returns the existing task instead of creating a new
-   * task. This option has no effect on `task.call`, `task.map` and `task.start`, which generate their own keys.
+   * task. `task.call`, `task.map` and `task.start` reject this option, because a child belongs to one parent.
    */
   key?: Maybe<string>;
   /**
@@ -216,17 +216,44 @@ function distance(from: string, to: string): number {
   return Number(row.at(-1));
 }
 
-/** Warns once about each unknown option. An unknown option is not an error, because a newer server may support it. */
-export function warnOfUnknown(subject: string, options: object, known: string[], related: string[] = []): void {
+/** @internal */
+export interface UnknownOption {
+  name: string;
+  /** What the option was passed to, such as "a task". */
+  subject: string;
+  /** The known option with the most similar name. */
+  suggestion: string | undefined;
+}
+
+/** @internal */
+export type ReportUnknown = (option: UnknownOption) => void;
+
+function logOnce({ name, subject, suggestion }: UnknownOption): void {
+  const warning = `"${name}" is not an option of ${subject}.`;
+  if (warned.has(warning)) return;
+  warned.add(warning);
+  console.warn(suggestion ? `${warning} Did you mean "${suggestion}"?` : warning);
+}
+
+/**
+ * Reports each unknown option, by default in the log. An unknown option is not an error, because a newer server may
+ * support it.
+ * @internal
+ */
+export function warnOfUnknown(
+  subject: string,
+  options: object,
+  known: string[],
+  related: string[] = [],
+  report: ReportUnknown = logOnce,
+): void {
   for (const [name, value] of Object.entries(options)) {
-    const warning = `"${name}" is not an option of ${subject}.`;
-    if (value === undefined || known.includes(name) || warned.has(warning)) continue;
-    warned.add(warning);
+    if (value === undefined || known.includes(name)) continue;
 
     const [nearest] = [...known, ...related]
       .map((other) => ({ other, edits: distance(name.toLowerCase(), other.toLowerCase()) }))
       .filter(({ other, edits }) => other !== name && edits <= name.length / 2)
       .sort((a, b) => a.edits - b.edits);
-    console.warn(nearest ? `${warning} Did you mean "${nearest.other}"?` : warning);
+    report({ name, subject, suggestion: nearest?.other });
   }
 }

@@ -7,6 +7,7 @@ import { inputWith, messageWith } from "../files/file-values.js";
 import { asMessage, asTaskInput } from "../typed/inputs.js";
 import {
   OWN_OPTIONS,
+  type ReportUnknown,
   TASK_OPTIONS,
   type TaskOptions,
   TURN_OPTIONS,
@@ -32,13 +33,15 @@ function submission(target: string | undefined, fields: Fields): Fields {
   };
 }
 
+/** @internal */
 export function turnRequest(
   field: "message" | "instruction",
   content: unknown,
   target: string | TaskType | undefined,
   { files, ...options }: TurnOptions,
+  reportUnknown?: ReportUnknown,
 ): Fields {
-  warnOfUnknown("a turn", options, TURN_OPTIONS, OWN_OPTIONS);
+  warnOfUnknown("a turn", options, TURN_OPTIONS, OWN_OPTIONS, reportUnknown);
   const [name, type] = splitTarget(target);
 
   let message = content;
@@ -48,13 +51,15 @@ export function turnRequest(
   return submission(name, { ...options, [field]: message });
 }
 
+/** @internal */
 export function taskRequest(
   target: string,
   content: unknown,
   { options, files, ...fields }: TaskOptions,
   isTyped: boolean,
+  reportUnknown?: ReportUnknown,
 ): Fields {
-  warnOfUnknown("a task", fields, TASK_OPTIONS, OWN_OPTIONS);
+  warnOfUnknown("a task", fields, TASK_OPTIONS, OWN_OPTIONS, reportUnknown);
 
   let input = content;
   if (isTyped && files?.length) input = { message: messageWith(asMessage(content), files) };

@@ -6,6 +6,7 @@
 import { type Api, pathOf } from "../http/api.js";
 import { NotFound, Restarted, TaskFailed } from "../errors.js";
 import { type Amounts, type TaskOptions, warnOfUnknown } from "./options.js";
+import { QueueWatch } from "./queue-watch.js";
 import { eventRequest, type NotifyOptions } from "./selection.js";
 import { decodeOutput, type TaskType } from "../typed/task-type.js";
 import { explicitOptions } from "./unset-values.js";
@@ -44,6 +45,7 @@ export class TaskHandle<Output = Json> {
   readonly #api: Api;
   readonly #path: string;
   readonly #type: TaskType | undefined;
+  readonly #queueWatch: QueueWatch;
 
   /** @internal */
   constructor(api: Api, id: string, existed = false, type?: TaskType) {
@@ -52,6 +54,7 @@ export class TaskHandle<Output = Json> {
     this.#api = api;
     this.#path = pathOf("tasks", id);
     this.#type = type;
+    this.#queueWatch = new QueueWatch(api, id);
   }
 
   /** @internal */
@@ -166,6 +169,15 @@ export class TaskHandle<Output = Json> {
     return this.#api.request("GET", this.#path);
   }
 
+  /**
+   * Returns a handle for the task's newest retry, or for the task itself if it has no retry. This method never starts a
+   * retry. Use it after you submit an idempotency `key` again, because `submit` then returns the original task.
+   */
+  async latest(): Promise<TaskHandle<Output>> {
+    const { latest_retry } = await this.get();
+    return latest_retry ? new TaskHandle(this.#api, latest_retry, false, this.#type) : this;
+  }
+
   /** Returns the unanswered questions of the task and its child tasks. */
   async questions(): Promise<Question[]> {
     return (await this.#api.turn(this.id)).questions;
@@ -235,7 +247,16 @@ export class TaskHandle<Output = Json> {
     await this.#api.request("PUT", `${this.#path}/budget`, explicitOptions({ budget }));
   }
 
-  #events(afterSeq: number, signal: AbortSignal | undefined): AsyncGenerator<StreamEvent> {
-    return this.#api.events(`${this.#path}/stream?parts=true`, String(afterSeq), signal);
+  async *#events(afterSeq: number, signal: AbortSignal | undefined): AsyncGenerator<StreamEvent> {
+    const events = this.#api.events<StreamEvent>(`${this.#path}/stream?parts=true`, String(afterSeq), signal);
+    const stopWatching = this.#queueWatch.start();
+    try {
+      for await (const data of events) {
+        if ("seq" in data && data.seq > 0) stopWatching();
+        yield data;
+      }
+    } finally {
+      stopWatching();
+    }
   }
 }

@@ -14,21 +14,25 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { type Api, pathOf } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
+import type { ReportUnknown } from "../../client/tasks/options.js";
 import type { Fields, Part, TaskView } from "../../client/values.js";
 import { Children } from "./children.js";
 import { now, serverClock } from "./clock.js";
 import { checkedName } from "../replay/encoding.js";
-import { awaitedLater, Fatal, Interrupted, ReplayDiverged } from "../errors.js";
+import { awaitedLater, Fatal, Interrupted, ReplayDiverged, StrictStop } from "../errors.js";
 import { Inboxes } from "../replay/event-queues.js";
 import { languageError } from "../replay/language.js";
 import { Notifier } from "../notifier.js";
 import type { Output } from "../replay/outbox.js";
 import { type AgentEvent, Outcomes } from "./outcomes.js";
-import type { RecordChanges, StepRecord } from "../replay/records.js";
+import { hasLastingEffect, type RecordChanges, type StepRecord } from "../replay/records.js";
 import { Replay } from "../replay/replay.js";
 import type { Operation, Scope, Wait } from "../replay/scope.js";
 import { noteAcknowledgement, noteRequest, type Seen } from "../replay/testimony.js";
 import { reasonOfStatus, type StopReason } from "./stop-reason.js";
+import { awaitNewAttempt, checkNewOperation, goOn } from "./path-checks.js";
+import { StopReports } from "./stop-reports.js";
+import { outputNotReplayed, outputNotTakenBack, stepNotReplayed, unknownOption, type Warning } from "./warnings.js";
 import { type Action, type Claim, withStepName, type Transport, type UsageResponse } from "./transport.js";
 
 /** A handler that writes without pausing yields to the event loop at this interval. */
@@ -48,6 +52,8 @@ const LONG_STEP_MS = 2_000;
  * need no budget check of their own.
  */
 const CLAIM_BUDGET_CHECK_MS = 20;
+/** The server keeps this many warnings of each code. */
+const WARNINGS_PER_CODE_MAX = 3;
 
 /**
  * Tells which attempt and scope the calling code runs in. A step can be tried several times, and `generation` tells
@@ -71,16 +77,8 @@ export function logToTask(level: string, message: () => string): void {
   if (attempt && !attempt.hasEnded) attempt.replay.logs.add(attempt.replay.nearestOpen(scope), level, message(), now());
 }
 
-/** Prints one of the library's own warnings, without adding it to the log of the current task. */
+/** Prints a line to the worker's log, without adding it to the log of the current task. See also `Attempt.warn`. */
 export const warn = (text: string): void => currentContext.exit(() => console.warn(text));
-
-const loggedWarnings = new Set<string>();
-
-/** Logs a warning unless this process has already logged the same text. */
-export function warnOnce(text: string): void {
-  if (!loggedWarnings.has(text)) warn(text);
-  loggedWarnings.add(text);
-}
 
 export class Attempt {
   readonly task: TaskView;
@@ -96,6 +94,7 @@ export class Attempt {
   readonly seen: Seen = {};
   readonly outcomes: Outcomes;
   readonly children = new Children(this);
+  readonly stopReports = new StopReports(this);
   // The queues of external events for `task.receive`, one for each event name.
   readonly inboxes = new Inboxes();
   /** The question ids that this task has already used. */
@@ -117,6 +116,10 @@ export class Attempt {
   hasEnded = false;
   stopReason: StopReason | null = null;
   isHandlerRunning = false;
+  /** True on a strict worker, and once the handler has reached a step that has an undo. */
+  isStrict: boolean;
+  /** True if the handler has passed `key` to a child that an older library created. */
+  hasKeyedChild = false;
   /** True if the worker is shutting down. The task is then released before its next step. */
   isDraining = false;
   /** When the handler's timeout passes, as a time of `performance.now()`. */
@@ -149,6 +152,10 @@ export class Attempt {
   #yieldedAt = 0;
   #isStartDeterministic = false;
   #sameNameWaits = 0;
+  /** The messages of the warnings that this attempt has reported, by code. */
+  readonly #reportedWarnings = new Map<string, Set<string>>();
+  /** Resolves once the server has answered for all reported warnings. */
+  #sendingWarnings: Promise<void> | undefined;
   readonly #wakers = new Map<Scope, () => void>();
   /** The operations that wait for the server to store their commit, ordered by commit number. */
   readonly #committing: { commitNumber: number; scope: Scope }[] = [];
@@ -161,6 +168,7 @@ export class Attempt {
     claim: Claim,
   ) {
     this.task = claim.task;
+    this.isStrict = transport.isStrict ?? false;
     this.claim = { task_id: claim.task.id, attempt: claim.attempt };
     this.conversation = claim.conversation ?? null;
     this.hasEarlierOutput = claim.last_seq > 0;
@@ -176,6 +184,11 @@ export class Attempt {
 
   get api(): Api {
     return this.transport.api;
+  }
+
+  /** Whether this worker no longer holds the task's claim, although the attempt has not given the claim back. */
+  get isLost(): boolean {
+    return this.#isLost;
   }
 
   /** Whether the handler or one of its operations has yet to return. */
@@ -296,13 +309,24 @@ export class Attempt {
     this.changed.notify();
 
     try {
+      const needsNewAttempt = goOn(this, parent, scope.pathId);
       // `false` says that the operation has not yet waited for other steps of the same name. See `#matchRecordLater`.
       const isMatched = replay.matchRecord(scope, false);
       // Yield here, so that all branches that start together are registered before any of them writes output or ends.
       await Promise.resolve();
       if (!isMatched) await this.#matchRecordLater(scope, isStartDeterministic);
       this.throwIfEnded(scope);
-      return await work(scope, replay.records.get(scope.key));
+
+      const record = replay.records.get(scope.key);
+      scope.isHeld = !record;
+      if (needsNewAttempt) await this.#waitForParking(scope);
+      if (parent.failuresCommit > replay.outbox.storedCommits) await this.#untilStored(scope, parent.failuresCommit);
+
+      const isNew = !record && operation.kind !== undefined && operation.kind !== "branch";
+      const checking = isNew ? checkNewOperation(this, scope) : undefined;
+      if (checking) await checking;
+      scope.isHeld = false;
+      return await work(scope, record);
     } catch (error) {
       if (error instanceof ReplayDiverged) this.failWith(error);
       throw error;
@@ -391,6 +415,8 @@ export class Attempt {
       return awaitedLater(Promise.reject(error as Error));
     }
 
+    if (goOn(this, scope, "write")) return awaitNewAttempt(this, scope);
+    scope.recordedPath?.pay("write");
     this.replay.write(scope, output);
     this.sendOutbox();
 
@@ -424,6 +450,7 @@ export class Attempt {
 
     this.throwIfEnded(scope);
     const commitNumber = this.replay.commit(scope, write());
+    for (const name of this.replay.notTakenBack.splice(0)) this.warn(outputNotTakenBack(name));
     this.#wakeBlocked();
     await this.#untilStored(scope, commitNumber);
   }
@@ -445,12 +472,7 @@ export class Attempt {
    */
   async replayOutput(scope: Scope, record: StepRecord): Promise<void> {
     // `attempt === 0` means that this task is a retry, and that the record was copied from the original task.
-    if (record.state?.output_omitted && record.attempt === 0) {
-      warn(
-        `task ${this.task.id}: step '${record.name}' wrote too much output to store. This retry reuses the step's ` +
-          "result, but cannot stream the step's output again",
-      );
-    }
+    if (record.state?.output_omitted && record.attempt === 0) this.warn(outputNotReplayed(record.name));
     if (this.replay.restoreOutput(scope, record)) await this.commit(scope, () => [scope.key]);
     else this.sendOutbox();
   }
@@ -465,18 +487,48 @@ export class Attempt {
   }
 
   /**
+   * Logs a warning and stores it with the task. If the warning is about an effect and the attempt is strict, the task
+   * also fails. `cause` is the handler's own error, as the server would store it.
+   */
+  warn(warning: Warning, cause?: { message: string }): void {
+    const { code, message, remedy, stops, step } = warning;
+    const reportedMessages = this.#reportedWarnings.get(code) ?? new Set();
+    this.#reportedWarnings.set(code, reportedMessages);
+
+    if (!this.isCheck && !reportedMessages.has(message) && reportedMessages.size < WARNINGS_PER_CODE_MAX) {
+      reportedMessages.add(message);
+      warn(`task ${this.task.id}: ${message} ${remedy} [${code}]`);
+      // The log has the warning, so a server that cannot store it does not fail the task.
+      const send = (): Promise<void> => this.send("renew", { warnings: [{ code, message, remedy }] }).catch(() => {});
+      this.#sendingWarnings = this.#sendingWarnings?.then(send) ?? send();
+    }
+
+    if (!stops || !this.isStrict) return;
+    const failure = cause ? ` The failure was: ${cause.message}` : "";
+    this.failWith(new StrictStop(`${message} ${remedy}${failure}`, { warning: code, step, cause }));
+  }
+
+  /** Like `warn`, but resolves only once the warning is stored. Throws `Interrupted` if the effect must not happen. */
+  async warnBeforeEffect(warning: Warning, scope?: Scope): Promise<void> {
+    this.warn(warning);
+    await this.#sendingWarnings;
+    this.throwIfEnded(scope);
+  }
+
+  /** @internal */
+  readonly reportUnknown: ReportUnknown = (option) => this.warn(unknownOption(option));
+
+  /**
    * Warns if this attempt never ran some operations that an earlier attempt recorded in this scope. That happens, for
-   * example, when a step has been renamed. The method also flags the records of those operations.
+   * example, when a step has been renamed. Unless the attempt stops, the method also flags the records of those
+   * operations, so that later replays do not expect them.
    */
   reportUnreachedRecords(scope: Scope): void {
-    const names = this.replay.flagUnreached(scope).map(({ name, key }) => `'${name || key}'`);
-    if (names.length === 0) return;
-    const advice = "If you renamed a step, set `formerly` to its former name. Otherwise the step runs again.";
-    warn(
-      `task ${this.task.id}: the replay did not reach the recorded operations ${names.slice(0, 10).join(", ")}. ` +
-        `${advice}`,
-    );
-    this.replay.save();
+    const expected = this.replay.pathOf(scope).unreached;
+    const names = expected.map(({ name, key }) => name || key);
+    if (expected.length > 0) this.warn(stepNotReplayed(names, expected.some(hasLastingEffect)));
+
+    if (!this.fatalError && this.replay.flagUnreached(scope).length > 0) this.replay.save();
   }
 
   /** Sends pending records and log lines periodically, so that people can follow a long step. */
@@ -484,7 +536,7 @@ export class Attempt {
     const { replay } = this;
     if (this.hasEnded) return;
     for (const scope of replay.working) {
-      const isUnseen = scope.operation.kind === "step" && scope.key && !scope.isRecorded;
+      const isUnseen = scope.operation.kind === "step" && scope.key && !scope.isRecorded && !scope.isHeld;
       if (isUnseen && scope.startedMs + LONG_STEP_MS < replay.now()) replay.record(scope, { status: "running" });
     }
     if (replay.records.hasPending || !replay.logs.isEmpty) replay.save();
@@ -492,6 +544,12 @@ export class Attempt {
   }
 
   async send(action: Action, fields: Fields = {}): Promise<void> {
+    // The server accepts warnings only while the claim lasts. It must also know of running steps before a cleanup can start.
+    if (action === "complete" || action === "fail" || action === "release") {
+      await this.#sendingWarnings;
+      await this.stopReports.reportRunningSteps();
+    }
+
     if (this.#isLost) return;
     this.sentAt = performance.now();
     noteRequest(this.seen, fields);
@@ -543,6 +601,12 @@ export class Attempt {
     }
   }
 
+  /** Fails the task if a scope throws `error` although an earlier attempt handled that error and went on. */
+  checkThrown(scope: Scope, error: unknown): void {
+    const divergence = scope.recordedPath?.divergenceOnThrow(error);
+    if (divergence) this.failWith(divergence);
+  }
+
   failWith(error: Error): void {
     this.fatalError ??= error;
     this.interrupt("lost");
@@ -568,6 +632,14 @@ export class Attempt {
     );
 
     throw new Interrupted();
+  }
+
+  /** Waits until the task is parked, so that the next attempt can remove a failed operation's output. */
+  #waitForParking(scope: Scope): Promise<void> {
+    // The operation will not end in this attempt, so other operations must not wait for its turn to end.
+    this.replay.setOrder(scope, undefined);
+    this.#afterLeaving();
+    return this.wait(scope, { until: this.replay.now(), isBackoff: true, needsNewAttempt: true }, () => false);
   }
 
   async #untilStored(scope: Scope, commitNumber: number): Promise<void> {

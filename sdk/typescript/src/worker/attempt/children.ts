@@ -7,7 +7,7 @@
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { pathOf } from "../../client/http/api.js";
-import { MusterError, NotFound } from "../../client/errors.js";
+import { Conflict, InvalidRequest, type MusterError, NotFound, Unauthorized } from "../../client/errors.js";
 import { agentId, isDid } from "../../client/tasks/targets.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "./attempt.js";
@@ -53,8 +53,16 @@ export interface CreationResult {
   refusal?: Fields & { reason: string; message?: string; wait_ms?: number };
 }
 
-export const refusalError = (refusal: CreationResult["refusal"] = { reason: "internal_error" }): MusterError =>
-  new MusterError(refusal.message ?? refusal.reason, refusal.reason, refusal);
+const REFUSAL_CLASSES = new Map<string, typeof MusterError>([
+  ["not_found", NotFound],
+  ["forbidden", Unauthorized],
+  ["task_ended", Conflict],
+]);
+
+export function refusalError(refusal: CreationResult["refusal"] = { reason: "internal_error" }): MusterError {
+  const Class = REFUSAL_CLASSES.get(refusal.reason) ?? InvalidRequest;
+  return new Class(refusal.message ?? refusal.reason, refusal.reason, refusal);
+}
 
 /**
  * Returns how long to wait before asking again for a child whose price exceeds the remaining budget. Returns 0 if the

@@ -14,6 +14,8 @@ import { checkBudget } from "../operations/usage.js";
 import type { Wait } from "../replay/scope.js";
 import { sendStates } from "../operations/turn-states.js";
 import type { StopReason } from "./stop-reason.js";
+import { awaitNewAttempt, goOn } from "./path-checks.js";
+import { stepAfterFailure } from "./warnings.js";
 import { extendDeadline } from "../operations/waits.js";
 
 /** How long a waiting task keeps its slot before it is parked. A quick answer then needs no replay. */
@@ -65,7 +67,14 @@ export async function supervise(attempt: Attempt, handler: () => Promise<unknown
       });
     }
 
+    while (!attempt.hasEnded) {
+      const admission = attempt.transport.admit?.(attempt);
+      if (!admission) break;
+      await admission;
+    }
+
     const outcome = attempt.hasEnded ? undefined : await runHandler(attempt, handler, timeoutMs);
+    if (outcome && "error" in outcome && !attempt.failure) attempt.checkThrown(attempt.replay.root, outcome.error);
     if (outcome && "error" in outcome && !attempt.fatalError) return await fail(attempt, outcome.error);
     if (outcome && "output" in outcome) {
       // Fail or warn if this replay took a different path through the handler than an earlier attempt did.
@@ -120,14 +129,15 @@ async function runHandler(
     changed.notify();
   };
 
+  const onError = (error: unknown): void => settle({ error });
+  const onOutput = (output: unknown): void => {
+    if (!attempt.hasEnded && goOn(attempt, replay.root, "return")) awaitNewAttempt(attempt, replay.root).catch(onError);
+    else settle({ output });
+  };
+
   const timer = timeoutMs === undefined ? undefined : startTimeout(attempt, timeoutMs);
   attempt.isHandlerRunning = true;
-  attempt
-    .runIn(replay.root, () => inSpan(task, attempt.signal, handler))
-    .then(
-      (output) => settle({ output }),
-      (error: unknown) => settle({ error }),
-    );
+  attempt.runIn(replay.root, () => inSpan(task, attempt.signal, handler)).then(onOutput, onError);
 
   try {
     while (!attempt.hasEnded) {
@@ -179,12 +189,13 @@ function awaitsBackoff({ replay: { working } }: Attempt): boolean {
 
 /**
  * Whether the task may be released while its handler listens for messages from the user. The release is allowed if a
- * child task needs this task's slot, or if the worker is shutting down. It is never allowed while a step is running.
+ * child task needs this task's slot, if the worker is shutting down, or if output must be removed from the stream. It is never allowed while a step is running.
  * Even a step that is listening may be doing other work too, and a replay would repeat that work.
  */
 function mayInterruptListeners(attempt: Attempt): boolean {
   const { working, listening } = attempt.replay;
-  if (!attempt.children.areBlocked && !awaitsHandover(attempt)) return false;
+  const needsNewAttempt = listening.length > 0 && attempt.replay.waits.some((wait) => wait.needsNewAttempt);
+  if (!attempt.children.areBlocked && !awaitsHandover(attempt) && !needsNewAttempt) return false;
   return [...working].every((scope) => scope.operation.kind !== "step" && listening.includes(scope));
 }
 
@@ -200,7 +211,7 @@ export function abortWith(attempt: Attempt, error: Error, reason: StopReason): v
   if (attempt.hasEnded) return;
   for (const scope of attempt.replay.working) {
     // Record the error for each step that has been matched to a record (`key`) and has not ended yet (`order`).
-    if (scope.operation.kind === "step" && scope.key && scope.order === undefined) {
+    if (scope.operation.kind === "step" && scope.key && scope.order === undefined && !scope.isHeld) {
       attempt.replay.recordFailure(scope, error, { error: errorToJson(error) });
     }
   }
@@ -289,28 +300,19 @@ async function complete(attempt: Attempt, output: unknown): Promise<void> {
   await attempt.send("complete", { output });
 }
 
-/**
- * Warns if a step ran after a failure. Such a step may have undone earlier work, for example by refunding a payment,
- * and a retry would not redo that work. The task is retried anyway, because the step could also be harmless, such as a
- * notification.
- */
-function warnOfRollback(attempt: Attempt): void {
-  // A record has the `cleanup` flag if its step completed after another operation had failed.
-  const step = [...attempt.replay.records.all()].reverse().find(({ cleanup }) => cleanup);
-  if (!step) return;
-  warn(
-    `task ${attempt.task.id}: the step '${step.name}' ran after a failure. If it undid earlier steps, throw Fatal ` +
-      "after it, because another try does not repeat those steps.",
-  );
-}
-
 async function fail(attempt: Attempt, error: unknown): Promise<void> {
   const { replay } = attempt;
   // Mark the failed operations, so that the next try runs them again. `failed[0]` is the operation that threw `error`,
   // if any. Its `exhausted` flag means that another try is pointless, for example because the step has used all its
   // retries.
-  const failed = replay.failures.prepareRetry(error, replay.root);
-  if (!isFatal(error) && !failed[0]?.state?.exhausted) warnOfRollback(attempt);
+  const { failed, possibleUndo } = replay.failures.prepareRetry(error, replay.root);
+  const step = failed[0]?.name;
+
+  // A step that ran after the failure may have refunded a payment, which another try would not make again. The step
+  // could also be harmless, such as a notification. So the task is tried again, unless the attempt is strict.
+  if (possibleUndo && !isFatal(error) && !failed[0]?.state?.exhausted) {
+    attempt.warn({ ...stepAfterFailure(possibleUndo.name), step }, errorToJson(error, step));
+  }
   await flush(attempt);
 
   if (error instanceof RetryLater) {
@@ -320,7 +322,7 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
 
   await attempt.transport.reportFailure(attempt, error);
   await attempt.send("fail", {
-    error: errorToJson(error, failed[0]?.name),
+    error: errorToJson(error, step),
     retry: !isFatal(error),
     retry_in_ms: error instanceof Retry ? asDelay(error.afterMs) : undefined,
     exhausted: failed[0]?.state?.exhausted && !isFatal(error) ? true : undefined,

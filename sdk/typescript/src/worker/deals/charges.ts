@@ -5,10 +5,11 @@
 // ends. A charge runs as a step: the server stores a record of it, so that a replay does not charge again.
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
+import { InvalidRequest } from "../../client/errors.js";
 import type { Amount } from "../../client/tasks/options.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { checkedAmount } from "../replay/encoding.js";
-import { Fatal } from "../errors.js";
+import { asFatalRejection, Fatal } from "../errors.js";
 import { isFinished, ROOT } from "../replay/records.js";
 import { orderStep } from "../operations/race-waits.js";
 import { replayOutcome, requestOperation, retryOrThrow } from "../operations/steps.js";
@@ -38,11 +39,12 @@ export function requirePrice(attempt: Attempt, price: bigint): void {
 }
 
 function chargeError({ task }: Attempt, charged: bigint, amount: bigint): Fatal | undefined {
-  const prefix = `cannot charge ${toDecimal(amount)}`;
-  if (!task.up_to) return new Fatal(`${prefix}: the client must set \`up_to\` when it submits the task`);
+  const rejection = (reason: string): Fatal =>
+    asFatalRejection(new InvalidRequest(`cannot charge ${toDecimal(amount)}: ${reason}`, "invalid_amount"));
+  if (!task.up_to) return rejection("the client must set `up_to` when it submits the task");
   const remaining = toMicros(task.up_to) - charged;
   if (amount <= remaining) return undefined;
-  return new Fatal(`${prefix}: only ${toDecimal(remaining)} of the task's \`up_to\` limit is left`);
+  return rejection(`only ${toDecimal(remaining)} of the task's \`up_to\` limit is left`);
 }
 
 export async function charge(attempt: Attempt, rawAmount: Amount): Promise<void> {
@@ -54,6 +56,7 @@ export async function charge(attempt: Attempt, rawAmount: Amount): Promise<void>
     ...requestOperation({ name: "charge", about, isEffect: true }),
     name: "charge",
     label: `charge ${about}`,
+    pathLabel: "charge",
   };
 
   await attempt.operation(operation, async (scope, record) => {

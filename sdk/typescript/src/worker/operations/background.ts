@@ -15,12 +15,15 @@ import { resolveTarget, type Target, withProviderId } from "../../client/tasks/t
 import { splitTarget, type TaskType } from "../../client/typed/task-type.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
-import { type CallOptions, variantOf, warnOfOwnKey } from "./calls.js";
+import { type CallOptions, variantOf } from "./calls.js";
+import { checkChildOptions } from "./child-options.js";
+import { asRecorded } from "../replay/earlier-ids.js";
+import type { Operation } from "../replay/scope.js";
 import { digest } from "../replay/digests.js";
 import { checkedJson } from "../replay/encoding.js";
 import { Fatal, throwFatalIfPermanent } from "../errors.js";
 import { ensureChild, ID_SUFFIX, recordedChild, type StartedChild } from "./started-children.js";
-import { deliveryStep, idempotencyKey, libraryStep, operationOf, runOnce } from "./steps.js";
+import { deliveryStep, idempotencyKey, libraryStep, operationOf, recordsNamed, runOnce } from "./steps.js";
 
 const TITLE_CHARS_MAX = 200;
 
@@ -46,15 +49,25 @@ export async function start(
   attempt: Attempt,
   callee: Target | TaskType,
   rawInput: unknown,
-  { id, stream, ...rest }: CallOptions,
+  { id: givenId, stream, ...rest }: CallOptions,
 ): Promise<string> {
   if (stream) throw new Fatal(ONLY_CALLS_STREAM);
 
   // `recordedAs` is the name under which the target appears in the step's record.
   const { target, type, options, recordedAs } = resolveTarget(callee, rest);
-  warnOfOwnKey(rest);
-  const input = checkedJson("a child's input", rawInput);
-  const task = taskRequest(target, input, options, Boolean(type));
+
+  function operationFor({ id, input }: { id: string | undefined; input: unknown }): Operation {
+    const stepId = `${id || digest(inputIdentity(input, options.files))}${ID_SUFFIX}`;
+    const operation = operationOf({ name: `start ${recordedAs}`, id: stepId }, []);
+    // Two children may run different capabilities of the same agent. A replay tells them apart by the hash in `variant`.
+    return id ? operation : { ...operation, variant: variantOf(recordedAs, options), childTarget: target };
+  }
+
+  const given = { id: givenId, input: checkedJson("a child's input", rawInput) };
+  const hasRecord = (child: typeof given): boolean => recordsNamed(attempt, operationFor(child).name).length > 0;
+  const recorded = asRecorded(attempt.task, given, hasRecord);
+  checkChildOptions(attempt, "start", rest, () => hasRecord(recorded));
+  const task = taskRequest(target, recorded.input, options, Boolean(type), attempt.reportUnknown);
 
   async function create(): Promise<StartedChild> {
     checkedJson("a child's options", task);
@@ -63,13 +76,7 @@ export async function start(
     return { child: await ensureChild(attempt, request), request };
   }
 
-  const identity = {
-    name: `start ${recordedAs}`,
-    id: `${id || digest(inputIdentity(input, options.files))}${ID_SUFFIX}`,
-  };
-  // Two children may run different capabilities of the same agent. A replay tells them apart by the hash in `variant`.
-  const operation = { ...operationOf(identity, []), variant: id ? undefined : variantOf(recordedAs, options) };
-  const { child, request } = (await runOnce(attempt, operation, create, {})) as StartedChild;
+  const { child, request } = (await runOnce(attempt, operationFor(recorded), create, {})) as StartedChild;
 
   // If this task is a retry, the step's recorded result names the child of the original task. Prefer the id of this
   // task's own child.
@@ -81,7 +88,13 @@ export async function post(
   instruction: unknown,
   { target, conversation, ...options }: PostOptions & { target?: string | TaskType | undefined },
 ): Promise<void> {
-  const turn = turnRequest("instruction", checkedJson("an instruction", instruction), target, options);
+  const turn = turnRequest(
+    "instruction",
+    checkedJson("an instruction", instruction),
+    target,
+    options,
+    attempt.reportUnknown,
+  );
   const query = conversation === undefined ? "" : `?conversation=${encodeURIComponent(conversation)}`;
 
   async function send(): Promise<void> {

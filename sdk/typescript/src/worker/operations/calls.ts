@@ -15,16 +15,21 @@ import { ONLY_CALLS_STREAM, taskRequest } from "../../client/tasks/submission.js
 import { resolveTarget, isId, type Target } from "../../client/tasks/targets.js";
 import { decodeOutput, type TaskType, TypeMismatch } from "../../client/typed/task-type.js";
 import { asText, type Fields, type Json, type Part, type TaskView, textOf } from "../../client/values.js";
-import { type Attempt, warnOnce } from "../attempt/attempt.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { checkNewOperation } from "../attempt/path-checks.js";
+import { asRecorded } from "../replay/earlier-ids.js";
+import { serializeError } from "../replay/error-copies.js";
+import { checkChildOptions } from "./child-options.js";
+import { recordedError, recordsNamed } from "./steps.js";
 import { type ChildCreation, hasEnded } from "../attempt/children.js";
 import { digest } from "../replay/digests.js";
 import { checkedJson, decodeResult, encodeResult } from "../replay/encoding.js";
-import { ChildFailed, Fatal, ReplayDiverged } from "../errors.js";
+import { ChildFailed, errorToJson, Fatal, ReplayDiverged } from "../errors.js";
 import type { Child } from "../attempt/outcomes.js";
-import type { RecordChanges, RecordState, StepRecord } from "../replay/records.js";
+import { isFailedChild, type RecordChanges, type RecordState, type StepRecord } from "../replay/records.js";
 import { Relay } from "./relay.js";
 import { orderOutcome } from "./race-waits.js";
-import type { Scope } from "../replay/scope.js";
+import type { Operation, Scope } from "../replay/scope.js";
 
 /** The server's default limit on the open children of one task. */
 const MAP_LIMIT = 1_000;
@@ -73,11 +78,25 @@ const taskPart = ({ id, capability, status }: Child): Part => ({
   status,
 });
 
-/** Whether a call has ended. A failed call counts too, because another try would find the same failed child. */
+/** Whether a call's child has ended. A failed child counts too, because another try would find the same child. */
 const hasCallEnded = (
   record: StepRecord | undefined,
 ): record is StepRecord & { status: "completed" | "caught" | "failed" } =>
-  record?.status === "completed" || record?.status === "caught" || record?.status === "failed";
+  record !== undefined && (record.status === "completed" || isFailedChild(record));
+
+/** If the handler caught the server's refusal to create a child in an earlier attempt, throws that refusal again. */
+function replayRejection(attempt: Attempt, scope: Scope, record: StepRecord | undefined): void {
+  if (record?.status !== "caught" || !record.state?.rejected) return;
+  const error = recordedError(attempt, record);
+  attempt.replay.recordFailure(scope, error);
+  throw error;
+}
+
+/** Returns the record fields that store the server's refusal to create a child. */
+const rejectionFields = (error: Error, rejected: NonNullable<RecordState["rejected"]>): RecordChanges => ({
+  error: errorToJson(error),
+  state: { thrown: serializeError(error), rejected },
+});
 
 /**
  * If a call's target is an agent id, returns a hash of the call's capability and agreement. The key of a call's record
@@ -99,19 +118,15 @@ function checkInput(record: StepRecord | undefined, inputDigest: string, name: s
 }
 
 /**
- * Warns that the caller's `key` is ignored. The library must generate the idempotency key itself, because a replay uses
- * that key to find the child.
- */
-export function warnOfOwnKey({ key }: Pick<TaskOptions, "key">): void {
-  if (key) warnOnce("The `key` option has no effect on a child task, so it does not prevent duplicates.");
-}
-
-/**
  * Builds the request that creates a child. The idempotency key makes the request safe to repeat. If the call was
  * withdrawn earlier (because it lost a race), the key gets a suffix, so that the server does not return the cancelled
  * child.
  */
 function creationRequest(task: Fields, key: string, record: StepRecord | undefined): ChildCreation["request"] {
+  const rejected = record?.state?.rejected;
+  if (rejected?.key && record?.status !== "withdrawn")
+    return { task: { ...task, key: rejected.key }, record: rejected.record };
+
   const suffix = record?.status === "withdrawn" ? `-${record.tries}` : "";
   // A new child can pick up the work of the call's earlier child. It does so if this task is a retry that inherited the
   // call unfinished (`pending`), or if this task cancelled the call itself (`withdrawn`).
@@ -138,8 +153,12 @@ async function createChild(attempt: Attempt, scope: Scope, request: ChildCreatio
   };
   attempt.children.create({ request, done, isNeeded: () => !scope.isAborted });
   await attempt.wait(scope, {}, () => created);
-  if (created instanceof Error) throw created;
-  return created as Child;
+  if (!(created instanceof Error)) return created as Child;
+
+  // The cause of the refusal may have gone by the time of a replay, which must still take the same path.
+  const rejected = { key: String(request.task.key), record: request.record };
+  attempt.replay.recordFailure(scope, created, rejectionFields(created, rejected));
+  throw created;
 }
 
 /**
@@ -196,6 +215,19 @@ async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: Ste
 
   const child = await awaitChildEnd(attempt, scope, id, Boolean(task.stream));
   const end = await outcomeFields(attempt, child, text);
+  if (end.status === "caught") {
+    scope.buffered = [];
+    replay.noteFailure(scope);
+  }
+
+  if (end.status === "caught" && scope.unfinished.length > 0) {
+    // A commit would make the failed child's unfinished output permanent.
+    const error = new ChildFailed(end.error);
+    replay.recordFailure(scope, error, end, taskPart(child));
+    await attempt.save(scope);
+    throw error;
+  }
+
   if (text === undefined) await attempt.finish(scope, end, taskPart(child));
   else replay.record(scope, { ...end, order: scope.order, ended_ms: scope.startedMs });
 }
@@ -204,7 +236,7 @@ export function call(
   attempt: Attempt,
   callee: Target | TaskType,
   rawInput: unknown,
-  { id, stream, ...rest }: CallOptions,
+  { id: givenId, stream, ...rest }: CallOptions,
 ): Promise<unknown> {
   // If the child's worker dies, the output that was copied from the child must be removed from the parent's stream.
   // Only a new attempt of the parent can do that. A task that was sent directly to an agent never gets a new attempt,
@@ -217,23 +249,32 @@ export function call(
   }
 
   const { target, type, options, recordedAs } = resolveTarget(callee, rest);
-  warnOfOwnKey(rest);
-  const input = checkedJson("a call's input", rawInput);
-  const identity = inputIdentity(input, options.files);
-  const name = asText(id || `${recordedAs}:${digest(identity)}`);
 
-  const operation = {
-    kind: "call",
-    name: `call:${name}`,
-    label: asText(id || target),
-    digest: digest([recordedAs, identity]),
-    variant: id ? undefined : variantOf(recordedAs, options),
-  } as const;
+  function operationFor({ id, input }: { id: string | undefined; input: unknown }): Operation & { digest: string } {
+    const identity = inputIdentity(input, options.files);
+    return {
+      kind: "call",
+      name: `call:${asText(id || `${recordedAs}:${digest(identity)}`)}`,
+      label: asText(id || target),
+      digest: digest([recordedAs, identity]),
+      ...(!id && { variant: variantOf(recordedAs, options), childTarget: target }),
+    };
+  }
 
-  const task = { ...taskRequest(target, input, options, Boolean(type)), ...(stream && { stream: true }) };
+  const given = { id: givenId, input: checkedJson("a call's input", rawInput) };
+  const recorded = asRecorded(attempt.task, given, (candidate) => {
+    const { name, digest } = operationFor(candidate);
+    return recordsNamed(attempt, name).some((record) => record.digest === digest);
+  });
+
+  const operation = operationFor(recorded);
+  checkChildOptions(attempt, "call", rest, () => recordsNamed(attempt, operation.name).some(({ child }) => child));
+  const request = taskRequest(target, recorded.input, options, Boolean(type), attempt.reportUnknown);
+  const task = { ...request, ...(stream && { stream: true }) };
 
   const output = attempt.operation(operation, async (scope, earlierRecord) => {
-    checkInput(earlierRecord, operation.digest, name);
+    checkInput(earlierRecord, operation.digest, operation.name.slice("call:".length));
+    replayRejection(attempt, scope, earlierRecord);
     if (hasCallEnded(earlierRecord)) await attempt.replayOutput(scope, earlierRecord);
     else await runCall(attempt, scope, task, earlierRecord);
     const record = attempt.replay.records.get(scope.key) as StepRecord;
@@ -245,6 +286,12 @@ export function call(
 
   return type ? output.then((json) => decodeOutput(type, json)) : output;
 }
+
+const digestsOf = (target: string, inputs: unknown[], { files }: TaskOptions): string[] =>
+  inputs.map((input) => digest([target, inputIdentity(input, files)]));
+
+const mapName = (id: unknown, target: string, digests: string[]): string =>
+  `map:${asText(id || `${target}:${digest(digests)}`)}`;
 
 /**
  * Runs the children of one `task.map`. The handler gets their results in batches. Each wait for the next batch is an
@@ -272,6 +319,8 @@ class MapRun {
   readonly #creationResults: { index: number; outcome: Child | Error }[] = [];
   readonly #endedChildIds: string[] = [];
   #currentPull: Scope | undefined;
+  /** Whether an earlier attempt has recorded a child of this map. */
+  hasRecordedChild = false;
   isClosed = false;
 
   constructor(
@@ -288,8 +337,8 @@ class MapRun {
     this.#capability = variant && options.capability?.trim().toLowerCase();
     this.#attempt = attempt;
     this.#parent = attempt.scope();
-    this.#digests = inputs.map((input) => digest([target, inputIdentity(input, options.files)]));
-    this.#key = attempt.replay.nextKey(this.#parent, `map:${asText(id || `${target}:${digest(this.#digests)}`)}`);
+    this.#digests = digestsOf(target, inputs, options);
+    this.#key = attempt.replay.nextKey(this.#parent, mapName(id, target, this.#digests));
     inputs.forEach((_, index) => this.#restore(index));
     this.#unstartedIndexes.reverse();
   }
@@ -301,10 +350,27 @@ class MapRun {
   /** Waits for more children to end, and returns the indexes of their inputs. */
   pull(pullNumber: number): Promise<number[]> {
     const name = `${this.#key.slice(this.#parent.key.length + 1)}/pull`;
-    const work = (scope: Scope): Promise<number[]> =>
-      pullNumber <= this.#lastRecordedPull ? this.#replay(scope, pullNumber) : this.#run(scope, pullNumber);
+    const operation = {
+      name,
+      pathLabel: asText(this.id || this.target),
+      childTarget: this.id ? undefined : this.target,
+    };
+
+    const work = async (scope: Scope, record: StepRecord | undefined): Promise<number[]> => {
+      // A pull has a record only if the server has refused to create a child.
+      replayRejection(this.#attempt, scope, record);
+      if (record && record.status !== "withdrawn")
+        this.#attempt.replay.records.put(record.key, { status: "withdrawn" });
+
+      if (pullNumber <= this.#lastRecordedPull) return this.#replay(scope, pullNumber);
+      const isNew = pullNumber === 1 && !record && !this.hasRecordedChild;
+      const checking = isNew ? checkNewOperation(this.#attempt, scope, this.#keyOf(0)) : undefined;
+      if (checking) await checking;
+      return this.#run(scope, pullNumber);
+    };
+
     this.#attempt.throwIfEnded(this.#parent);
-    return this.#attempt.operation({ name }, work, this.#parent);
+    return this.#attempt.operation(operation, work, this.#parent);
   }
 
   #keyOf(index: number): string {
@@ -312,7 +378,8 @@ class MapRun {
   }
 
   #restore(index: number): void {
-    const record = this.#attempt.replay.reach(this.#keyOf(index));
+    const record = this.#attempt.replay.reach(this.#parent, this.#keyOf(index));
+    this.hasRecordedChild ||= record !== undefined;
     checkInput(record, this.#digests[index] ?? "", asText(this.id));
     if (record?.state?.variant && record.state.variant !== this.#state.variant) this.#diverge();
     const pull = record?.state?.pull ?? 0;
@@ -443,7 +510,10 @@ class MapRun {
     if (children.length > 0) await this.#attempt.commit(scope, () => children.map(write));
 
     for (const { outcome } of created) {
-      if (outcome instanceof Error) throw outcome;
+      if (!(outcome instanceof Error)) continue;
+      const name = asText(this.id || this.target);
+      replay.recordFailure(scope, outcome, { kind: "call", name, ...rejectionFields(outcome, {}) });
+      throw outcome;
     }
   }
 
@@ -509,25 +579,27 @@ export async function* map(
   attempt: Attempt,
   callee: Target | TaskType,
   rawInput: Iterable<unknown>,
-  { id, limit = MAP_LIMIT, stream, ...rest }: MapOptions & CallOptions,
+  { id: givenId, limit = MAP_LIMIT, stream, ...rest }: MapOptions & CallOptions,
 ): AsyncGenerator<MapResult, void> {
   if (stream) throw new Fatal(ONLY_CALLS_STREAM);
   const { target, type, options, recordedAs } = resolveTarget(callee, rest);
-  warnOfOwnKey(rest);
   if (typeof limit !== "number" || !(limit >= 1)) {
     throw new Fatal("the `limit` of task.map() must be a number that is 1 or more");
   }
 
   const inputs = [...rawInput];
-  const mapRun = new MapRun(
-    attempt,
-    recordedAs,
-    inputs.map((input) => checkedJson("a call's input", input)),
-    limit,
-    id,
-    (input) => taskRequest(target, input, options, Boolean(type)),
-    options,
-  );
+  const given = { id: givenId, inputs: inputs.map((input) => checkedJson("a call's input", input)) };
+  const recorded = asRecorded(attempt.task, given, (candidate) => {
+    const digests = digestsOf(recordedAs, candidate.inputs, options);
+    const name = mapName(candidate.id, recordedAs, digests);
+    // A map with an id has the same name for all inputs, so every recorded child must have the candidate's digest.
+    const records = digests.map((_, index) => recordsNamed(attempt, `${name}#1/call:${index}`)[0]);
+    return records.some(Boolean) && records.every((record, index) => !record || record.digest === digests[index]);
+  });
+
+  const taskOf = (input: unknown): Fields => taskRequest(target, input, options, Boolean(type), attempt.reportUnknown);
+  const mapRun = new MapRun(attempt, recordedAs, recorded.inputs, limit, recorded.id, taskOf, options);
+  checkChildOptions(attempt, "map", rest, () => mapRun.hasRecordedChild);
 
   try {
     let remaining = inputs.length;

@@ -8,11 +8,13 @@ import { warnOfUnknown } from "../../client/tasks/options.js";
 import { taskRequest } from "../../client/tasks/submission.js";
 import { splitTarget, type TaskType } from "../../client/typed/task-type.js";
 import type { Fields, Json, TaskView } from "../../client/values.js";
-import { type Attempt, warn } from "../attempt/attempt.js";
+import type { Attempt } from "../attempt/attempt.js";
+import { cleanupWithdrawn } from "../attempt/warnings.js";
 import { digest } from "../replay/digests.js";
+import { asRecorded } from "../replay/earlier-ids.js";
 import { checkedJson } from "../replay/encoding.js";
 import { awaitedLater, Fatal, Interrupted, throwFatalIfPermanent } from "../errors.js";
-import { operationOf, runOnce, type StepOptions } from "./steps.js";
+import { operationOf, recordsNamed, runOnce, type StepOptions } from "./steps.js";
 
 /** The options of `task.defer`. */
 export interface DeferOptions {
@@ -72,14 +74,10 @@ async function post(attempt: Attempt, route: string, fields: Fields): Promise<{ 
  * running it could undo work that was meant to stay. But the step may have acquired its resource a second time, and
  * nothing would then release that resource.
  */
-function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): void {
+async function warnIfWithdrawn(attempt: Attempt, capability: string, id: string): Promise<void> {
   const { key, parent } = attempt.scope();
   if (parent && attempt.replay.records.get(`${key}/step:withdraw ${capability}@${id}#1`)) {
-    warn(
-      `task ${attempt.task.id}: the cleanup '${capability}' will not run, because this step already ` +
-        "cancelled it with withdraw(). The step is now running again, but defer() cannot restore a " +
-        "cancelled cleanup. Move the defer() and withdraw() calls out of the step.",
-    );
+    await attempt.warnBeforeEffect(cleanupWithdrawn(capability));
   }
 }
 
@@ -97,11 +95,14 @@ export async function defer(
     throw new Fatal('the options of task.defer() must be { when: "always" } or { when: "unsuccessful" }');
   }
 
-  warnOfUnknown("a cleanup", options, ["when"]);
+  warnOfUnknown("a cleanup", options, ["when"], [], attempt.reportUnknown);
 
   const [capability, type] = splitTarget(target);
-  const { input = null } = taskRequest(capability, checkedJson("a cleanup's input", rawInput), {}, Boolean(type));
-  const step = { name: `defer ${capability}`, id: digest([input, when]) };
+  const request = taskRequest(capability, checkedJson("a cleanup's input", rawInput), {}, Boolean(type));
+  const stepOf = (input: unknown): StepOptions => ({ name: `defer ${capability}`, id: digest([input, when]) });
+  const hasRecord = (input: unknown): boolean => recordsNamed(attempt, operationOf(stepOf(input), []).name).length > 0;
+  const input = asRecorded(attempt.task, request.input ?? null, hasRecord);
+  const step = stepOf(input);
 
   const id = await cleanupStep(
     attempt,
@@ -109,7 +110,7 @@ export async function defer(
     async () => (await post(attempt, "cleanups", { capability, input, when })).id,
   );
 
-  warnIfWithdrawn(attempt, capability, id);
+  await warnIfWithdrawn(attempt, capability, id);
 
   const withdraw = async (): Promise<void> => {
     await cleanupStep(attempt, { name: `withdraw ${capability}`, id }, () =>

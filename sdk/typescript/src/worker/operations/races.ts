@@ -9,7 +9,7 @@ import { awaitHandover, mustHandOver } from "./handover.js";
 import { PARTIAL } from "../replay/record-matching.js";
 import { isFinished } from "../replay/records.js";
 import type { Scope } from "../replay/scope.js";
-import { runOnce } from "./steps.js";
+import { oweRecordedPath, runOnce } from "./steps.js";
 
 type Branches = Record<string, () => unknown>;
 
@@ -77,6 +77,7 @@ export function race(attempt: Attempt, branches: Branches, id: string | undefine
       return { name, value };
     } catch (error) {
       await withdrawLosers();
+      if (record?.status === "caught") oweRecordedPath(attempt, scope, record, error);
       replay.recordFailure(scope, error, isNew ? { error: errorToJson(error) } : undefined);
       throw error;
     }

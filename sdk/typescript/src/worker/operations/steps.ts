@@ -7,18 +7,20 @@
 
 import { validateSchema, type Schema } from "../../client/typed/schema.js";
 import { randomUUID } from "node:crypto";
-import * as clientErrors from "../../client/errors.js";
-import type { Fields } from "../../client/values.js";
+import { warnOfUnknown } from "../../client/tasks/options.js";
+import type { TaskType } from "../../client/typed/task-type.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
+import { asRecorded } from "../replay/earlier-ids.js";
+import { errorNotRestored, stepAfterFailure } from "../attempt/warnings.js";
+import { isExactCopy, restoreError, serializeError } from "../replay/error-copies.js";
 import { digest, digestOfArguments } from "../replay/digests.js";
 import { checkedJson, decodeResult, type EncodedResult, encodeResult } from "../replay/encoding.js";
 import {
-  ChildFailed,
   errorToJson,
   Fatal,
   isFatal,
-  NoDeal,
-  printable,
+  ReplayDiverged,
   Retry,
   RetryLater,
   throwFatalIfPermanent,
@@ -30,6 +32,7 @@ import { isFinished, type StepRecord } from "../replay/records.js";
 import { orderBranch, orderStep, orderTimer } from "./race-waits.js";
 import type { Operation, Scope } from "../replay/scope.js";
 import { continueChildren, requestsToContinue } from "./started-children.js";
+import { registerUndo, undoCapability } from "./undos.js";
 import { extendDeadline, extendDeadlineForRetry, waitUntil } from "./waits.js";
 
 const BACKOFF_MS = 1_000;
@@ -61,17 +64,16 @@ export interface StepOptions {
    * aborted.
    */
   timeoutMs?: number;
+  /**
+   * The capability or task type that reverses the step, such as "refund". If the task fails, is cancelled or misses its
+   * deadline, Muster runs the undos of all steps that have begun, newest first. The handler of the undo reads the step's
+   * idempotency key and result from `task.undoing`. Once a handler has reached a step with an undo, the handler runs as
+   * on a `strict` worker.
+   */
+  undo?: string | TaskType | undefined;
 }
 
-/**
- * The prototypes for restoring recorded errors, by class name. An application's class is known only after a step in
- * this process has thrown it.
- */
-const errorPrototypes = new Map<unknown, object>(
-  [TypeError, RangeError, SyntaxError, Fatal, NoDeal, Retry, TimedOut, ChildFailed, ...Object.values(clientErrors)].map(
-    ({ name, prototype }) => [name, prototype],
-  ),
-);
+const STEP_OPTIONS = ["name", "id", "formerly", "retries", "backoffMs", "timeoutMs", "undo", "schema"];
 
 export function operationOf(
   { name, id, formerly, retries = 0, backoffMs = 0, timeoutMs = 1 }: StepOptions,
@@ -94,16 +96,31 @@ export function operationOf(
   return { kind: "step", ...names, digest: digestOfArguments(args), ...(id === undefined && { recognition: "step" }) };
 }
 
+/** Returns the records in the caller's scope whose operations have this name. */
+export const recordsNamed = (attempt: Attempt, name: string): StepRecord[] =>
+  attempt.replay.records.withKeyPrefix(`${attempt.scope().key}/${name}`);
+
+/** If a step's name or id contains `task.id`, a retry finds the step's record under the id of the earlier task. */
+function withEarlierName(attempt: Attempt, operation: Operation): Operation {
+  const recordedName = asRecorded(attempt.task, operation.name, (name) => recordsNamed(attempt, name).length > 0);
+  return recordedName === operation.name ? operation : { ...operation, formerName: recordedName };
+}
+
 export async function step(
   attempt: Attempt,
   options: StepOptions & { schema?: Schema },
   work: (...args: unknown[]) => unknown,
   args: unknown[],
 ): Promise<unknown> {
-  const { name, schema } = options;
+  const { name, schema, undo } = options;
+  warnOfUnknown("a step", options, STEP_OPTIONS, [], attempt.reportUnknown);
+  const capabilityOfUndo = undo === undefined || undo === null ? undefined : undoCapability(name, undo);
+  if (capabilityOfUndo) attempt.isStrict = true;
+
   const run = (): unknown => (attempt.wrapStep ? attempt.wrapStep(name, () => work(...args)) : work(...args));
-  const settings = { ...options, runsUserCode: true };
-  if (!schema) return runOnce(attempt, operationOf(options, args), run, settings);
+  const settings = { ...options, runsUserCode: true, capabilityOfUndo };
+  const operation = withEarlierName(attempt, operationOf(options, args));
+  if (!schema) return runOnce(attempt, operation, run, settings);
 
   // Validate the result inside the step too, before it is recorded. An invalid result then fails the step, so a retry
   // runs the step again.
@@ -113,7 +130,7 @@ export async function step(
     return value;
   }
 
-  return parse(name, schema, await runOnce(attempt, operationOf(options, args), checked, settings));
+  return parse(name, schema, await runOnce(attempt, operation, checked, settings));
 }
 
 /**
@@ -169,6 +186,7 @@ interface RunOptions extends Partial<StepOptions> {
   isExemptFromBudget?: boolean;
   /** Whether the step runs the application's code, which may take any amount of time. */
   runsUserCode?: boolean;
+  capabilityOfUndo?: string | undefined;
 }
 
 /**
@@ -191,6 +209,7 @@ export function runOnce(
       await backOff(attempt, scope, record.state?.until ?? 0, false);
     }
 
+    let unregisteredUndo = attempt.isCheck ? undefined : options.capabilityOfUndo;
     for (;;) {
       if (attempt.checksBudget && operation.kind === "step" && !options.isExemptFromBudget) {
         await checkBudget(attempt, scope);
@@ -198,6 +217,9 @@ export function runOnce(
       // A worker that is shutting down leaves the step to the next worker.
       if (options.runsUserCode && mustHandOver(attempt, scope)) await awaitHandover(attempt, scope);
       if (participant?.kind === "step") await orderStep(attempt, scope, participant);
+
+      if (unregisteredUndo) await registerUndo(attempt, scope, unregisteredUndo, await storeKey(attempt, scope));
+      unregisteredUndo = undefined;
 
       // If the event loop was blocked, the handler's timeout may have passed before its timer could fire, and another
       // worker may already have the task. Do not start the step. Wait until the timer interrupts the attempt.
@@ -207,10 +229,16 @@ export function runOnce(
       scope.isExecuting = true;
       let encoded: EncodedResult;
       try {
-        const result = await tryOnce(attempt, scope, work, options.timeoutMs);
+        const result = await tryOnce(attempt, scope, tracked(attempt, scope, work, options), options.timeoutMs);
+        attempt.throwIfEnded(scope);
+        if (goOn(attempt, scope, "return")) await awaitNewAttempt(attempt, scope);
         encoded = encodeResult(`the result of step "${scope.label}"`, result);
         attempt.replay.checkOutput(scope);
       } catch (error) {
+        attempt.throwIfEnded(scope);
+        // A step whose replay has diverged has not failed, so its record must not say that it has.
+        if (error instanceof ReplayDiverged) throw error;
+        attempt.checkThrown(scope, error);
         attempt.throwIfEnded(scope);
         await retryOrThrow(attempt, scope, error, options);
         continue;
@@ -221,6 +249,7 @@ export function runOnce(
       options.onSettled?.(scope);
       attempt.reportUnreachedRecords(scope);
       await attempt.finish(scope, { status: "completed", ...encoded });
+      attempt.stopReports.unstoredResults.delete(scope.key);
       return decodeResult(encoded);
     }
   });
@@ -233,9 +262,35 @@ export async function replayOutcome(attempt: Attempt, scope: Scope, record: Step
   if (requests.length > 0) await continueChildren(attempt, requests);
   await attempt.replayOutput(scope, record);
   if (record.status === "completed") return decodeResult(record);
-  const error = restoreError(JSON.parse(record.state?.thrown ?? "{}") as Fields);
+  const error = recordedError(attempt, record);
+  if (record.kind === "step") oweRecordedPath(attempt, scope, record, error);
   attempt.replay.recordFailure(scope, error);
   throw error;
+}
+
+/** Notes that the handler gets the copy of a caught error, and must go on as it did after the original. */
+export function oweRecordedPath({ replay }: Attempt, scope: Scope, record: StepRecord, copy: unknown): void {
+  replay.pathOf(scope.parent ?? replay.root).owe(record, copy, isExactCopy(copy));
+}
+
+/** Returns a copy of the error that a record stores. */
+export function recordedError(attempt: Attempt, { state, name }: StepRecord): unknown {
+  return restoreError(state?.thrown, () => {
+    if (!attempt.hasEnded) attempt.warn(errorNotRestored(name));
+  });
+}
+
+/** Wraps a step's function, so that cleanups wait for the function even if the step has been abandoned. */
+function tracked({ stopReports }: Attempt, scope: Scope, work: () => unknown, options: RunOptions): () => unknown {
+  if (scope.operation.kind !== "step") return work;
+  if (!options.capabilityOfUndo) return () => stopReports.track(work);
+
+  async function keepResult(): Promise<unknown> {
+    const result = await work();
+    stopReports.unstoredResults.set(scope.key, result);
+    return result;
+  }
+  return () => stopReports.track(keepResult);
 }
 
 function tryOnce(attempt: Attempt, scope: Scope, work: () => unknown, timeoutMs: number | undefined): unknown {
@@ -278,7 +333,7 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
     attempt.throwIfEnded(scope);
     options.onSettled?.(scope);
     const exhausted = options.retries !== undefined && !isFatal(error);
-    const state = { thrown: JSON.stringify(serializeError(error)), ...(exhausted && { exhausted }) };
+    const state = { thrown: serializeError(error), ...(exhausted && { exhausted }) };
     replay.recordFailure(scope, error, { error: errorToJson(error), state });
     throw error;
   }
@@ -287,7 +342,17 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
   scope.isExecuting = false;
   // If the failed try streamed output, that output must be removed from the stream before the next try. Only a new
   // attempt (a new run of the whole handler) can remove it.
-  const needsNewAttempt = replay.restart(scope, error);
+  const { hasUnfinished, failed, cleanups, possibleUndo } = replay.restart(scope, error);
+
+  if (possibleUndo) {
+    const step = failed[0]?.name;
+    if (attempt.isStrict) {
+      replay.failures.flagCleanups(cleanups);
+      replay.record(scope, { status: "failed", error: errorToJson(error), ...replay.endFields() });
+    }
+    attempt.warn({ ...stepAfterFailure(possibleUndo.name), step }, errorToJson(error, step));
+    attempt.throwIfEnded(scope);
+  }
 
   const until = replay.now() + Math.round(delayMs);
   if (!(error instanceof RetryLater)) scope.state.failures = failures + 1;
@@ -296,7 +361,7 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
   await attempt.save(scope);
 
   await extendDeadline(attempt, delayMs);
-  await backOff(attempt, scope, until, needsNewAttempt);
+  await backOff(attempt, scope, until, hasUnfinished);
 }
 
 async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAttempt: boolean): Promise<void> {
@@ -318,7 +383,10 @@ async function backOff(attempt: Attempt, scope: Scope, until: number, needsNewAt
  * Every later try therefore gets the same key.
  */
 export async function idempotencyKey(attempt: Attempt): Promise<string> {
-  const scope = currentStep(attempt, "idempotencyKey");
+  return storeKey(attempt, currentStep(attempt, "idempotencyKey"));
+}
+
+async function storeKey(attempt: Attempt, scope: Scope): Promise<string> {
   if (!scope.state.idempotency_key) {
     scope.state.idempotency_key = randomUUID();
     attempt.replay.record(scope, { status: "running" });
@@ -332,22 +400,4 @@ export function currentStep(attempt: Attempt, method: string): Scope {
   const scope = attempt.scope();
   if (!scope.parent) throw new Fatal(`task.${method}() can only be called inside a step`);
   return scope;
-}
-
-function serializeError(thrown: unknown): Fields {
-  const error = thrown instanceof Error ? thrown : new Error(String(thrown));
-  errorPrototypes.set(error.constructor.name, Object.getPrototypeOf(error) as object);
-  const primitiveFields = Object.entries(error).filter(([, value]) =>
-    ["string", "number", "boolean"].includes(typeof value),
-  );
-  const name = printable(error.name);
-  const message = printable(error.message);
-  return { ...Object.fromEntries(primitiveFields), class: error.constructor.name, name, message };
-}
-
-function restoreError({ class: name, ...fields }: Fields): Error {
-  return Object.setPrototypeOf(
-    Object.assign(new Error(), fields),
-    errorPrototypes.get(name) ?? Error.prototype,
-  ) as Error;
 }

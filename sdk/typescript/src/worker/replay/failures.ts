@@ -7,7 +7,8 @@
 // After a failure, the next try may write different output from the failed operation onward. This module moves the
 // marks back, so that the new output is not discarded.
 
-import { type Records, ROOT, keyPrefixOf, type StepRecord } from "./records.js";
+import { CAUSES_MAX, directCausesOf } from "../errors.js";
+import { isFailedChild, isWork, type Records, ROOT, keyPrefixOf, type StepRecord } from "./records.js";
 import type { Scope } from "./scope.js";
 
 interface Failure {
@@ -15,6 +16,41 @@ interface Failure {
   error: unknown;
   /** How many operations had begun when the handler got the error. */
   endedAt: number | undefined;
+}
+
+/**
+ * Returns the failures that have caused an error. Once an operation is found, the causes of its error count only inside
+ * that operation. For example, a refund may fail in a `catch` block with the caught error as its cause. That does not
+ * make the caught error unhandled.
+ */
+function failuresBehind(cause: unknown, outer: Scope, failures: Failure[]): Failure[] {
+  const found: Failure[] = [];
+  const queue = [{ error: cause, within: outer }];
+
+  for (let index = 0; index < CAUSES_MAX; index += 1) {
+    const next = queue[index];
+    if (!next) break;
+
+    // Unrelated operations may throw the same value. An operation fails after those inside it, so it comes last.
+    const throwers = failures.filter(({ error, scope }) => error === next.error && scope.path.includes(next.within));
+    const within = throwers.at(-1)?.scope ?? next.within;
+    found.push(...throwers.filter(({ scope }) => scope.path.includes(within)));
+    for (const error of directCausesOf(next.error)) queue.push({ error, within });
+  }
+  return found;
+}
+
+/** What the next try of a handler or step must know about the try that has failed. */
+export interface FailedTry {
+  /** The records of the operations whose failures were not handled. The first one has thrown the try's error, if any. */
+  failed: StepRecord[];
+  /** The steps and calls that completed after such a failure, and so may have undone earlier work. */
+  cleanups: StepRecord[];
+  /**
+   * The last of those, if a failed operation will run again. The next try may then succeed although the earlier work
+   * has been undone.
+   */
+  possibleUndo: StepRecord | undefined;
 }
 
 export class Failures {
@@ -53,33 +89,39 @@ export class Failures {
   /**
    * Prepares the next try of `outer`, which is the handler or step that has thrown `cause`. Some operations inside
    * `outer` may have failed without their errors being handled. Those operations get the status `failed`, so that the
-   * next try runs them again. Returns their records, starting with the operations that threw `cause`.
+   * next try runs them again.
    */
-  prepareRetry(cause: unknown, outer: Scope): StepRecord[] {
-    const causes = [
-      cause,
-      cause instanceof Error && cause.cause,
-      ...(cause instanceof AggregateError ? (cause.errors as unknown[]) : []),
-    ];
-
+  prepareRetry(cause: unknown, outer: Scope): FailedTry {
     const inside = [...this.#failures.values()].filter(({ scope }) => scope.path.includes(outer));
+
+    // An earlier attempt has handled some of these failures, as its later records show. They stay handled.
+    const parents = new Set(inside.map(({ scope }) => scope.parent));
+    const handledKeys = new Set([...parents].flatMap((parent) => [...(parent?.recordedPath?.owingKeys ?? [])]));
+    const candidates = inside.filter(({ scope }) => !scope.path.some(({ key }) => handledKeys.has(key)));
+
     // A failure counts as unhandled if it caused the error of `outer`, or if no operation has begun since the failure.
     const isLatest = ({ endedAt = this.#startedKeys.length }: Failure): boolean => endedAt === this.#startedKeys.length;
-    const unhandled = new Set([...inside.filter(({ error }) => causes.includes(error)), ...inside.filter(isLatest)]);
+    const causes = failuresBehind(cause, outer, candidates);
+    const unhandled = new Set([...causes, ...candidates.filter(isLatest)]);
+    if (causes.length === 0) this.#flagVaryingPath(inside.filter(({ scope }) => scope.parent === outer));
 
     const movedScopes = new Set([outer.key]);
     const failed = [...unhandled].map(({ scope }) => {
       // The next try discards its output until it reaches the operation that the mark names. Move the mark back to the
       // failed operation, because the output from there on may be different next time. This is unnecessary for a failed
       // call, which finds the same failed child again and writes the same output.
-      if (scope.parent && scope.operation.kind !== "call") {
+      const record = this.#records.get(scope.key);
+      if (scope.parent && !(record && isFailedChild(record))) {
         this.#moveMarkBack(scope.parent.key, this.#indexByKey.get(scope.key));
         movedScopes.add(scope.parent.key);
       }
-      return this.#records.put(scope.key, { status: "failed" });
+
+      const { next: _next, path_varies: _pathVaries, ...state } = record?.state ?? {};
+      return this.#records.put(scope.key, { status: "failed", state });
     });
 
-    if (!outer.parent) this.#flagCleanup([...unhandled]);
+    const cleanups = this.#cleanupsAfter([...unhandled]);
+    if (!outer.parent) this.flagCleanups(cleanups);
     for (const { scope } of inside) this.#failures.delete(scope);
 
     // The next try discards its output until it reaches the operation that the mark names. If that operation is in a
@@ -89,15 +131,34 @@ export class Failures {
     if (lastWrite !== undefined) this.#moveMarkBack(outer.key, lastWrite);
     else if (!outer.isReplaying) this.#records.marks.delete(outer.key);
     this.#lastWrites.delete(outer.key);
-    this.#recordMarks(movedScopes);
-    return failed;
+    this.recordMarks(movedScopes);
+    return { failed, cleanups, possibleUndo: failed.every(isFailedChild) ? undefined : cleanups.at(-1) };
+  }
+
+  /** Sets `cleanup` on the records. The server then refuses a retry that would keep their effects. */
+  flagCleanups(cleanups: StepRecord[]): void {
+    for (const { key, cleanup } of cleanups) {
+      if (!cleanup) this.#records.put(key, { cleanup: true });
+    }
   }
 
   /**
-   * Sets `cleanup` on the operations that completed after a failure, because they may have undone earlier work. An
-   * operation with the same name as the failed operation is just another iteration of a loop, and is not flagged.
+   * Notes that the scope's own code has failed after these failures. What the scope recorded since may belong to a `catch`
+   * block, which the next try need not reach.
    */
-  #flagCleanup(unhandled: Failure[]): void {
+  #flagVaryingPath(failures: Failure[]): void {
+    for (const { scope } of failures) {
+      const { kind, state } = this.#records.get(scope.key) ?? {};
+      const isUnflagged = (kind === "step" || kind === "race") && !state?.path_varies;
+      if (isUnflagged) this.#records.put(scope.key, { state: { ...state, path_varies: true } });
+    }
+  }
+
+  /**
+   * Returns the operations that completed after a failure. An operation with the same name as the failed operation is
+   * just another iteration of a loop, and is left out.
+   */
+  #cleanupsAfter(unhandled: Failure[]): StepRecord[] {
     const loopIdOf = ({ key, kind, name }: StepRecord): string => (kind === "call" ? `call ${name}` : keyPrefixOf(key));
     const failedLoopIds = new Set(unhandled.flatMap(({ scope }) => this.#records.get(scope.key) ?? []).map(loopIdOf));
 
@@ -109,15 +170,20 @@ export class Failures {
       firstFailureByParent.set(parent, Math.min(firstFailureByParent.get(parent) ?? Infinity, endedAt));
     }
 
+    const cleanups: StepRecord[] = [];
     for (const [index, key] of this.#startedKeys.entries()) {
-      const record = this.#records.get(key);
-      if (record?.status !== "completed" || (record.kind !== "step" && record.kind !== "call")) continue;
-
-      const followsFailure = index >= (firstFailureByParent.get(record.parent) ?? Infinity);
-      if (followsFailure && !record.cleanup && !failedLoopIds.has(loopIdOf(record))) {
-        this.#records.put(key, { cleanup: true });
-      }
+      // A `task.map` has no record of its own, so its first child stands for it.
+      const record = this.#records.get(key.replace(/\/pull#1$/, "/call:0#1"));
+      const followsFailure = record && index >= (firstFailureByParent.get(record.parent) ?? Infinity);
+      if (followsFailure && this.#hasDoneWork(record) && !failedLoopIds.has(loopIdOf(record))) cleanups.push(record);
     }
+    return cleanups;
+  }
+
+  /** Whether the record is of a completed step or call, or of a completed race that contains one. */
+  #hasDoneWork(record: StepRecord): boolean {
+    if (record.kind !== "race" && record.kind !== "branch") return record.status === "completed" && isWork(record);
+    return record.status === "completed" && this.#records.inside(record.key).some((inner) => this.#hasDoneWork(inner));
   }
 
   /** Moves a scope's mark back to the first operation that started inside the scope at or after `index`. */
@@ -132,7 +198,7 @@ export class Failures {
    * the stream. Normally a mark is stored in the record of the operation that set it. A moved mark belongs to no
    * operation, so it is stored in the handler's record.
    */
-  #recordMarks(movedScopes: Set<string>): void {
+  recordMarks(movedScopes: Iterable<string>): void {
     if (this.#records.size === 0) return;
     const earlier = Object.keys(this.#records.get(ROOT)?.marks?.scopes ?? {});
     // Leave out the marks of completed steps, because those steps never run again. Keeping their marks would make the

@@ -80,6 +80,11 @@ export class Outbox {
   #size = 0;
   #inFlight: Output | Commit | undefined;
 
+  /** The number of the newest commit. */
+  get lastCommitNumber(): number {
+    return this.#addedCommits;
+  }
+
   get isFull(): boolean {
     return this.#size > UNSENT_SIZE_MAX;
   }

@@ -54,6 +54,15 @@ export interface RecordState {
   exhausted?: boolean;
   /** The copy of a step's error, as JSON text. */
   thrown?: string;
+  /**
+   * What the enclosing scope did first after it had caught this failure. It is "write", "return", or an operation's kind,
+   * name and count. For example, `step:invoice#2` is the second step of that name in the scope.
+   */
+  next?: string;
+  /** True if the scope failed for another reason after it had caught this failure, so later tries may differ. */
+  path_varies?: boolean;
+  /** Set if the server refused to create a call's child. It has the request's idempotency key and record number. */
+  rejected?: { key?: string; record?: number | undefined };
   /** How many leading items of a failed step's `output` are already final in the stream. */
   final?: number;
   output_omitted?: boolean;
@@ -131,6 +140,17 @@ export type RecordChanges = Partial<Omit<StepRecord, "number" | "revision" | "ke
 export const isFinished = (record: StepRecord | undefined): record is StepRecord & { status: "completed" | "caught" } =>
   record?.status === "completed" || record?.status === "caught";
 
+/** Whether the record is of an operation that can have an effect, as opposed to a wait. */
+export const isWork = ({ kind }: StepRecord): boolean => kind === "step" || kind === "call";
+
+/** Whether the record is of finished work that the handler's usual path has done, such as a payment. */
+export const hasLastingEffect = (record: StepRecord): boolean =>
+  record.status === "completed" && isWork(record) && !record.cleanup;
+
+/** Whether the record is of a call whose child has failed. Another try would find the same child. */
+export const isFailedChild = ({ kind, status, state }: StepRecord): boolean =>
+  kind === "call" && (status === "caught" || status === "failed") && !state?.rejected;
+
 export const isOpen = ({ status }: StepRecord): boolean => status === "running" || status === "waiting";
 
 /** Returns a key without its trailing number. Operations of the same name in a scope share this prefix. */
@@ -149,6 +169,8 @@ export class Records {
    */
   readonly marks: Map<string, string>;
   lastOrder = 0;
+  /** The lowest number that no stored record has. A gap between the numbers means that a retry has dropped records. */
+  readonly firstGap: number = 1;
   readonly #byKey = new Map<string, StepRecord>();
   readonly #byParent = new Map<string, string[]>();
   readonly #byKeyPrefix = new Map<string, string[]>();
@@ -170,6 +192,7 @@ export class Records {
     for (const record of stored) {
       this.#add(record, record.parent === undefined ? ROOT : (keys.get(record.parent) ?? ROOT));
       this.#revision = Math.max(this.#revision, record.revision);
+      if (record.number === this.firstGap) this.firstGap += 1;
     }
 
     for (const { scopes } of stored.flatMap(({ marks }) => marks ?? []).sort((a, b) => a.at - b.at)) {

@@ -21,12 +21,14 @@
 import { type Checkpoint, importEntries } from "./checkpoint.js";
 import { type RaceParticipant, joinRace } from "./race-order.js";
 import { Fatal, ReplayDiverged } from "../errors.js";
-import { Failures } from "./failures.js";
+import { type FailedTry, Failures } from "./failures.js";
 import { Logs } from "./logs.js";
+import { pathNameOf, RecordedPath } from "./recorded-path.js";
 import { RecordMatcher } from "./record-matching.js";
 import { append, Outbox, type Output } from "./outbox.js";
 import {
   type RecordChanges,
+  isFailedChild,
   isFinished,
   isOpen,
   Records,
@@ -34,11 +36,13 @@ import {
   STARTED_CHILD_PREFIX,
   type StepRecord,
 } from "./records.js";
-import { type Operation, Scope, type Wait } from "./scope.js";
+import { nameOnPath, type Operation, Scope, type Wait } from "./scope.js";
 
 /** A record omits the step's output if the output would make it too large for a request. */
 const RECORD_CHARS_MAX = 2.5 * 1024 * 1024;
 const OUTPUT_CHARS_ALWAYS_KEPT = 128 * 1024;
+
+const hasText = (outputs: Output[]): boolean => outputs.some(({ type }) => type === "text" || type === undefined);
 
 export interface SavedProgress {
   records?: StepRecord[];
@@ -58,6 +62,10 @@ export class Replay {
   readonly listening: Scope[] = [];
   /** The open operations in races. */
   readonly raceScopes = new Map<RaceParticipant, Scope>();
+  /** Increases whenever the replay reaches a record, or leaves an operation that has one. */
+  progress = 0;
+  /** The names of the failed operations whose partial text a commit has just made permanent. */
+  readonly notTakenBack: string[] = [];
   /** The open operations that are about to end, sorted by their `order`. */
   readonly #endingScopes: Scope[] = [];
   readonly #reachedKeys = new Set<string>();
@@ -67,6 +75,8 @@ export class Replay {
   #writer = this.root;
   /** Whether a step has failed since the last `step` part. */
   #hasFailed = false;
+  /** The operations that have failed since the last `step` part, and have left unfinished output in the stream. */
+  #partialOutputs: { label: string; hasText: boolean }[] = [];
   /** The keys of the records whose output has been sent since the last `step` part. */
   readonly #unfinishedRecords = new Set<string>();
 
@@ -91,6 +101,7 @@ export class Replay {
       matcher,
       position: matcher.begin(isStartDeterministic, operation.recognition && operation.digest),
     };
+    scope.pathId = this.pathOf(parent).begin(nameOnPath(operation));
     scope.startedMs = this.now();
     scope.began = this.records.lastOrder;
     this.working.delete(parent);
@@ -126,7 +137,9 @@ export class Replay {
     scope.isReplaying = marks.has(scope.key);
     this.failures.recordStart(scope);
 
-    const record = this.reach(scope.key);
+    const record = this.reach(parent, scope.key);
+    // A renamed step also counts under its former name.
+    if (record && operation.formerName && record.name !== scope.label) this.pathOf(parent).begin(pathNameOf(record));
     if (record) this.#restore(scope, record);
     if (!parent.open.has(scope)) return true;
 
@@ -141,10 +154,21 @@ export class Replay {
     return matcher.keyByPosition(matcher.begin(true));
   }
 
-  /** Marks a record as reached by this replay, and returns it. */
-  reach(key: string): StepRecord | undefined {
+  /** Returns the path that earlier attempts or tries have recorded in a scope. */
+  pathOf(scope: Scope): RecordedPath {
+    scope.recordedPath ??= new RecordedPath(this.records.inside(scope.key), this.records.firstGap);
+    return scope.recordedPath;
+  }
+
+  /** Marks a record in the scope `parent` as reached by this replay, and returns it. */
+  reach(parent: Scope, key: string): StepRecord | undefined {
+    const record = this.records.get(key);
     this.#reachedKeys.add(key);
-    return this.records.get(key);
+    if (!record) return undefined;
+
+    this.pathOf(parent).reach(record);
+    this.progress += 1;
+    return record;
   }
 
   hasReached(key: string): boolean {
@@ -220,6 +244,10 @@ export class Replay {
       for (const output of scope.unfinished) append(parent.unfinished, output);
     }
 
+    if (scope.isRestored) this.progress += 1;
+    if (scope.failure) parent.failures.push(scope.failure);
+    parent.hasPartialOutput ||= scope.hasPartialOutput;
+
     scope.clearOutput();
     this.failures.recordEnd(scope);
     this.#writer = this.nearestOpen(this.#writer);
@@ -239,10 +267,10 @@ export class Replay {
     return [...scope.open].flatMap((open) => this.abort(open));
   }
 
-  /** Prepares a failed step for its next try. Returns whether the stream has output of the failed try. */
-  restart(scope: Scope, error: unknown): boolean {
-    const hasUnfinished = scope.unfinished.length > 0;
-    this.failures.prepareRetry(error, scope);
+  /** Prepares a failed step for its next try. `hasUnfinished` says whether the stream has output of the failed try. */
+  restart(scope: Scope, error: unknown): FailedTry & { hasUnfinished: boolean } {
+    const hasUnfinished = scope.unfinished.length > 0 || this.#hasPartialOutput(scope);
+    const failedTry = this.failures.prepareRetry(error, scope);
     this.#hasFailed ||= hasUnfinished;
     this.#stopWriting(scope);
     scope.matcher.clear();
@@ -250,7 +278,28 @@ export class Replay {
     scope.isReplaying = this.records.marks.has(scope.key);
     scope.hasDropped = false;
     scope.lastOrder = 0;
-    return hasUnfinished;
+    scope.recordedPath = undefined;
+    scope.failures = [];
+    scope.hasPartialOutput = false;
+    scope.needsNewAttempt = false;
+    return { ...failedTry, hasUnfinished };
+  }
+
+  /**
+   * Notes that a scope goes on after failures inside it. `next` identifies the operation that begins, or is "write" or
+   * "return". The failures are sent with that name, so that a replay can tell whether it takes the same path.
+   */
+  goOn(scope: Scope, next: string, canTakeBack: boolean): void {
+    scope.needsNewAttempt ||= canTakeBack && this.#hasPartialOutput(scope);
+    scope.hasPartialOutput = false;
+    // If the attempt dies after a write, the next attempt retracts that output, so the failures need not be stored yet.
+    if ((next === "write" || next === "return") && !scope.needsNewAttempt) return;
+
+    for (const { key } of scope.failures.splice(0)) {
+      const { kind, state } = this.records.get(key) ?? {};
+      if (kind === "step" || kind === "race") this.records.put(key, { state: { ...state, next } });
+    }
+    scope.failuresCommit = this.records.hasPending ? this.save() : this.outbox.lastCommitNumber;
   }
 
   // Output
@@ -395,31 +444,46 @@ export class Replay {
 
   /**
    * Records an operation's failure with the status `caught`, so that a replay throws the same error and takes the same
-   * path. If the handler does not catch the error, `Failures.prepareRetry` later changes the status to `failed`.
+   * path. If the handler does not catch the error, `Failures.prepareRetry` later changes the status to `failed`. Omit
+   * `changes` if the record already has the failure.
+   *
+   * The record keeps only the output that is already final, followed by `lastPart`. A replay therefore does not write
+   * the operation's unfinished output again.
    */
-  recordFailure(scope: Scope, error: unknown, changes?: RecordChanges): void {
+  recordFailure(scope: Scope, error: unknown, changes?: RecordChanges, lastPart?: Output): void {
     if (changes) {
-      const finalCount = scope.final.length;
-      const { unfinished } = scope;
+      const { final, unfinished, label } = scope;
+      if (unfinished.length > 0) this.#partialOutputs.push({ label, hasText: hasText(unfinished) });
+      scope.hasPartialOutput ||= unfinished.length > 0;
       scope.hasDiscarded = scope.buffered.length > 0;
       scope.buffered = [];
-      const { output } = this.finish(scope, { ...changes, status: "caught" });
+      scope.unfinished = [];
 
-      // Keep the final and the unfinished parts separate, so that a replay can write only the unfinished parts again.
-      const parts = output && [...scope.final, ...unfinished];
-      const { state, marks: earlier } = this.records.get(scope.key) ?? {};
+      const { output, state, marks: earlierMarks } = this.finish(scope, { ...changes, status: "caught" });
+      const parts = lastPart && output ? [...final, lastPart] : output && [...final];
 
-      // When a `task.receive` begins to wait, it makes the earlier output permanent, and notes that in its record's
-      // `marks`. Keep those marks when the wait fails. Without them, a replay would stream the earlier output again.
-      const eventMarks = scope.operation.kind === "event" ? earlier : undefined;
-      const marks = eventMarks ?? (unfinished.length > 0 ? undefined : this.records.marksOf([]));
-      this.records.put(scope.key, { output: parts, marks, state: { ...state, final: finalCount } });
-      if (unfinished.length > 0) this.#unfinishedRecords.add(scope.key);
+      // The `marks` of a wait say how much of the earlier output the wait has made permanent. Without them, a replay
+      // would stream that output again. But they also say that all of the record's own parts are in the stream, which
+      // is not true of `lastPart`. In that case, the handler's record takes them over.
+      const isWait = scope.operation.kind === "event" || scope.operation.kind === "call";
+      const marks = lastPart ? undefined : ((isWait ? earlierMarks : undefined) ?? this.records.marksOf([]));
+      this.records.put(scope.key, { output: parts, marks, state: { ...state, final: final.length } });
+      if (lastPart) {
+        this.failures.recordMarks(scope.path.slice(0, -1).map(({ key }) => key));
+        this.outbox.add(lastPart);
+        this.#unfinishedRecords.add(scope.key);
+      }
+      this.noteFailure(scope);
     }
 
     this.failures.add(scope, error);
-    this.#hasFailed ||= scope.operation.kind !== "call";
+    this.#hasFailed ||= scope.operation.kind !== "call" || scope.hasPartialOutput;
     this.#stopWriting(scope);
+  }
+
+  /** Notes that an operation has failed in this attempt, as opposed to repeating a recorded failure. */
+  noteFailure(scope: Scope): void {
+    scope.failure = { key: scope.key, label: scope.label, hasPermanentText: hasText(scope.final) };
   }
 
   /**
@@ -458,6 +522,11 @@ export class Replay {
     for (const key of this.#unfinishedRecords) this.records.put(key, { marks: this.records.marksOf([]) });
     for (const key of keys) this.records.put(key, { marks: this.records.marksOf(enclosingKeys) });
 
+    for (const { label, hasText } of this.#partialOutputs) {
+      if (hasText) this.notTakenBack.push(label);
+    }
+
+    this.#partialOutputs = [];
     this.#unfinishedRecords.clear();
     this.#hasFailed = false;
     this.#writer = this.root;
@@ -495,11 +564,17 @@ export class Replay {
   }
 
   /**
-   * Throws if a scope ends while it is still discarding its output. A replay discards output until it reaches the
+   * Throws if a scope returns although it has left the recorded path.
+   *
+   * One sign of that is a scope that is still discarding its output. A replay discards output until it reaches the
    * scope's mark, which is the last operation whose output is already in the stream. If the scope never reached that
    * operation, the replay took a different path, and some of the discarded output may have been new.
    */
   checkOutput(scope: Scope): void {
+    scope.recordedPath?.pay("return");
+    const divergence = scope.recordedPath?.divergenceBefore();
+    if (divergence) throw divergence;
+
     this.#checkEffects(scope);
     if (scope.hasDropped) this.#checkMark(scope);
   }
@@ -514,6 +589,10 @@ export class Replay {
     for (const { wait, isRestored, path } of this.#waiting) {
       if (!isRestored && !wait?.isBackoff) path.forEach((outer) => this.#checkMark(outer));
     }
+  }
+
+  #hasPartialOutput(scope: Scope): boolean {
+    return scope.hasPartialOutput && this.#partialOutputs.length > 0;
   }
 
   #checkEffects(scope: Scope): void {
@@ -545,8 +624,7 @@ export class Replay {
     const { status, state = {}, tries = 0 } = record;
     // Decide whether the operation continues from its record, by reusing the outcome or resuming the wait. Otherwise
     // the operation runs again as a new try.
-    const continuesRecord =
-      isFinished(record) || status === "waiting" || (status === "failed" && record.kind === "call");
+    const continuesRecord = isFinished(record) || status === "waiting" || isFailedChild(record);
 
     scope.isRestored = true;
     scope.isRecorded = continuesRecord;

@@ -12,6 +12,7 @@
 
 import type { RaceParticipant } from "./race-order.js";
 import type { RecordMatcher } from "./record-matching.js";
+import type { RecordedPath } from "./recorded-path.js";
 import type { Output } from "./outbox.js";
 import type { RecordKind, RecordState } from "./records.js";
 
@@ -55,6 +56,22 @@ export interface Operation {
    * may be all that distinguishes two calls to the same agent, so a replay needs the hash to tell the calls apart.
    */
   variant?: string | undefined;
+  /** The target of a child that has no id. A replay finds such a child by its input. */
+  childTarget?: string | undefined;
+  /** Replaces `label` when the operation is compared with the recorded path. */
+  pathLabel?: string;
+}
+
+/** Returns an operation's kind and name as `pathNameOf` returns them for the operation's record. */
+export const nameOnPath = ({ kind = "call", label = "", pathLabel }: Operation): string =>
+  `${kind}:${pathLabel ?? label}`;
+
+/** An operation's failure that this attempt has recorded. */
+export interface NewFailure {
+  key: string;
+  label: string;
+  /** Whether the operation wrote text that can no longer be removed from the stream. */
+  hasPermanentText: boolean;
 }
 
 /** The reports of usage in one try of a scope. */
@@ -96,6 +113,26 @@ export class Scope {
   unfinished: Output[] = [];
   /** The output that is buffered until the scope ends, because parallel branches are running. */
   buffered: Output[] = [];
+
+  /** What earlier attempts recorded directly inside this scope. `Replay.pathOf` builds it once for each try. */
+  recordedPath: RecordedPath | undefined;
+  /** The value of `state.next` that identifies this operation in its parent scope. */
+  pathId = "";
+  /**
+   * True while a new operation is being compared with the recorded path. It must get no record meanwhile, because a retry
+   * would then let the operation pass.
+   */
+  isHeld = false;
+  /** Set if this operation has failed in this attempt. */
+  failure: NewFailure | undefined;
+  /** The failures directly inside this scope, after which the scope has not yet begun another operation. */
+  failures: NewFailure[] = [];
+  /** The number of the commit that stores those failures. Later operations in this scope wait for that commit. */
+  failuresCommit = 0;
+  /** True if this scope, or an operation that has ended inside it, failed and left unfinished output in the stream. */
+  hasPartialOutput = false;
+  /** True once the scope has gone on after such a failure. It then does nothing more in this attempt. */
+  needsNewAttempt = false;
 
   wait: Wait | undefined;
   /** Set if the operation is a race or is inside a race. */

@@ -97,6 +97,11 @@ export class Channel {
     this.#disconnect();
   }
 
+  /** Drops the connection, after which the channel joins again. */
+  reconnect(): void {
+    this.#socket?.terminate();
+  }
+
   ready(): Promise<void> {
     return this.#changed.until(() => this.isReady);
   }

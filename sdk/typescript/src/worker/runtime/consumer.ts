@@ -5,6 +5,7 @@
 // A capability is a named kind of task, such as "translate". The consumer asks for tasks with a `work.ready` message,
 // which says how many slots the connection has and which claims the worker still holds.
 
+import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Api } from "../../client/http/api.js";
 import { MusterError } from "../../client/errors.js";
@@ -44,6 +45,7 @@ const RENEW_MS = 3_000;
 const UPGRADE_POLL_MS = 2_000;
 /** How long a stopping worker waits for a reply from a server that may have stopped too. */
 const SHUTDOWN_REPLY_MS = 1_000;
+const REJOIN_POLL_MS = 100;
 const STICKY_MS = 30_000;
 
 /**
@@ -110,6 +112,8 @@ export interface Registration extends HandlerOptions {
    * `on:vote`.
    */
   isTrigger?: boolean | undefined;
+  /** The worker's `strict` option, for `muster-agents check`. */
+  isStrict?: boolean | undefined;
   /** The worker's own list, not a copy, so that it includes middleware that is added later. */
   middleware?: readonly Middleware[] | undefined;
 }
@@ -119,6 +123,7 @@ export interface WorkerContext {
   api: Api;
   agent: string;
   name: string;
+  isStrict: boolean;
   signer: Signer;
   watchdog: Watchdog;
   unwinding: InterruptedHandlers;
@@ -135,7 +140,9 @@ async function collectOutput(result: unknown, task: WorkerTask): Promise<unknown
 /** Wraps a typed handler, so that its input is parsed and its output is checked against the schemas. */
 export function withType(handler: (task: WorkerTask, input: unknown) => unknown, type: TaskType): Handler {
   return async (task) => {
-    const output = await collectOutput(await handler(task, await decodeInput(type, task.input)), task);
+    // An undo has no input. It reads `task.undoing` instead.
+    const input = task.undoing ? undefined : await decodeInput(type, task.input);
+    const output = await collectOutput(await handler(task, input), task);
     await checkOutput(type, output);
     return output;
   };
@@ -146,6 +153,8 @@ export class Consumer implements Transport, ChannelListener {
   readonly api: Api;
   readonly signer: Signer;
   readonly containsUncaught = true;
+  readonly isStrict: boolean;
+  readonly #id = randomUUID();
   readonly #registration: Registration;
   readonly #context: WorkerContext;
   readonly #attempts = new Set<Attempt>();
@@ -156,10 +165,15 @@ export class Consumer implements Transport, ChannelListener {
   readonly #changed = new Notifier();
   #slots: number;
   #serverSupportsRecords = false;
+  /** The server's name for the latest connection. An older server reports none. */
+  #connection: string | undefined;
+  /** The watchdog's `releaseCount` when the server last confirmed this consumer's claims. */
+  #confirmedReleaseCount = 0;
 
   constructor(context: WorkerContext, registration: Registration) {
     this.api = context.api;
     this.signer = context.signer;
+    this.isStrict = context.isStrict;
     this.channel = new Channel(context.api, context.agent, this);
     this.#registration = registration;
     this.#context = context;
@@ -192,9 +206,34 @@ export class Consumer implements Transport, ChannelListener {
   }
 
   /** Disconnects, and interrupts the handlers that are left. */
-  close(): void {
+  async close(): Promise<void> {
+    // An assignment may have been lost with the socket. Without this request, that task would lose a try.
+    const releasing = this.channel.isReady ? undefined : this.#releaseOthers([...this.#startedAttempts]);
     this.channel.close();
     for (const attempt of this.#attempts) attempt.interrupt("lost", { isLost: true });
+    await Promise.race([releasing, sleep(SHUTDOWN_REPLY_MS, undefined, { ref: false })]);
+  }
+
+  /**
+   * Returns all tasks of the latest connection to the queue, except those of the given attempts. The other tasks'
+   * handlers never began, so the tasks keep their tries. If the request fails, their claims expire instead.
+   */
+  async #releaseOthers(attempts: Attempt[]): Promise<void> {
+    if (!this.#connection) return;
+    const body = { connection: this.#connection, holding: attempts.map(({ claim }) => claim) };
+    await this.api.requestOnce("POST", "/api/v1/work/release", body).catch(() => {});
+  }
+
+  /**
+   * Keeps a handler from beginning if the watchdog may have returned its task, because another worker may be running
+   * the task by now. Joining again shows which claims this consumer still holds.
+   */
+  admit(attempt: Attempt): Promise<unknown> | undefined {
+    const { watchdog } = this.#context;
+    watchdog.begin(attempt.claim);
+    if (watchdog.releaseCount === this.#confirmedReleaseCount) return undefined;
+    if (this.channel.isReady) this.channel.reconnect();
+    return attempt.changed.wait(REJOIN_POLL_MS);
   }
 
   /** Stops taking tasks, and resolves when all claimed tasks have ended or been released. */
@@ -258,12 +297,21 @@ export class Consumer implements Transport, ChannelListener {
       sticky_ms: this.#slots > 0 && stickyMs > 0 ? stickyMs : undefined,
       silence_ms: SILENCE_MS,
       capabilities: [capability],
-      records: { version, continues },
+      records: { version, continues, strict: this.isStrict || undefined, reports_stops: true },
       holding: claimedAttempts.map(({ claim, seen }) => ({ ...claim, seen })),
     };
 
+    const { watchdog } = this.#context;
+    const { releaseCount } = watchdog;
     const reply = await this.channel.pushOnce("work.ready", JSON.stringify(ready));
-    const { lost, reasons } = reply as { lost: string[]; reasons?: Fields };
+    const { lost, reasons, connection } = reply as { lost: string[]; reasons?: Fields; connection?: string };
+
+    // Assignments may have been lost with the previous connection.
+    void this.#releaseOthers([...this.#attempts]);
+    this.#connection = connection;
+    watchdog.setConnection(this.#id, connection);
+    this.#confirmedReleaseCount = releaseCount;
+
     // Notifications may have been lost while the socket was down, so each attempt fetches its messages, events and
     // outcomes again.
     for (const attempt of claimedAttempts) {
@@ -357,9 +405,13 @@ export class Consumer implements Transport, ChannelListener {
       await supervise(attempt, handler, timeoutMs);
     } catch (error) {
       console.error(`task ${attempt.task.id}: cannot tell the server that the attempt has ended:`, error);
+      // The server may still count the task as this connection's, and must not take it for one that never began.
+      this.#connection = undefined;
+      watchdog.setConnection(this.#id, undefined);
     }
 
     unwatch();
+    unwinding.addReport(attempt.stopReports.reportStopped());
     if (this.#attemptsByTaskId.get(attempt.task.id) === attempt) this.#attemptsByTaskId.delete(attempt.task.id);
     this.#attempts.delete(attempt);
     this.#startedAttempts.delete(attempt);

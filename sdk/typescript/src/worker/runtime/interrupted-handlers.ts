@@ -2,6 +2,7 @@
 // blocks are still running. Such a handler still counts against the number of tasks that the worker may run at once
 // (its slots).
 
+import { setTimeout as sleep } from "node:timers/promises";
 import { type Attempt, warn } from "../attempt/attempt.js";
 import { Notifier } from "../notifier.js";
 import type { Transport } from "../attempt/transport.js";
@@ -15,6 +16,20 @@ const UNWIND_MS = 5_000;
 export class InterruptedHandlers {
   readonly changed = new Notifier();
   readonly #attempts = new Set<Attempt>();
+  readonly #reports = new Set<Promise<void>>();
+
+  /** Keeps a report that an attempt's steps have stopped, so that a shutdown can wait for the report. */
+  addReport(report: Promise<void>): void {
+    this.#reports.add(report);
+    void report.then(() => this.#reports.delete(report));
+  }
+
+  /** Resolves once all handlers have returned and all reports are sent, or when the time for that has passed. */
+  async awaitAll(): Promise<void> {
+    const timeout = sleep(UNWIND_MS, undefined, { ref: false });
+    await this.changed.until(() => this.isEmpty);
+    await Promise.race([Promise.all(this.#reports), timeout]);
+  }
 
   get isEmpty(): boolean {
     return this.#attempts.size === 0;

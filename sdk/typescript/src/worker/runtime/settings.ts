@@ -31,6 +31,12 @@ export interface WorkerOptions extends ConnectionOptions {
    * even while the event loop is blocked. The worker listens on all interfaces unless you set `MUSTER_PROBE_HOST`.
    */
   probePort?: number | undefined;
+  /**
+   * If true, the worker fails a task before an effect that may be repeated, skipped or left unpaid. The task's error has
+   * the type `strict_stop`. By default, the worker stores a warning with the task and continues. Use `strict` in
+   * production.
+   */
+  strict?: boolean | undefined;
 }
 
 export interface ProbeAddress {

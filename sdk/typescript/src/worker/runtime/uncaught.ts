@@ -7,6 +7,7 @@ import { inspect } from "node:util";
 import { currentContext, warn } from "../attempt/attempt.js";
 import { Interrupted } from "../errors.js";
 import { abortWith } from "../attempt/supervisor.js";
+import { BACKGROUND_ERROR } from "../attempt/warnings.js";
 
 let isContaining = false;
 
@@ -27,6 +28,7 @@ function contain(error: unknown): boolean {
       `task ${attempt.task.id}: the handler started background work without awaiting it, and that work ` +
         `threw ${inspect(error)}`,
     );
+    if (!attempt.hasEnded) attempt.warn(BACKGROUND_ERROR);
   } else {
     abortWith(attempt, error instanceof Error ? error : new Error(inspect(error)), "lost");
   }

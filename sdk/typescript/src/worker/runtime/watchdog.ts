@@ -1,6 +1,7 @@
 // While a handler blocks the main event loop, the worker cannot use its connections. The watchdog is a background
 // thread that keeps working during that time. It renews the worker's claims (the right to run its tasks), fails the
-// tasks whose handler has timed out, and answers the health probes.
+// tasks whose handler has timed out, and answers the health probes. If the block lasts, the thread also returns the
+// tasks whose handler has not begun, so that another worker can run them without using up a try.
 
 import { once } from "node:events";
 import { Worker as Thread } from "node:worker_threads";
@@ -23,35 +24,54 @@ const SILENT_CHECKS_MAX = 5;
  *
  * The thread treats every message from the main thread as proof that the main event loop is still running.
  */
-const PROGRAM = `import("node:worker_threads").then(async ({ parentPort, workerData }) => {
-  let { url, headers, file, probe, readiness } = workerData;
+const PROGRAM = `import("node:worker_threads").then(async ({ parentPort, receiveMessageOnPort, workerData }) => {
+  let { url, headers, file, probe, readiness, releaseCount } = workerData;
   const findRoute = async () => (await import(new URL("../../client/http/network.js", file))).routeTo(url);
   const send = (await findRoute().catch(() => {}))?.fetch ?? fetch;
   const claims = new Map();
+  const begunClaims = new Set();
+  const connections = new Map();
   let checks = 0;
 
-  parentPort.on("message", ({ add, remove, renewed = headers, timeoutMs = Infinity, error }) => {
+  function onMessage({ add, begin, remove, consumer, connection, renewed = headers, timeoutMs = Infinity, error }) {
     headers = renewed;
     checks = 0;
     if (add) claims.set(add, { timesOutAt: performance.now() + timeoutMs, error });
+    if (begin) begunClaims.add(begin);
+    if (connection) connections.set(consumer, connection);
+    else connections.delete(consumer);
     claims.delete(remove);
-  });
+    begunClaims.delete(remove);
+  }
+  parentPort.on("message", onMessage);
 
-  async function request(method, action, body) {
+  async function request(method, path, body) {
     const sending = { method, headers, body: JSON.stringify(body), signal: AbortSignal.timeout(5000) };
-    const response = await send(url + "/api/v1/tasks/" + body.task_id + "/" + action, sending);
+    const response = await send(url + "/api/v1/" + path, sending);
     await response.text();
     return response.status;
   }
 
+  function releaseUnbegun() {
+    // The main thread posts "begin" and then reads the count. This thread does the opposite, so one sees the other.
+    Atomics.add(releaseCount, 0, 1);
+    for (let next; (next = receiveMessageOnPort(parentPort)); ) onMessage(next.message);
+    const holding = [...begunClaims].map((claim) => JSON.parse(claim));
+    for (const connection of connections.values()) {
+      request("POST", "work/release", { connection, holding }).catch(() => {});
+    }
+  }
+
   async function renewOrFail(claim, { timesOutAt, error }) {
-    if (performance.now() < timesOutAt) return request("POST", "renew", JSON.parse(claim));
-    const status = await request("PUT", "fail", { ...JSON.parse(claim), error, retry: true });
+    const body = JSON.parse(claim);
+    if (performance.now() < timesOutAt) return request("POST", "tasks/" + body.task_id + "/renew", body);
+    const status = await request("PUT", "tasks/" + body.task_id + "/fail", { ...body, error, retry: true });
     if (status < 500 && status !== 429) claims.delete(claim);
   }
 
   setInterval(() => {
     checks += 1;
+    if (checks > ${SILENT_CHECKS_MAX} && connections.size > 0) releaseUnbegun();
     if (checks > 1) for (const entry of claims) renewOrFail(...entry).catch(() => {});
   }, ${CHECK_MS});
 
@@ -81,6 +101,7 @@ export class Watchdog {
    * change at once.
    */
   readonly #readiness = new Int32Array(new SharedArrayBuffer(4));
+  readonly #releaseCount = new Int32Array(new SharedArrayBuffer(4));
   #lastHeartbeatAt = performance.now();
   #previousHeartbeatAt = this.#lastHeartbeatAt;
 
@@ -99,7 +120,8 @@ export class Watchdog {
   }
 
   private constructor(api: Api, probe: ProbeAddress | undefined) {
-    const workerData = { url: api.url, headers: api.headers, file: import.meta.url, probe, readiness: this.#readiness };
+    const sharedMemory = { readiness: this.#readiness, releaseCount: this.#releaseCount };
+    const workerData = { url: api.url, headers: api.headers, file: import.meta.url, probe, ...sharedMemory };
     this.#thread = new Thread(PROGRAM, { eval: true, workerData, execArgv: [] });
     this.#timer = setInterval(() => {
       this.#previousHeartbeatAt = this.#lastHeartbeatAt;
@@ -121,6 +143,21 @@ export class Watchdog {
    */
   get wasBlocked(): boolean {
     return performance.now() - this.#previousHeartbeatAt > SILENCE_MS;
+  }
+
+  /** How often the thread has returned the tasks whose handler had not begun. */
+  get releaseCount(): number {
+    return Atomics.load(this.#releaseCount, 0);
+  }
+
+  /** Tells the thread the server's name for a consumer's current connection. */
+  setConnection(consumer: string, connection: string | undefined): void {
+    this.#thread.postMessage({ consumer, connection });
+  }
+
+  /** Tells the thread that the claim's handler begins, so that the thread does not return the task. */
+  begin(claim: object): void {
+    this.#thread.postMessage({ begin: JSON.stringify(claim) });
   }
 
   renewKey({ headers }: Api): void {

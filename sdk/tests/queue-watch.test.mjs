@@ -1,0 +1,26 @@
+// Checks how a client passes on why a task is queued.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { QueueWatch } from "../typescript/dist/client/tasks/queue-watch.js";
+
+const WARNINGS = [
+  { code: "no_worker_own_key", message: "Nobody may claim it.", remedy: "Use another key." },
+  { code: "usage_missing", message: "No usage.", remedy: "Report it." },
+];
+
+test("a client asks about one of its waiting tasks at a time, and logs why that task is queued", async (t) => {
+  const checks = [];
+  t.mock.method(globalThis, "setTimeout", (check) => checks.push(check));
+  const log = t.mock.method(console, "warn", () => {});
+  const requestOnce = t.mock.fn(async () => ({ status: "pending", warnings: WARNINGS }));
+  const api = { key: { isToken: false }, requestOnce };
+
+  const stops = ["first", "second"].map((id) => new QueueWatch(api, id).start());
+  stops[1]();
+  await Promise.all(checks.splice(0).map((check) => check()));
+
+  const lines = log.mock.calls.map((call) => call.arguments[0]);
+  assert.deepEqual(lines, ["task first: Nobody may claim it. Use another key. [no_worker_own_key]"]);
+  assert.deepEqual([requestOnce.mock.callCount(), checks.length], [1, 1]);
+});

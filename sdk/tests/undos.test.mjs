@@ -1,0 +1,89 @@
+// Checks the library's part of undos and ordered cleanups: registering an undo, and reporting that steps have stopped.
+
+import assert from "node:assert/strict";
+import { mock, test } from "node:test";
+import { Deferred } from "../typescript/dist/deferred.js";
+import { NotFound } from "../typescript/dist/index.js";
+import { effects, park, TaskModel } from "./task-model.mjs";
+
+mock.method(console, "warn", () => {});
+
+const CHARGE = { name: "charge", undo: "refund" };
+const routesOf = (model) => model.requests.map(({ route }) => route);
+
+test("an undo is registered once, with the stored key, before its step runs", async () => {
+  const [model, effect] = [new TaskModel(), effects({ charge: 1 })];
+  model.routes.undos = ({ key }) => {
+    assert.deepEqual([model.record("charge").state.idempotency_key, effect.log], [key, []]);
+  };
+
+  const end = await model.runTwice(async (task) => {
+    const charge = async () => effect("charge")() && task.idempotencyKey();
+    const key = await task.step({ ...CHARGE, retries: 1, backoffMs: 0 }, charge);
+    await park(task);
+    return key;
+  });
+
+  await model.attempt.stopReports.reportStopped();
+  const request = { route: "undos", attempt: 1, step: "/step:charge#1", key: end.output, capability: "refund" };
+  assert.deepEqual(model.requests, [request]);
+  assert.ok(model.attempt.isStrict);
+});
+
+test("a step does not run on a server without undos, even if the handler catches errors", async () => {
+  const [model, effect] = [new TaskModel(), effects()];
+  model.routes.undos = () => Promise.reject(new NotFound("no such route", "route_not_found"));
+  const end = await model.run((task) =>
+    task.step(CHARGE, effect("charge")).catch(() => task.step("invoice", effect("invoice"))),
+  );
+  assert.deepEqual([end.error.type, end.retry, effect.log], ["undo_unsupported", false, []]);
+});
+
+test("a step that outlives a cancellation is reported when it has returned, and its undo gets the result", async () => {
+  const model = new TaskModel();
+  const payment = new Deferred();
+  await model.run((task) =>
+    task.step(CHARGE, () => {
+      model.attempt.interrupt("cancelled", { isLost: true });
+      return payment.promise;
+    }),
+  );
+
+  const reporting = model.attempt.stopReports.reportStopped();
+  await model.attempt.stopReports.reportRunningSteps();
+  assert.deepEqual(routesOf(model), ["undos", "stopping"]);
+  payment.resolve(new Set([7n]));
+  await reporting;
+  assert.deepEqual(routesOf(model), ["undos", "stopping", "stopped"]);
+
+  const [{ result, state }] = model.requests.at(-1).results;
+  const undoing = { step: "charge", key: "k", finished: true };
+  const undo = new TaskModel({ outcome: { status: "cancelled", undoing: { ...undoing, result, state } } });
+  let received;
+  await undo.run((task) => void (received = task.undoing));
+  assert.deepEqual(received, { ...undoing, result: new Set([7n]) });
+});
+
+test("a step that was abandoned by its timeout is reported before the task fails", async () => {
+  const model = new TaskModel();
+  const payment = new Deferred();
+  const end = await model.run((task) => task.step({ name: "charge", timeoutMs: 1 }, () => payment.promise));
+  assert.deepEqual([end.error.type, routesOf(model)], ["TimedOut", ["stopping"]]);
+
+  payment.resolve();
+  await model.attempt.stopReports.reportStopped();
+  assert.deepEqual(routesOf(model), ["stopping", "stopped"]);
+});
+
+test("a task that parks inside a step reports nothing", async () => {
+  const model = new TaskModel();
+  await model.run((task) => task.step("wait", park, task));
+  await model.attempt.stopReports.reportStopped();
+  assert.deepEqual(model.requests, []);
+});
+
+test("a misspelled undo gets a warning", async () => {
+  const model = new TaskModel();
+  await model.run((task) => task.step({ name: "charge", undoo: "refund" }, () => {}));
+  assert.equal(model.warnings[0].remedy, 'Did you mean "undo"?');
+});

@@ -1,0 +1,114 @@
+// The warnings that the library stores with a task. `Attempt.warn` reports them.
+//
+// The server drops a warning that the task already has. A message must therefore be the same in every replay, so it
+// contains names, but no ids, times, inputs or error texts.
+
+import type { UnknownOption } from "../../client/tasks/options.js";
+
+export interface Warning {
+  code: string;
+  message: string;
+  remedy: string;
+  /** True if an effect may be repeated, skipped or left unpaid. A strict attempt then fails before that effect. */
+  stops?: boolean;
+  /** The name of the step that the warning is about. */
+  step?: string | undefined;
+}
+
+const NAMES_MAX = 10;
+
+export const childInputChanged = (target: string): Warning => ({
+  code: "child_input_changed",
+  message:
+    `The handler calls '${target}' with a new input while an earlier child of that target is unmatched, so the ` +
+    "work may be done and paid for twice.",
+  remedy:
+    "Compute values that change, such as the time, in a step, or give the call an `id`. To repeat the call on " +
+    "purpose, retry the task with `from`.",
+  stops: true,
+});
+
+export const stepAfterFailure = (name: string): Warning => ({
+  code: "step_after_failure",
+  message:
+    `The step '${name}' ran after a failure and may have undone earlier steps, which another try would not ` +
+    "repeat.",
+  remedy:
+    "If the step undoes work, use `undo` or throw Fatal after it. If it only notifies, move it into a cleanup with " +
+    "`defer`.",
+  stops: true,
+});
+
+export function stepNotReplayed(names: string[], stops: boolean): Warning {
+  const quotedNames = names.slice(0, NAMES_MAX).map((name) => `'${name}'`);
+  return {
+    code: "step_not_replayed",
+    message:
+      `The replay did not reach the recorded operations ${quotedNames.join(", ")}, so their work may be repeated ` +
+      "or missing.",
+    remedy:
+      "If you renamed a step, set `formerly` to its former name. For other changes, give the handler a new " +
+      "`version`, or retry the task with `from`.",
+    stops,
+  };
+}
+
+export const cleanupWithdrawn = (capability: string): Warning => ({
+  code: "cleanup_withdrawn",
+  message: `The cleanup '${capability}' will not run, because an earlier try of this step withdrew it.`,
+  remedy: "Move the defer() and withdraw() calls out of the step.",
+  stops: true,
+});
+
+export const errorNotRestored = (name: string): Warning => ({
+  code: "error_not_restored",
+  message:
+    `The handler read a field of the error of '${name}' that a replay cannot restore, because the field is too ` +
+    "large or may contain a credential.",
+  remedy: "If the handler's decision depends on that field, catch the error inside the step, and return the decision.",
+});
+
+export const outputNotReplayed = (name: string): Warning => ({
+  code: "output_not_replayed",
+  message:
+    `The step '${name}' streamed too much output to store, so this retry reuses its result but cannot stream the ` +
+    "output again.",
+  remedy: "Read the output from the earlier task, or return it in the step's result.",
+});
+
+export const outputNotTakenBack = (name: string): Warning => ({
+  code: "output_not_taken_back",
+  message: `The failed operation '${name}' wrote output that was already permanent, so readers still see that output.`,
+  remedy: "Catch the failure inside the step or the child, or call the child without `stream`.",
+});
+
+export const usageMissing = (model: string): Warning => ({
+  code: "usage_missing",
+  message: `The model '${model}' reported no usage, so its tokens and cost do not count towards any budget.`,
+  remedy: "Turn on usage reporting in the model's client, or report the usage with `use`.",
+});
+
+export const optionIgnored = (name: string, reason: string): Warning => ({
+  code: "option_ignored",
+  message: `The option \`${name}\` has no effect, because ${reason}.`,
+  remedy: "Remove it.",
+});
+
+/** @internal */
+export const unknownOption = ({ name, subject, suggestion }: UnknownOption): Warning => ({
+  code: "option_ignored",
+  message: `'${name}' is not an option of ${subject}.`,
+  remedy: suggestion ? `Did you mean "${suggestion}"?` : "Remove the option.",
+});
+
+export const BACKGROUND_ERROR: Warning = {
+  code: "background_error",
+  message: "The handler started background work without awaiting it, and that work threw an error.",
+  remedy: "Await the work, or catch its errors. The worker's log has the error.",
+};
+
+export const SUMMARY_UNUSABLE: Warning = {
+  code: "summary_unusable",
+  message: "The conversation's summary is empty or truncated, so this turn uses the full conversation.",
+  remedy: "Allow the summarizing model more output tokens.",
+};

@@ -1,0 +1,208 @@
+// Compares one try of a scope (the handler or a step) with the path that earlier attempts have recorded in that scope.
+// A replay must follow that path, or stop before it does anything new. This module does no I/O.
+//
+// * A *sibling* is a record directly inside the scope. It is *unreached* until this try has matched an operation to it.
+// * A sibling is *expected* if this try should reach it. For example, a notification that followed a failed step is not
+//   expected, because the step runs again and may succeed.
+// * A *new* operation is one without a record.
+// * When a replay throws the copy of a caught error, the scope *owes* what followed the original error. A handler that
+//   does something else has taken another branch, probably because the copy lacks something.
+
+import { isFields } from "../../client/values.js";
+import { causesOf, ReplayDiverged } from "../errors.js";
+import { hasLastingEffect, isFinished, STARTED_CHILD_PREFIX, type StepRecord } from "./records.js";
+
+/** Matches the key of a child without an id. The first group is the key up to the digest of the child's input. */
+const CHILD_KEY = /^(.*[:@])[0-9a-f]{24}(?::\$start)?#\d+(?:\/call:\d+#1)?$/s;
+
+/** A caught error whose copy the replay has thrown. */
+interface ThrownCopy {
+  record: StepRecord;
+  copy: unknown;
+  /** True if the scope owes every later record, and not only what it did next. */
+  owesAll: boolean;
+  /** How many operations had begun in this try when the copy was thrown. */
+  begunCount: number;
+}
+
+/**
+ * Returns an operation's kind and name, as in `step:ship`. All children of a `task.map` have the map's name, and all
+ * charges have the same name.
+ */
+export function pathNameOf({ kind, name, key }: StepRecord): string {
+  if (/\/charge#\d+$/.test(key)) return "step:charge";
+  return `${kind}:${/\/call:\d+#1$/.test(key) ? name.replace(/\[\d+\]$/, "") : name}`;
+}
+
+/** Returns the part of a child's key that identifies its target. A call with an id, or any other key, has none. */
+export const targetPrefixOf = (key: string): string | undefined => CHILD_KEY.exec(key)?.[1];
+
+function namesChild({ kind, status, state }: StepRecord): boolean {
+  // The step of `task.start` may have created its child even if the step has not completed.
+  if (kind === "step") return status !== "caught" && status !== "failed" && status !== "withdrawn";
+  return kind === "call" && status !== "withdrawn" && !state?.rejected;
+}
+
+function divergence({ name, number, error }: StepRecord): ReplayDiverged {
+  const type = isFields(error) && typeof error.type === "string" ? error.type : "an error";
+  return new ReplayDiverged(
+    `the step '${name}' failed with ${type} in an earlier attempt, and the handler took another path after the copy ` +
+      "of that error. The copy may lack a class or a field: catch the error inside the step, and return what the " +
+      `handler needs. To run the step again, retry the task with \`from\` set to ${number}`,
+  );
+}
+
+export class RecordedPath {
+  /** Whether any two siblings ran in parallel. */
+  readonly hasOverlap: boolean;
+  readonly #expectedKeys = new Set<string>();
+  /** The expected siblings that this try has not reached, by key. */
+  readonly #unreached = new Map<string, StepRecord>();
+  /** The keys of the unreached children, by their target prefix. */
+  readonly #unreachedChildren = new Map<string, Set<string>>();
+  /** The children that are still expected, by their target prefix. The oldest child is last. */
+  readonly #childrenInOrder = new Map<string, StepRecord[]>();
+  readonly #recordedNames = new Set<string>();
+  /** The copies that still owe the operation which their record names in `state.next`, by that name. */
+  readonly #copiesByNext = new Map<string, ThrownCopy[]>();
+  #copiesOwingAll: ThrownCopy[] = [];
+  /** How many operations of each name have begun in this try. */
+  readonly #begunCounts = new Map<string, number>();
+  #begunCount = 0;
+
+  /**
+   * `records` are the records directly inside the scope, in the order of their numbers. `firstGap` is the lowest number
+   * that no record of the task has. A retry drops records, and the copies above such a gap may never be reached.
+   */
+  constructor(records: StepRecord[], firstGap = Infinity) {
+    const siblings = records.filter(
+      ({ key, kind, left_behind }) => !left_behind && kind !== "message" && !key.startsWith(STARTED_CHILD_PREFIX),
+    );
+    this.hasOverlap = siblings.slice(1).some(({ began = 0 }, index) => began < (siblings[index]?.order ?? Infinity));
+
+    // An operation that began before the `horizon` belongs to an earlier try of a step that has since run again.
+    let horizon = 0;
+    for (const record of siblings) {
+      const { key, status, cleanup, began = 0, attempt, number, tries = 1, order = Infinity } = record;
+      const isCurrent = began >= horizon && !cleanup && !(attempt === 0 && number > firstGap);
+      if (isCurrent && (isFinished(record) || status === "waiting")) {
+        this.#expectedKeys.add(key);
+        this.#unreached.set(key, record);
+      }
+
+      if (status === "failed" || status === "pending") horizon = Infinity;
+      else if (tries > 1) horizon = Math.max(horizon, order);
+
+      this.#recordedNames.add(pathNameOf(record));
+      if (namesChild(record)) this.#addChild(record);
+    }
+    for (const children of this.#childrenInOrder.values()) children.reverse();
+  }
+
+  /** The expected siblings that this try has not reached. */
+  get unreached(): StepRecord[] {
+    return [...this.#unreached.values()];
+  }
+
+  reach({ key, number }: StepRecord): void {
+    this.#unreached.delete(key);
+    const prefix = targetPrefixOf(key) ?? "";
+    this.#unreachedChildren.get(prefix)?.delete(key);
+
+    // This child may have replaced an older one whose input had changed. The task was warned of that at the time.
+    const children = this.#childrenInOrder.get(prefix) ?? [];
+    while (Number(children.at(-1)?.number) <= number) this.#unreached.delete(children.pop()?.key ?? "");
+  }
+
+  /** Counts an operation that begins. Returns the value of `state.next` that identifies the operation. */
+  begin(name: string): string {
+    const count = (this.#begunCounts.get(name) ?? 0) + 1;
+    this.#begunCounts.set(name, count);
+    this.#begunCount += 1;
+
+    const next = `${name}#${count}`;
+    this.pay(next);
+    return next;
+  }
+
+  /** Notes that the scope has done what a record's `state.next` may name. */
+  pay(next: string): void {
+    this.#copiesByNext.delete(next);
+  }
+
+  /** Notes that the replay throws the copy of the error in a caught record. */
+  owe(record: StepRecord, copy: unknown, isExact: boolean): void {
+    if (!this.#expectedKeys.has(record.key)) return;
+    const { next, path_varies } = record.state ?? {};
+    const thrownCopy = { record, copy, owesAll: !isExact && !path_varies, begunCount: this.#begunCount };
+    if (thrownCopy.owesAll) this.#copiesOwingAll.push(thrownCopy);
+    if (!next) return;
+
+    // The next operation may belong to a parallel branch, and may have begun earlier in this replay.
+    const countAt = next.lastIndexOf("#");
+    if (Number(this.#begunCounts.get(next.slice(0, countAt))) >= Number(next.slice(countAt + 1))) return;
+    this.#copiesByNext.set(next, [...(this.#copiesByNext.get(next) ?? []), thrownCopy]);
+  }
+
+  /** The keys of the caught records for which something is owed. Their steps must not run again. */
+  get owingKeys(): Set<string> {
+    return new Set(this.#owingCopies().map(({ record }) => record.key));
+  }
+
+  hasUnmatchedChild(targetPrefix: string): boolean {
+    return Boolean(this.#unreachedChildren.get(targetPrefix)?.size);
+  }
+
+  /** Stops expecting the unmatched children of a target, after the task has been warned of them. */
+  forgetChildren(targetPrefix: string): void {
+    for (const key of this.#unreachedChildren.get(targetPrefix) ?? []) this.#unreached.delete(key);
+    this.#unreachedChildren.delete(targetPrefix);
+  }
+
+  /** Returns the finished work that a new operation of this name would pass over, as a renamed step does. */
+  skippedBy(name: string): StepRecord[] {
+    if (this.#unreached.size === 0 || this.#recordedNames.has(name)) return [];
+    return this.unreached.filter(hasLastingEffect);
+  }
+
+  /**
+   * Returns an error if the scope owes something, and so must not return or begin a new operation. `name` is the name of
+   * that operation. Owed records of the same name do not count, because a loop may have changed its order.
+   */
+  divergenceBefore(name?: string): ReplayDiverged | undefined {
+    const latest = this.#owingCopies(name).at(-1);
+    return latest && divergence(latest.record);
+  }
+
+  /** Returns an error if the scope throws `error` because it has not handled a copy as it handled the original. */
+  divergenceOnThrow(error: unknown): ReplayDiverged | undefined {
+    const causes = causesOf(error);
+    const unhandled = this.#owingCopies().findLast(
+      ({ copy, owesAll, begunCount }) => causes.includes(copy) || (owesAll && begunCount === this.#begunCount),
+    );
+    return unhandled && divergence(unhandled.record);
+  }
+
+  #addChild(record: StepRecord): void {
+    const prefix = targetPrefixOf(record.key);
+    if (!prefix) return;
+
+    const children = this.#childrenInOrder.get(prefix) ?? [];
+    children.push(record);
+    this.#childrenInOrder.set(prefix, children);
+    this.#unreachedChildren.set(prefix, (this.#unreachedChildren.get(prefix) ?? new Set()).add(record.key));
+  }
+
+  /** Returns the copies for which something is owed, in the order in which their operations ended. */
+  #owingCopies(ignoredName?: string): ThrownCopy[] {
+    if (this.#unreached.size === 0) this.#copiesOwingAll = [];
+    let lastBegan = -1;
+    for (const record of this.#copiesOwingAll.length > 0 ? this.#unreached.values() : []) {
+      if (pathNameOf(record) !== ignoredName) lastBegan = Math.max(lastBegan, record.began ?? 0);
+    }
+
+    const orderOf = ({ record }: ThrownCopy): number => record.order ?? 0;
+    const owingLaterRecords = this.#copiesOwingAll.filter((thrownCopy) => orderOf(thrownCopy) <= lastBegan);
+    return [...owingLaterRecords, ...[...this.#copiesByNext.values()].flat()].sort((a, b) => orderOf(a) - orderOf(b));
+  }
+}
