@@ -22,6 +22,7 @@ import { becomes } from "../harness/hosted-world.mjs";
 import { Fleet } from "../harness/queues.mjs";
 import { sleep, until } from "../harness/server.mjs";
 import { sized } from "../harness/size.mjs";
+import { sagaOf } from "../harness/undos.mjs";
 
 const RACES = sized(5, 200);
 
@@ -95,6 +96,25 @@ describe("conversations on a cluster", () => {
         .sort(),
       accepted.sort(),
     );
+  });
+
+  test("an undo is refused beside an older node, and otherwise runs between its step and the retry", async () => {
+    const saga = await sagaOf(await newFleet(), { at });
+    const claim = await saga.claimed();
+    const { postgres } = world.cluster;
+    await postgres.query("INSERT INTO clocks (node, ahead_ms, at, format) VALUES ('older', 0, now(), 54)");
+    const refusal = await saga.begin(claim, 1, "charge").catch((error) => error.message);
+    await postgres.query("DELETE FROM clocks WHERE node = 'older'");
+    assert.match(refusal, /upgrade_pending/i);
+
+    await saga.begin(claim, 1, "charge");
+    await saga.cancel(claim.task);
+    const retry = (await saga.retry(claim.task)).data;
+    assert.ok(await saga.isHeld(retry.waiting_for_cleanup.task_id));
+    await saga.post(claim, "stopped", { results: [{ step: "/step:charge#1", result: 7 }] });
+    assert.ok(await saga.isHeld(retry.id));
+    assert.equal((await saga.undo()).result, 7);
+    assert.equal((await saga.worker.next()).task.id, retry.id);
   });
 
   test("uploads are refused and inline files stay in their turns while a node without files is active", async () => {

@@ -182,6 +182,10 @@ describe("the OpenAPI document", () => {
       body: { ...step, capability: queued.capability },
     });
     await v1("POST /tasks/{id}/cleanups/withdraw", { ...working, body: { ...step, id: cleanup.id } });
+    const undo = { attempt: 2, step: "/step:a#1", key: "a", capability: queued.capability };
+    await v1("POST /tasks/{id}/undos", { ...working, body: undo });
+    await v1("POST /tasks/{id}/stopping", { ...working, body: { attempt: 1 } });
+    await v1("POST /tasks/{id}/stopped", { ...working, body: { attempt: 1 } });
     await v1("GET /tasks/{id}/cleanups", working);
     await v1("PUT /tasks/{id}/state", { ...working, body: { attempt: 2, state: {} } });
     await v1("GET /tasks/{id}/state", working);

@@ -81,6 +81,13 @@ pub struct ClassDeclaration {
     #[serde(default)]
     #[serde(rename = "records")]
     pub reads_step_records: bool,
+    /// Whether the agent's tasks fail instead of getting a warning about a repeated or skipped effect.
+    #[serde(default)]
+    #[serde(rename = "strict")]
+    pub is_strict: bool,
+    /// Whether the host reports when the steps of an interrupted task have stopped.
+    #[serde(default)]
+    pub reports_stops: bool,
 }
 
 /// Who may connect to a class, from the most open rule to the strictest.

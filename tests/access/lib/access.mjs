@@ -615,6 +615,14 @@ export const REQUESTS = {
   }),
   "GET /tasks/{id}/cleanups": onTask(),
   "POST /tasks/{id}/cleanups": made("claimed", { step: "a", capability: "code" }),
+  "POST /tasks/{id}/undos": async (cast) => {
+    const task = await cast.claimed();
+    const records = [{ number: 1, revision: 1, key: "a", kind: "step", name: "a", status: "running" }];
+    await cast.ok(`POST /tasks/${task.id}/renew`, cast.provider, { records });
+    return { in: task, body: { step: "a", key: "a", capability: "code" } };
+  },
+  "POST /tasks/{id}/stopping": made("claimed", {}),
+  "POST /tasks/{id}/stopped": made("claimed", {}),
   "POST /tasks/{id}/cleanups/withdraw": async (cast) => {
     const task = await cast.claimed();
     const { id } = await cast.ok(`POST /tasks/${task.id}/cleanups`, cast.provider, { step: "a", capability: "code" });

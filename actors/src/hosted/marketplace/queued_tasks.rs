@@ -39,7 +39,7 @@ pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
     // Maps each claimed `(task, attempt)` to a token that is cancelled when the claim ends.
     let mut claims = HashMap::<(TaskId, u32), CancellationToken>::new();
     let mut slots = 0;
-    let mut reads_records = false;
+    let mut replay_support = None;
 
     while !stand_in.ended.is_cancelled() || !claims.is_empty() || slots > 0 {
         // Before taking the first tasks, wait until the instance's previous node has stopped
@@ -52,9 +52,9 @@ pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
             0
         };
         let filter = stand_in.work_filter();
-        let new_reads_records = filter.records.is_some();
+        let new_replay_support = filter.records.clone();
 
-        let has_changed = new_slots != slots || new_reads_records != reads_records;
+        let has_changed = new_slots != slots || new_replay_support != replay_support;
         if has_changed
             && let Ok(source) = worker
                 .source(filter)
@@ -63,7 +63,7 @@ pub(super) async fn claim_and_run(stand_in: Arc<StandIn>) {
         {
             worker.set_slots(new_slots, source);
             slots = new_slots;
-            reads_records = new_reads_records;
+            replay_support = new_replay_support;
         }
 
         match tokio::time::timeout(RETRY_DELAY, events.recv()).await {

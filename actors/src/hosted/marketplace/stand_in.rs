@@ -25,6 +25,7 @@ use muster_protocol::limits::Tenant;
 use muster_protocol::queues::matching::WorkFilter;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
+use muster_protocol::tasks::steps::versions::ReplaySupport;
 use serde_json::json;
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
@@ -116,7 +117,7 @@ impl StandIn {
     /// (saved progress), which older hosts cannot read. The instance may start on any host, so the
     /// filter accepts such tasks only if every host of the class can read the records.
     pub fn work_filter(&self) -> WorkFilter {
-        let all_hosts_read_records = self
+        let classes: Vec<_> = self
             .services
             .offers
             .all()
@@ -124,10 +125,16 @@ impl StandIn {
             .filter(|offer| offer.agent == self.agent)
             .flat_map(|offer| offer.classes)
             .filter(|class| class.class == self.key.class)
-            .all(|class| class.reads_step_records);
+            .collect();
 
+        let all_hosts_read_records = classes.iter().all(|class| class.reads_step_records);
+        let replay_support = ReplaySupport {
+            strict: classes.iter().any(|class| class.is_strict),
+            reports_stops: classes.iter().all(|class| class.reports_stops),
+            ..ReplaySupport::default()
+        };
         WorkFilter {
-            records: all_hosts_read_records.then(Default::default),
+            records: all_hosts_read_records.then_some(replay_support),
             ..WorkFilter::default()
         }
     }

@@ -202,7 +202,7 @@ pub struct JobState {
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_strict: bool,
     /// Whether the newest claim's worker reports when its steps have stopped. It is `None` if the
-    /// worker runs no steps.
+    /// worker has not declared that it runs steps.
     #[serde(default, skip_serializing_if = "is_default")]
     pub reports_stops: Option<bool>,
     /// How many of the task's steps had completed when an attempt last ended. It is `None` if the

@@ -15,7 +15,8 @@ use crate::tables::json_markers::preselect;
 
 /// Inserts a [`row`].
 pub const INSERT: &str = "INSERT INTO stopping_attempts (task, attempt, agent, since, will_report)
-    VALUES (?1, ?2, ?3, ?4, ?5) ON CONFLICT (task, attempt, agent) DO NOTHING";
+    VALUES (?1, ?2, ?3, ?4, ?5)
+    ON CONFLICT (task, attempt, agent) DO UPDATE SET will_report = (stopping_attempts.will_report OR excluded.will_report)";
 
 /// Defines `tree`, which has the ended task `?1` and its failed or cancelled descendants. The
 /// children of a completed descendant are left out, because they are meant to keep running.

@@ -96,11 +96,15 @@ impl Job {
             return None;
         }
 
+        // A worker that took the task without a claim has declared nothing, but may have written
+        // step records.
+        let has_steps = self.state.has_step_records();
+        let will_report = self.state.reports_stops.or(has_steps.then_some(false))?;
         Some(StoppingAttempt {
             task: self.id,
             attempt: self.state.attempt,
             agent: claim.agent,
-            will_report: self.state.reports_stops?,
+            will_report,
         })
     }
 }

@@ -117,7 +117,8 @@ fn on_predecessors_ended(state: &mut JobState, effects: &mut Vec<JobEffect>, now
         return;
     };
 
-    if available_at > now {
+    // A held task becomes a delayed task, so that its hold is checked before the task starts.
+    if available_at > now || state.waits.hold.is_some() {
         state.phase = JobPhase::Delayed(available_at);
     } else {
         state.phase = JobPhase::Queued;

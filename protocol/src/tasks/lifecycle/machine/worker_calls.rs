@@ -14,6 +14,7 @@ use super::{claims, deadline, ending, parking, questions, restore, stream_parts}
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
+use crate::tasks::cleanups::CleanupChange;
 use crate::tasks::lifecycle::event::{
     ClaimEndReason, JobEffect, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity,
 };
@@ -335,6 +336,14 @@ impl IncomingCall {
         effects.extend(request.checkpoint.clone().map(JobEffect::Checkpoint));
         effects.extend(request.charged.map(JobEffect::Charge));
         effects.extend(request.cleanup.clone().map(JobEffect::Cleanup));
+        // A run that uses an undo is always strict. Its worker must also report its stops, even if
+        // the worker took the task without a claim, and so could not declare that.
+        if let Some(CleanupChange::Defer(cleanup)) = request.cleanup.as_deref()
+            && cleanup.undoes.is_some()
+        {
+            state.is_strict = true;
+            state.reports_stops = Some(true);
+        }
         if let Some(writes) = &request.steps {
             effects.push(JobEffect::Steps(claim.agent, writes.clone()));
             questions::withdraw_for_worker(state, effects, now, writes);

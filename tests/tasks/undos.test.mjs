@@ -1,0 +1,235 @@
+// Undos, and the order of steps, cleanups and retries, as a worker without a library sees them.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { Chat, act, delegate } from "../harness/conversations.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { until } from "../harness/server.mjs";
+import { record } from "../harness/step-records.mjs";
+import { UNDO, sagaOf } from "../harness/undos.mjs";
+
+const namesOf = (claim) => (claim.records?.records ?? []).map(({ name }) => name);
+
+describe("undos and ordered cleanups", () => {
+  const world = onQueues();
+  const newSaga = async (options) => sagaOf(await world.fleet(), options);
+
+  /** Runs "quote" without an undo and "charge" with one, and fails the task during "ship". */
+  async function failedOrder(saga, terms) {
+    const claim = await saga.claimed(terms);
+    await saga.finish(claim, 1, "quote");
+    await saga.run(claim, 2, "charge");
+    await saga.begin(claim, 3, "ship");
+    await saga.fail(saga.worker, claim);
+    return claim.task;
+  }
+
+  const firstUndoOf = async (saga, task) => (await saga.cleanups(task)).at(-1).task_id;
+  const warned = (saga, task, code) => until(code, async () => (await saga.warnings(task)).includes(code));
+
+  test("undos run in reverse order with their step's key and result, unless the task completes", async () => {
+    const saga = await newSaga();
+    const completed = await saga.claimed();
+    await saga.run(completed, 1, "charge");
+    await act(saga.worker, "complete", completed);
+    assert.equal((await saga.cleanups(completed.task))[0].status, "skipped");
+
+    const order = await failedOrder(saga);
+    assert.deepEqual(await saga.undo(), { step: "ship", key: "key of ship", finished: false });
+    assert.deepEqual(await saga.undo(), { step: "charge", key: "key of charge", finished: true, result: "charge" });
+    const listed = (await saga.cleanups(order)).map(({ undoes, task_status }) => `${undoes} ${task_status}`);
+    assert.deepEqual(listed, ["charge completed", "ship completed"]);
+  });
+
+  test("an undo needs its step's record and the current claim", async () => {
+    const { fleet, agent, worker, claimed, finish } = await newSaga();
+    const claim = await claimed();
+    const body = { attempt: 1, step: record(1, "charge").key, key: "a", capability: UNDO };
+    const register = () => fleet.refusal(agent, `POST /${claim.task.id}/undos`, body);
+    assert.equal(await register(), "VALIDATION_ERROR");
+    await finish(claim, 1, "charge");
+    await act(worker, "release", claim, { sleep_ms: 0 });
+    await worker.next();
+    assert.equal(await register(), "CLAIM_LOST");
+  });
+
+  test("a retry waits for the undos with its deadline paused, and starts at the earliest undone step", async () => {
+    const saga = await newSaga();
+    const order = await failedOrder(saga, { deadline_ms: 60_000 });
+    assert.match((await saga.retry(order, { from: "ship" })).text, /'charge' was undone.*`from` to 2/);
+
+    const [refund, recall] = await saga.cleanups(order);
+    const retry = (await saga.retry(order)).data;
+    assert.deepEqual(retry.waiting_for_cleanup, { task_id: recall.task_id, capability: UNDO });
+    await saga.undo();
+    assert.ok(await saga.isHeld(retry.id));
+    assert.equal((await saga.fleet.show(retry)).waiting_for_cleanup.task_id, refund.task_id);
+
+    const refunding = await saga.undoer.next();
+    await act(saga.undoer, "release", refunding, { sleep_ms: 100_000 });
+    await world.advance(100_000);
+    assert.ok(await saga.isHeld(retry.id));
+    await saga.undo();
+    await world.advance(30_000);
+    const claim = await saga.worker.next();
+    assert.deepEqual([claim.task.id, claim.task.waiting_for_cleanup, namesOf(claim)], [retry.id, undefined, ["quote"]]);
+    assert.deepEqual(await saga.cleanups(retry), []);
+  });
+
+  test("the retry of a retry that never started still waits, also in bulk", async () => {
+    const saga = await newSaga();
+    const order = await failedOrder(saga);
+    const first = (await saga.retry(order)).data;
+    await saga.cancel(first);
+    const bulk = await saga.fleet.ok(saga.fleet.client, "POST /bulk", { action: "retry", status: "cancelled" });
+    assert.equal(bulk.done, 1);
+    const second = (await saga.retry(order)).data;
+    assert.equal(second.retry_of, first.id);
+    assert.ok(await saga.isHeld(second.id));
+    await saga.undo();
+    await saga.undo();
+    assert.equal((await saga.worker.next()).task.id, second.id);
+  });
+
+  test("a failed undo is visible, and stops a plain retry until the undo is retried", async () => {
+    const saga = await newSaga();
+    const order = await failedOrder(saga);
+    const waiting = (await saga.retry(order)).data;
+    await saga.undo();
+    const refund = await saga.undoer.next();
+    await saga.fail(saga.undoer, refund);
+
+    const { error, attempt } = await saga.fleet.reaches(waiting, "failed");
+    assert.deepEqual([error.type, attempt], ["undo_failed", 0]);
+    assert.equal((await saga.cleanups(order))[0].task_status, "failed");
+    await warned(saga, order, "cleanup_failed");
+    assert.match(
+      (await saga.retry(order)).text,
+      new RegExp(`${refund.task.id} first.*${order.id} with .from. set to 2`),
+    );
+
+    await saga.fleet.ok(saga.agent, `POST /${refund.task.id}/retry`);
+    const retry = (await saga.retry(order)).data;
+    assert.ok(await saga.isHeld(retry.id));
+    assert.equal((await saga.undo()).result, "charge");
+    assert.equal((await saga.worker.next()).task.id, retry.id);
+    assert.equal((await saga.cleanups(order))[0].task_status, "completed");
+  });
+
+  test("an explicit `from` runs a step again although its undo has failed", async () => {
+    const saga = await newSaga();
+    const order = await failedOrder(saga);
+    await saga.fail(saga.undoer, await saga.undoer.next());
+    await saga.undo();
+    await saga.retry(order, { from: 2 });
+    assert.deepEqual(namesOf(await saga.worker.next()), ["quote"]);
+  });
+
+  test("an undo waits for its cancelled step, and receives the late result", async () => {
+    const saga = await newSaga();
+    const claim = await saga.claimed();
+    await saga.begin(claim, 1, "charge");
+    await saga.cancel(claim.task);
+    await world.advance(20_000);
+    assert.ok(await saga.isHeld(await firstUndoOf(saga, claim.task)));
+    await saga.post(claim, "stopped", { results: [{ step: record(1, "charge").key, result: 7 }] });
+    assert.deepEqual(await saga.undo(), { step: "charge", key: "key of charge", finished: true, result: 7 });
+    assert.deepEqual(await saga.warnings(claim.task), []);
+  });
+
+  test("an undo waits for a step that a failing worker leaves running", async () => {
+    const saga = await newSaga();
+    const claim = await saga.claimed();
+    await saga.begin(claim, 1, "charge");
+    await saga.post(claim, "stopping");
+    await saga.fail(saga.worker, claim);
+    assert.ok(await saga.isHeld(await firstUndoOf(saga, claim.task)));
+    await saga.post(claim, "stopped");
+    assert.equal((await saga.undo()).finished, false);
+  });
+
+  test("an undo waits for a cancelled grandchild, and starts with a warning after a minute", async () => {
+    const saga = await newSaga();
+    const parent = await saga.claimed();
+    await saga.begin(parent, 1, "hire");
+    await delegate(saga.worker, parent);
+    const child = await saga.worker.next();
+    await delegate(saga.worker, child);
+    const grandchild = await saga.worker.next();
+    await saga.cancel(parent.task);
+    await until("the cancellation", () => saga.worker.all("task.revoked").length === 3);
+    for (const claim of [parent, child]) await saga.post(claim, "stopped");
+    await world.advance(20_000);
+    assert.ok(await saga.isHeld(await firstUndoOf(saga, parent.task)), `${grandchild.task.id} has not stopped`);
+    await world.advance(40_000);
+    await saga.undo();
+    await warned(saga, parent.task, "cleanup_started_early");
+  });
+
+  test("for a worker that never reports, a cleanup waits a minute only if a record shows a running step", async () => {
+    const saga = await newSaga({ records: {} });
+    async function cancelledWith(status) {
+      const claim = await saga.claimed();
+      await saga.post(claim, "renew", { records: [record(1, "charge", { status })] });
+      await saga.post(claim, "cleanups", { step: "defer", capability: UNDO });
+      await saga.cancel(claim.task);
+      return claim.task;
+    }
+    const [running, idle] = [await cancelledWith("running"), await cancelledWith("completed")];
+    await world.advance(6_000);
+    assert.equal((await saga.undoer.next()).task.outcome.task_id, idle.id);
+    assert.ok(await saga.isHeld(await firstUndoOf(saga, running)));
+    await world.advance(60_000);
+    assert.equal((await saga.undoer.next()).task.outcome.task_id, running.id);
+    for (const task of [running, idle]) await warned(saga, task, "cleanup_started_early");
+  });
+
+  test("a child that a retried parent continues waits for its undos, and repeats the undone step", async () => {
+    const saga = await newSaga();
+    const children = [{ task: { capability: saga.fleet.capability, key: "child" } }];
+    const parent = await saga.claimed();
+    await saga.post(parent, "children", { children });
+    const child = await saga.worker.next();
+    await saga.finish(child, 1, "quote");
+    await saga.run(child, 2, "charge");
+    await saga.fail(saga.worker, child);
+    await saga.fail(saga.worker, parent);
+
+    await saga.retry(parent.task);
+    await saga.post(await saga.worker.next(), "children", { children });
+    const refund = await saga.undoer.next();
+    assert.deepEqual(saga.worker.all("task.assigned"), []);
+    await act(saga.undoer, "complete", refund);
+    const continued = await saga.worker.next();
+    assert.deepEqual([continued.task.retry_of, namesOf(continued)], [child.task.id, ["quote"]]);
+  });
+
+  test("after its conversation is deleted, an undo receives the key but no result", async () => {
+    const saga = await newSaga();
+    const chat = new Chat(saga.fleet);
+    await chat.send("secret");
+    const claim = await saga.worker.next();
+    await saga.run(claim, 1, "charge");
+    await chat.ok("DELETE");
+    await saga.post(claim, "stopped");
+    assert.deepEqual(await saga.undo(), { step: "charge", key: "key of charge", finished: false });
+  });
+
+  test("a client sees that another owner's undo has failed, but not that owner's other cleanup", async () => {
+    const fleet = await world.fleet();
+    const seller = Object.assign(await world.fleet(), { capability: fleet.capability });
+    const saga = await sagaOf(seller);
+    const order = await fleet.give({ audience: "anybody" });
+    const claim = await saga.worker.next();
+    await saga.post(claim, "cleanups", { step: "defer", capability: UNDO });
+    await saga.run(claim, 1, "charge");
+    await saga.fail(saga.worker, claim);
+    await saga.fail(saga.undoer, await saga.undoer.next());
+    await saga.fail(saga.undoer, await saga.undoer.next());
+    const { cleanups } = await fleet.ok(fleet.client, `GET /${order.id}/cleanups`);
+    assert.deepEqual(
+      cleanups.map(({ task_status }) => task_status),
+      [undefined, "failed"],
+    );
+  });
+});
