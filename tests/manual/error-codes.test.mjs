@@ -46,3 +46,24 @@ test("every error code in the sources has a row in the page of errors", () => {
   });
   assert.deepEqual(missing, [], `add ${missing} to node/src/documents/errors.template, and run \`muster docs\``);
 });
+
+/** Like `SEARCHES`, for the codes of warnings. */
+const WARNING_SEARCHES = [
+  ["sdk/python/src", /\bWorkerWarning\(\s*"(\w+)"/g, "step_after_failure"],
+  ["sdk/typescript/src/worker/attempt", /\bcode: "(\w+)",\s*message:/g, "step_after_failure"],
+  ["protocol/src/queues", /"(no_worker\w*)"/g, "no_worker_own_key"],
+];
+
+test("every warning has a row in the page of warnings, and a series in the metric", () => {
+  const rows = [...read("docs/warnings.md").matchAll(/^\| `(\w+)` \|/gm)].map(([, code]) => code);
+  for (const [folder, pattern, example] of WARNING_SEARCHES) {
+    const codes = codesIn(folder, pattern);
+    assert.ok(codes.includes(example), `${pattern} no longer finds ${example} in ${folder}`);
+    for (const code of codes) assert.ok(rows.includes(code), `add ${code} to docs/warnings.md`);
+  }
+
+  const [knownCodes] = /const KNOWN_CODES[^;]+/.exec(read("protocol/src/tasks/record/warnings.rs"));
+  const counted = [...knownCodes.matchAll(/"(\w+)"/g)].map(([, code]) => code);
+  // The reasons for which a task is queued are not stored, so the metric does not count them.
+  assert.deepEqual(rows.filter((code) => !code.startsWith("no_worker")).sort(), counted.sort());
+});
