@@ -79,7 +79,8 @@ class CardDeclined extends Error {
 
 class CardExpired extends CardDeclined {}
 
-class Unlisted extends Error {}
+const defineLocalError = () => class LocalError extends Error {};
+const LocalError = defineLocalError();
 
 class Sealed extends Error {
   #isFinal = true;
@@ -88,9 +89,6 @@ class Sealed extends Error {
     return #isFinal in error && error.#isFinal;
   }
 }
-
-/** The classes that a worker lists, so that a new process can restore their errors. */
-export const ERROR_CLASSES = [CardDeclined, CardExpired, Sealed];
 
 /** For each shape of error: how a program makes one, and how a handler recognises one. */
 const ERROR_SHAPES = {
@@ -103,8 +101,8 @@ const ERROR_SHAPES = {
     matches: (error) => error instanceof CardExpired && error instanceof CardDeclined,
   },
   local: {
-    make: (message) => new Unlisted(message),
-    matches: (error) => error instanceof Unlisted,
+    make: (message) => new LocalError(message),
+    matches: (error) => error instanceof LocalError,
   },
   response: {
     make: (message) => Object.assign(new Error(message), { response: { status: 402, data: { codes: ["funds"] } } }),

@@ -4,7 +4,7 @@ import { createReadStream, readFileSync } from "node:fs";
 import { readFile } from "node:fs/promises";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Agent, Client, host, Worker } from "muster-agents";
-import { ERROR_CLASSES, inSnakeCase, note, print, run } from "../lib/script.mjs";
+import { inSnakeCase, note, print, run } from "../lib/script.mjs";
 
 const settings = JSON.parse(process.argv[2]);
 const { KEY_FILE, SHOW_MESSAGES } = process.env;
@@ -116,7 +116,7 @@ if (Array.isArray(settings)) {
 } else {
   const { capability, drainMs, slots, version, continues, timeoutMs, name, probePort, strict } = settings;
   const options = { slots, version, continues, timeoutMs, sticky: settings.stickyMs ?? settings.sticky };
-  const worker = new Worker({ key, drainTimeoutMs: drainMs, name, probePort, strict, errors: ERROR_CLASSES });
+  const worker = new Worker({ key, drainTimeoutMs: drainMs, name, probePort, strict });
   worker.task(capability, options, handler);
   for (const label of settings.middleware ?? []) worker.middleware(noting(label));
   if (settings.probe) worker.task("probe", () => null);

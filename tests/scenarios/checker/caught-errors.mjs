@@ -4,8 +4,8 @@
 import { CATCHES } from "../lib/scenario.mjs";
 import { hasWarning, isAfterCopy, isInside, violation } from "./history.mjs";
 
-/** A record cannot hold what the handler tests in errors of these shapes, so their replays may stop. */
-const LOSSY_SHAPES = ["opaque", "local"];
+/** A record cannot hold what the handler tests in an error of this shape, so the replay may stop. */
+const LOSSY_SHAPE = "opaque";
 
 const isBranchOf = (op, line) => [`${op.id}/fallback`, `${op.id}/otherwise`].includes(line.op);
 
@@ -84,7 +84,7 @@ export function* branches(history) {
 export function* stopsAfterCopies(history) {
   for (const { task, snapshot } of history.firstSeen(isAfterCopy)) {
     if (history.passesErrorOn(task)) continue;
-    const isLossy = ({ handler, error }) => handler === task.handler && LOSSY_SHAPES.includes(error);
+    const isLossy = ({ handler, error }) => handler === task.handler && error === LOSSY_SHAPE;
     if (task.handler && !history.operations.some(isLossy))
       yield violation("G11 an error that can be restored stopped its replay", snapshot, task.error.message);
   }
