@@ -31,6 +31,7 @@ STORED_MODULES = {
     "ScheduledBy": "_schedules",
     "Step": "_steps",
     "TaskOutcome": "_cleanups",
+    "Undoing": "_undos",
     "Winner": "_races",
 }
 

@@ -85,7 +85,7 @@ class ReplayTest(unittest.TestCase):
             case ["leave", key]:
                 replay.leave(scopes[key])
             case ["prepare_retry", keys]:
-                self.assertEqual(keys_of(replay.failures.prepare_retry(FAILURE, replay.root)), keys)
+                self.assertEqual(keys_of(replay.failures.prepare_retry(FAILURE, replay.root).failed), keys)
             case ["leave_behind", key, names]:
                 self.assertEqual(
                     [record["name"] for record in replay.flag_skipped_records(scopes[key])], names

@@ -11,7 +11,9 @@ from ._operations.cleanups import Cleanup, SyncCleanup, TaskOutcome
 from ._operations.events import Event
 from ._operations.races import Winner
 from ._operations.steps import Step
+from ._operations.undos import Undoing
 from ._rest.schedules import ScheduledBy
+from ._shared.documents import TaskWarning
 from ._shared.errors import (
     Conflict,
     Fatal,
@@ -22,6 +24,7 @@ from ._shared.errors import (
     Restarted,
     Retry,
     RetryLater,
+    StrictStop,
     TaskFailed,
     TimedOut,
     Unauthorized,
@@ -108,6 +111,7 @@ __all__ = [
     "StepPart",
     "StopReason",
     "StoredFile",
+    "StrictStop",
     "SubmitOptions",
     "SyncCleanup",
     "SyncTask",
@@ -120,6 +124,7 @@ __all__ = [
     "TaskOutcome",
     "TaskPart",
     "TaskType",
+    "TaskWarning",
     "Team",
     "TextPart",
     "TimedOut",
@@ -128,6 +133,7 @@ __all__ = [
     "TurnOptions",
     "Unauthorized",
     "Unavailable",
+    "Undoing",
     "WaitPart",
     "Winner",
     "Worker",

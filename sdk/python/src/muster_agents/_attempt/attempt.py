@@ -16,7 +16,7 @@ import asyncio
 import logging
 import threading
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import (
     AsyncIterator,
     Awaitable,
@@ -39,15 +39,18 @@ from .._replay.replay import Replay
 from .._replay.scope import Operation, Scope, Wait
 from .._replay.testimony import note_acknowledgement, note_request
 from .._rest.api import path_of
+from .._shared import warnings
 from .._shared.amounts import micros_of
 from .._shared.documents import TaskRequest, TaskView, UsageReport, UsageResponse
 from .._shared.encoding import checked_name
-from .._shared.errors import Fatal, MusterError, ReplayDiverged, error_for_system_exit
+from .._shared.errors import Fatal, MusterError, ReplayDiverged, StrictStop, error_for_system_exit
 from .._shared.notifier import Notifier
 from .._shared.parts import Part, WorkerPart
+from . import going_on
 from .children import ChildCreator
 from .outcomes import Outcomes
 from .start_order import FixedStartWindow, is_started_by_as_completed
+from .stop_reports import StopReports
 from .stopping import CLAIM_ENDED_CODES, StopReason, StopState, to_stop_reason
 from .transport import Transport, server_clock, with_step_name
 
@@ -74,6 +77,8 @@ _LONG_STEP_MS = 2_000
 # The server checks the budgets (spending limits) when a worker claims a task. So a step that begins within
 # this time after the claim skips its own check, unless an operation of the task has already ended.
 _CLAIM_BUDGET_CHECK_SECONDS = 0.02
+# The server stores no more warnings with one code.
+_WARNINGS_PER_CODE_MAX = 3
 
 
 class ExecutionContext(NamedTuple):
@@ -104,7 +109,7 @@ class Attempt:
     # Whether the attempt only checks that a replay works, and so must not change anything on the server.
     is_check = False
 
-    def __init__(self, transport: Transport, claim: Assignment) -> None:
+    def __init__(self, transport: Transport, claim: Assignment, *, is_strict: bool = False) -> None:
         self.transport = transport
         self.api = transport.api
         self.negotiator = transport.negotiator
@@ -116,7 +121,10 @@ class Attempt:
         self.has_earlier_output = claim["last_seq"] > 0
         self.seen: Seen = {}
 
-        self.replay = Replay([], None, self.number, server_clock(self.task))
+        # Whether a warning about a possibly repeated, skipped or unpaid effect fails the task.
+        self.is_strict = is_strict
+
+        self.replay = Replay([], None, self.number, server_clock(self.task), _ids_of_work(self.task))
         self.outcomes = Outcomes(self)
         self.children = ChildCreator(self)
         self.event_queues = EventQueues()
@@ -143,6 +151,9 @@ class Attempt:
         self.changed = Notifier()
         self.sent_at = time.monotonic()
         self.stop = StopState(self.loop)
+        self.stop_reports = StopReports(self)
+        # Whether the server has ended the claim.
+        self.is_lost = False
         self.has_moved: bool = claim.get("moved", False)
         self.middleware: Sequence[Callable[..., Awaitable[Any]]] = ()
         # The steps whose functions are running. The set omits steps that were started from a thread without a
@@ -155,6 +166,10 @@ class Attempt:
         self.fatal_error: Exception | None = None
         # The functions that a test runs instead of the real ones, by step name.
         self.step_mocks: Mapping[str, Callable[..., Any]] = {}
+        # The number of the last commit that stored a caught failure. No operation may act before it is stored.
+        self.failure_commit = 0
+        # Whether an older release has created a child of this task with the `key` option, which it ignored.
+        self.ignores_child_keys = False
 
         self._has_budget: bool = claim.get("check_budget", False)
         self._budget_checked_until = (
@@ -165,7 +180,7 @@ class Attempt:
         self._is_replay = self.number > 1 or bool(claim.get("records"))
         self._thread_id = threading.get_ident()
         self._written = Notifier()
-        self._is_lost = False
+        self._warnings_by_code: defaultdict[str, set[str]] = defaultdict(set)
         self._is_rejected = False
         self.fixed_start_window = FixedStartWindow(self.loop, self._wake_next_to_leave)
 
@@ -209,7 +224,8 @@ class Attempt:
         if error := language_error(records):
             return self.fail_with(error)
 
-        self.replay = Replay(records, checkpoint and checkpoint["state"], self.number, self.replay.now)
+        saved = checkpoint and checkpoint["state"]
+        self.replay = Replay(records, saved, self.number, self.replay.now, self.replay.task_ids)
         self.event_queues.restore(self.replay.records)
         for record in self.replay.records.all():
             self.question_ids |= {record.get("question"), *state_of(record).get("former_ids", ())}
@@ -236,7 +252,7 @@ class Attempt:
         """Cancels the handler. Unless the claim is lost, the task is released."""
         self.stop.mark_ended(reason)
         self.stop.interrupt()
-        self._is_lost |= is_lost
+        self.is_lost |= is_lost
         if self._wakers:
             self.loop.call_later(_WAKE_AFTER_END_SECONDS, self.wake, *self._wakers)
         self.changed.notify()
@@ -252,6 +268,27 @@ class Attempt:
     def fail_with(self, error: Exception) -> None:
         self.fatal_error = self.fatal_error or error
         self.end("lost")
+
+    def warn(self, warning: warnings.WorkerWarning) -> None:
+        """Logs a warning and stores it with the task. Any thread may call this.
+
+        A strict attempt ends if the warning `stops`. The caller must then not go on to the effect.
+        """
+        if not self.is_own_thread():
+            # The loop is closed if the thread has outlived its worker.
+            with suppress(RuntimeError):
+                self.loop.call_soon_threadsafe(self.warn, warning)
+            return
+
+        code, message, remedy, stops = warning
+        reported = self._warnings_by_code[code]
+        if message not in reported and len(reported) < _WARNINGS_PER_CODE_MAX and not self.is_check:
+            reported.add(message)
+            log.warning("task %s: %s %s [%s]", self.task["id"], message, remedy, code)
+            self.replay.outbox.add_warning({"code": code, "message": message, "remedy": remedy})
+            self.send_outbox()
+        if stops and self.is_strict:
+            self.fail_with(StrictStop(f"{message} {remedy}", code))
 
     def raise_if_ended(self, scope: Scope | None = None) -> None:
         if self.has_ended:
@@ -282,13 +319,14 @@ class Attempt:
             self.running_steps.add(context)
 
         token = current_context.set(context)
-        self.stop.enter()
+        is_step = scope.parent is not None
+        self.stop.enter(is_step=is_step)
         try:
             return await work()
         except SystemExit as error:
             raise error_for_system_exit(error) from error
         finally:
-            self.stop.leave()
+            self.stop.leave(is_step=is_step)
             self.running_steps.discard(context)
             # `reset` fails if the garbage collector closes this coroutine, because that happens in another
             # context.
@@ -323,6 +361,9 @@ class Attempt:
             if not has_key:
                 await self._assign_key_later(scope, has_fixed_start)
             self.raise_if_ended(scope)
+            await going_on.before_operation(self, scope)
+            if not scope.is_restored and operation.kind not in ("", "branch"):
+                await self.check_new_operation(scope, scope.key, operation.kind, operation.label)
             has_ended_before = scope.order is not None
             yield scope, replay.records.get(scope.key)
             await self.until(scope, lambda: replay.may_leave(scope))
@@ -336,6 +377,9 @@ class Attempt:
         finally:
             replay.leave(scope)
             self._wake_others()
+
+    async def check_new_operation(self, scope: Scope, key: str, kind: str, name: str) -> None:
+        await going_on.check_new_operation(self, scope, key, kind, name)
 
     def end_aborted(self, scopes: Iterable[Scope]) -> None:
         """Ends operations that have lost a race or whose try is over."""
@@ -382,7 +426,9 @@ class Attempt:
         if write_to_node := node_output.get():
             return write_to_node(part)
         outbox = self.replay.outbox
-        self.replay.write(self.scope(), part)
+        scope = self.scope()
+        await going_on.before_write(self, scope)
+        self.replay.write(scope, part)
         self.send_outbox()
         if outbox.is_full:
             await self.changed.until(lambda: self.has_ended or not outbox.is_full)
@@ -408,9 +454,12 @@ class Attempt:
             self._blocked[scope] = None
             await self.until(scope, lambda: scope not in self._blocked)
         self.raise_if_ended(scope)
+        partly_streamed = replay.partly_streamed
         number = replay.commit(scope, write())
+        if partly_streamed and not replay.partly_streamed:
+            self.warn(warnings.output_not_taken_back(partly_streamed[0].operation.label))
         self._wake_blocked()
-        await self._wait_until_stored(scope, number)
+        await self.wait_until_stored(scope, number)
 
     async def begin(self, scope: Scope, changes: RecordChanges, part: Part | None = None) -> None:
         """Commits that an operation has begun to wait."""
@@ -430,11 +479,7 @@ class Attempt:
         Output that is already in the task's stream is not written again.
         """
         if state_of(record).get("output_omitted") and not record["attempt"]:
-            message = (
-                "task %s: step %r streamed too much text to store, so this retry cannot stream that "
-                "text again. The step's return value is not affected"
-            )
-            log.warning(message, self.task["id"], record["name"])
+            self.warn(warnings.output_not_replayed(record["name"]))
         if self.replay.restore_output(scope, record):
             await self.commit(scope, lambda: [scope.key])
         self.send_outbox()
@@ -442,19 +487,22 @@ class Attempt:
     async def save(self, scope: Scope, charged: str | None = None) -> None:
         """Stores the pending records without making any output permanent."""
         self._wake_blocked()
-        await self._wait_until_stored(scope, self.replay.save(charged))
+        await self.wait_until_stored(scope, self.replay.save(charged))
 
     def report_skipped_records(self, scope: Scope) -> None:
-        if names := [
-            repr(record["name"] or record["key"]) for record in self.replay.flag_skipped_records(scope)
-        ]:
-            advice = (
-                "If you renamed a step, set `formerly` to its former name. Without `formerly`, a renamed step "
-                "runs again."
-            )
-            message = "task %s: the replay did not reach the recorded operations %s. %s"
-            log.warning(message, self.task["id"], ", ".join(names[:10]), advice)
-            self.replay.save()
+        """Reports the records that a scope has ended without reaching. A strict attempt may end."""
+        replay = self.replay
+        if not (skipped := replay.skipped_records(scope)):
+            return
+
+        path = replay.recorded_path_of(scope)
+        if expected := [record for record in skipped if path.was_expected(record["key"])]:
+            names = [record["name"] or record["key"] for record in expected]
+            self.warn(warnings.step_not_replayed(names, stops=bool(path.skipped_effects())))
+        # After a stop, the flags would let a retry pass the same check.
+        if not self.fatal_error:
+            replay.flag_skipped_records(scope)
+            replay.save()
 
     def report_progress(self) -> None:
         """Sends log lines and the records of long steps, so that people can follow the task while a step runs."""
@@ -463,14 +511,14 @@ class Attempt:
             return
         for scope in replay.working:
             is_unseen = scope.operation.kind == "step" and scope.key and not scope.is_recorded
-            if is_unseen and scope.started_ms + _LONG_STEP_MS < replay.now():
+            if is_unseen and not scope.is_held and scope.started_ms + _LONG_STEP_MS < replay.now():
                 replay.record(scope, {"status": "running"})
         if replay.records.has_pending or not replay.logs.is_empty:
             replay.save()
         self.send_outbox()
 
     async def send(self, action: Action, **fields: "Unpack[FrameFields]") -> None:
-        if self._is_lost:
+        if self.is_lost:
             return
         self.sent_at = time.monotonic()
         note_request(self.seen, fields)
@@ -532,9 +580,9 @@ class Attempt:
             replay.save()
         self.send_outbox()
         self.changed.notify()
-        await self.changed.until(lambda: self._is_lost or self._is_rejected or not replay.outbox.backlog)
+        await self.changed.until(lambda: self.is_lost or self._is_rejected or not replay.outbox.backlog)
 
-    async def _wait_until_stored(self, scope: Scope, number: int) -> None:
+    async def wait_until_stored(self, scope: Scope, number: int) -> None:
         self._committing.append((number, scope))
         self.send_outbox()
         self.changed.notify()
@@ -607,6 +655,13 @@ class Attempt:
         for scope in [scope for scope in self._blocked if not scope.is_open or self.replay.may_commit(scope)]:
             del self._blocked[scope]
             self.wake(scope)
+
+
+def _ids_of_work(task: TaskView) -> list[str]:
+    """Returns the task's id, followed by the ids of the tasks that it retries, newest first."""
+    retried_id = task.get("retry_of")
+    earlier_ids = task.get("earlier_task_ids") or ([retried_id] if retried_id else [])
+    return [task["id"], *reversed(earlier_ids)]
 
 
 def _is_in_branch() -> bool:

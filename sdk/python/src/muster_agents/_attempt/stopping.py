@@ -55,7 +55,9 @@ class StopState:
         # How many pieces of application code are still running: the handler, step functions, and their
         # threads.
         self._running_count = 0
-        self._all_exited = Notifier()
+        # How many of those pieces belong to steps.
+        self._step_count = 0
+        self._exited = Notifier()
 
     def mark_ended(self, reason: StopReason | None) -> None:
         """Marks the attempt as ended. Any thread may call this, and only the first reason is kept."""
@@ -89,29 +91,44 @@ class StopState:
         )
         return asyncio.CancelledError()
 
-    def enter(self) -> None:
+    @property
+    def has_running_steps(self) -> bool:
+        return self._step_count > 0
+
+    def enter(self, *, is_step: bool) -> None:
         self._running_count += 1
+        self._step_count += is_step
 
-    def leave(self) -> None:
+    def leave(self, *, is_step: bool) -> None:
         self._running_count -= 1
-        if not self._running_count:
-            self._all_exited.notify()
+        self._step_count -= is_step
+        if not self._step_count:
+            self._exited.notify()
 
-    async def in_thread(self, function: Callable[[], T]) -> T:
-        """Runs the application's code in a thread.
-
-        The thread counts as running until the function returns, even if the caller is cancelled earlier.
-        """
+    def enter_thread(self, *, is_step: bool) -> Callable[[], None]:
+        """Counts code that runs in another thread. That thread must call the returned function afterwards."""
 
         def leave_soon() -> None:
             # The loop is closed if the thread has outlived its worker.
             with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self.leave)
+                self._loop.call_soon_threadsafe(lambda: self.leave(is_step=is_step))
 
-        self.enter()
-        return await in_thread(function, leave_soon)
+        self.enter(is_step=is_step)
+        return leave_soon
 
-    async def wait_until_exited(self) -> bool:
-        """Returns False if some of the application's code still runs after `UNWIND_SECONDS`."""
-        await self._all_exited.until(lambda: not self._running_count, UNWIND_SECONDS)
+    async def in_thread(self, function: Callable[[], T], *, is_step: bool) -> T:
+        """Runs the application's code in a thread.
+
+        The thread counts as running until the function returns, even if the caller is cancelled earlier.
+        """
+        return await in_thread(function, self.enter_thread(is_step=is_step))
+
+    async def wait_until_exited(self, seconds: float = UNWIND_SECONDS) -> bool:
+        """Returns False if some of the application's code still runs after this long."""
+        await self._exited.until(lambda: not self._running_count, seconds)
         return not self._running_count
+
+    async def wait_for_steps(self, seconds: float) -> bool:
+        """Returns False if the code of a step still runs after this long."""
+        await self._exited.until(lambda: not self._step_count, seconds)
+        return not self._step_count

@@ -83,9 +83,11 @@ def _must_be_reached(record: Record) -> bool:
 class CheckAttempt(Attempt):
     is_check = True
 
-    def __init__(self, api: ReadOnlyApi, claim: Assignment, added: Mapping[str, Any]) -> None:
+    def __init__(
+        self, api: ReadOnlyApi, claim: Assignment, added: Mapping[str, Any], *, is_strict: bool
+    ) -> None:
         """`added` maps the name of each step that the new code has added to a mock result."""
-        super().__init__(_NoTransport(api, Negotiator(api)), claim)
+        super().__init__(_NoTransport(api, Negotiator(api)), claim, is_strict=is_strict)
         # The records as the server stores them, by key.
         self.stored_records: dict[str, Record] = {}
         # The output that the handler wrote during the dry run. A replay does not send this output, because it
@@ -177,6 +179,11 @@ class CheckAttempt(Attempt):
             # error is set.
             if self.fatal_error and not self.diverged_operation:
                 self.diverged_operation = operation
+
+    async def check_new_operation(self, scope: Scope, key: str, kind: str, name: str) -> None:
+        # The dry run stops at any other new operation, and the finding then names the records that were skipped.
+        if self._may_pass(scope):
+            await super().check_new_operation(scope, key, kind, name)
 
     async def wait(self, scope: Scope, wait: Wait, condition: Callable[[], object]) -> None:
         if self._may_pass(scope):

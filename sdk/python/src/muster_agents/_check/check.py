@@ -76,7 +76,7 @@ class Check:
             if not claim.get("records") and not claim.get("checkpoint"):
                 return OK
             streamed = (await api.turn(id))["parts"]
-            attempt = CheckAttempt(api, claim, self._added)
+            attempt = CheckAttempt(api, claim, self._added, is_strict=registration.is_strict)
             await attempt.start(lambda: call_handler(registration, attempt))
             deadline = time.monotonic() + self._timeout_seconds
             await attempt.until_stopped(deadline)

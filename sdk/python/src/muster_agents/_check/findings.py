@@ -14,7 +14,16 @@ from typing import Literal
 
 from .._messages.history import text_of
 from .._replay.records import ROOT_KEY, Record, state_of
-from .._shared.errors import Conflict, Fatal, NotFound, ReplayDiverged, Retry, Unauthorized, Unavailable
+from .._shared.errors import (
+    Conflict,
+    Fatal,
+    NotFound,
+    ReplayDiverged,
+    Retry,
+    StrictStop,
+    Unauthorized,
+    Unavailable,
+)
 from .._shared.parts import Part
 from .attempt import CheckAttempt, has_function
 
@@ -130,6 +139,10 @@ def _judge_error(attempt: CheckAttempt, error: BaseException, unreached: list[Re
         problem = f"The task would fail with replay_diverged: {error}."
         step = attempt.diverged_operation.label if attempt.diverged_operation else None
         return Finding("diverges", "replay_diverged", step, problem, _NEW_VERSION_ADVICE)
+    if isinstance(error, StrictStop):
+        step = attempt.diverged_operation.label if attempt.diverged_operation else None
+        problem = f"The task would fail with strict_stop: {error}"
+        return Finding("diverges", "strict_stop", step, problem, _NEW_VERSION_ADVICE)
     if isinstance(error, NotFound | Unauthorized | Conflict | Unavailable):
         return unreadable(error)
 

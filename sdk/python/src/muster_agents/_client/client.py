@@ -23,7 +23,7 @@ from .._rest.submissions import task_request, turn_request
 from .._rest.targets import callee_of, with_provider_id
 from .._rest.transfers import Destination, Transfers
 from .._rest.uploads import FileData
-from .._shared.documents import TaskView, Turn, part_of_chunk
+from .._shared.documents import StreamEvent, TaskView, Turn, part_of_chunk
 from .._shared.encoding import to_json
 from .._shared.errors import NotFound, Restarted, TaskFailed, Unauthorized
 from .._shared.file_values import FileLike, StoredFile
@@ -34,6 +34,7 @@ from .._shared.values import Duration, Object, milliseconds, without_none
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input, resolve
 from . import selection
 from .marketplace import MarketplaceClient
+from .queue_notices import QueueNotices
 from .rules import Rule, UsageQuery, rule_request
 from .selection import BulkAction, BulkResult, OpenQuestion, QuestionFilter, TaskFilter
 
@@ -59,6 +60,15 @@ class AsyncTaskHandle(Generic[Output]):
         self._api = api
         self._path = path_of("tasks", id)
         self._task_type = task_type
+        self._queue_notices = QueueNotices(api, id)
+
+    async def _events(self, route: str, after: str) -> AsyncGenerator[tuple[str, StreamEvent], None]:
+        """Yields the events of the task's stream, and meanwhile logs why the task is queued."""
+        with self._queue_notices.watching():
+            async with aclosing(self._api.events(f"{self._path}/{route}", after)) as events:
+                async for name, data in events:
+                    self._queue_notices.has_started |= name == "stream.chunk"
+                    yield name, data
 
     async def parts(self) -> AsyncGenerator[Part, None]:
         """Yields the parts of the task's output as they arrive.
@@ -80,7 +90,7 @@ class AsyncTaskHandle(Generic[Output]):
         # may be a `restart` part, which discards some of the earlier ones.
         buffered: list[Part] = []
 
-        async with aclosing(self._api.events(f"{self._path}/stream?parts=true", "0")) as events:
+        async with aclosing(self._events("stream?parts=true", "0")) as events:
             async for name, data in events:
                 if name == "stream.joined":
                     if data["truncated"]:
@@ -151,11 +161,11 @@ class AsyncTaskHandle(Generic[Output]):
             try:
                 return await asyncio.wait_for(self.result(), milliseconds(timeout) / 1000)
             except asyncio.TimeoutError:
-                raise TimeoutError(
-                    f"task {self.id} has not ended yet: call result() again to keep waiting"
-                ) from None
+                message = f"task {self.id} has not ended yet: call result() again to keep waiting"
+                reason = self._queue_notices.latest
+                raise TimeoutError(f"{message}. {reason}" if reason else message) from None
 
-        async with aclosing(self._api.events(f"{self._path}/stream", _AFTER_ALL_CHUNKS)) as events:
+        async with aclosing(self._events("stream", _AFTER_ALL_CHUNKS)) as events:
             async for name, data in events:
                 if name == "stream.error":
                     raise TaskFailed.of(data["error"])
@@ -212,6 +222,14 @@ class AsyncTaskHandle(Generic[Output]):
         body = without_none(**{"from": from_step}, idempotency_key=uuid.uuid4().hex)
         task = await self._api.request("POST", f"{self._path}/retry", body)
         return AsyncTaskHandle(self._api, task["id"], task_type=self._task_type)
+
+    async def latest(self) -> AsyncTaskHandle[Output]:
+        """Returns the handle of the task's newest retry, or of the task itself if it has no retry.
+
+        For example, submitting the `key` of a failed task returns that task. `latest` then leads to its retry.
+        """
+        task: TaskView = await self._api.request("GET", self._path)
+        return AsyncTaskHandle(self._api, task.get("latest_retry", self.id), task_type=self._task_type)
 
     async def usage(self) -> Object:
         """Returns the task's usage as `{own, tree, steps, budget}`.

@@ -76,6 +76,9 @@ class TaskHandle(Generic[Output]):
     def retry(self, from_step: str | int | None = None) -> TaskHandle[Output]:
         return TaskHandle(block_on(_loop(), self._task.retry(from_step)))
 
+    def latest(self) -> TaskHandle[Output]:
+        return TaskHandle(block_on(_loop(), self._task.latest()))
+
     def usage(self) -> Object:
         return block_on(_loop(), self._task.usage())
 

@@ -3,7 +3,6 @@
 Each amount is added to a *meter*, a named counter on the server that rate limits and budgets refer to.
 """
 
-import functools
 import math
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -11,8 +10,9 @@ from contextvars import ContextVar
 from dataclasses import asdict, dataclass
 from typing import Any
 
-from .._attempt.attempt import Attempt, log
+from .._attempt.attempt import Attempt
 from .._operations import meters
+from .._shared import warnings
 from .._shared.class_paths import pin_class_paths
 from .._shared.errors import Fatal
 from .._shared.options import Amount
@@ -157,11 +157,8 @@ def _describe_model(name: str | None) -> str:
     return f"the model {name!r}" if name else "an unnamed model"
 
 
-@functools.cache
-def warn_of_missing_usage(model: str | None) -> None:
-    log.warning(
-        "%s reported no usage, so its tokens and cost do not count towards any budget", _describe_model(model)
-    )
+def warn_of_missing_usage(meter: ModelMeter, model: str | None) -> None:
+    meter.attempt.warn(warnings.usage_missing(model))
 
 
 pin_class_paths(__name__, "muster_agents._model_usage")

@@ -27,7 +27,7 @@ from .._shared.file_values import identity_of
 from .._shared.marketplace import Target
 from .._shared.values import Object, digest
 from .._typed.task_type import Typed, encode_input
-from .calls import warn_if_key_option
+from .child_options import as_recorded, check_child_options
 from .meters import exempt_from_budget
 from .started_children import START_ID_SUFFIX, ensure_child, recorded_child
 from .steps import Step, StepRun, idempotency_key
@@ -42,6 +42,7 @@ async def run_once(
     *arguments: Any,
     variant: str | None = None,
     is_effect: bool = False,
+    target: str | None = None,
 ) -> Any:
     """Runs one of the library's own requests as a step, so that a replay does not repeat it."""
     # A LangGraph node cannot contain steps. It does not need them, because a finished node never runs again.
@@ -49,9 +50,19 @@ async def run_once(
         attempt.raise_if_ended()
         return await work()
     operation = dataclasses.replace(
-        step.operation(digest_of_arguments(arguments, {})), variant=variant, is_effect=is_effect
+        step.operation(digest_of_arguments(arguments, {})),
+        variant=variant,
+        is_effect=is_effect,
+        target=target,
     )
     return await StepRun(attempt, step, work, UNDECLARED).run(operation)
+
+
+def has_step_record(attempt: Attempt, step: Step) -> bool:
+    """Returns whether the caller's scope has a record of such a step."""
+    if node_output.get():
+        return False
+    return bool(attempt.replay.records.with_stem(f"{attempt.scope().key}/{step.operation('').name}"))
 
 
 async def request_key(attempt: Attempt, *arguments: Any) -> str:
@@ -80,11 +91,22 @@ def _lacks_conversation(error: MusterError) -> bool:
 async def start(
     attempt: Attempt, target: "Target | Typed", raw_input: Any, id: str | None, options: Mapping[str, Any]
 ) -> str:
-    warn_if_key_option(options)
     callee = callee_of(target, options)
     task_type = callee.task_type
     input = encode_input(task_type, raw_input) if task_type else checked_json("a child's input", raw_input)
-    task = task_request(callee.name, input, callee.options, is_typed=bool(task_type))
+
+    def step_for(id: str | None, input: Any) -> Step:
+        name = id or digest(identity_of(input, options.get("files")))
+        return Step(
+            f"start {callee.name}", id=f"{name}{callee.key.removeprefix(callee.name)}{START_ID_SUFFIX}"
+        )
+
+    def has_record(id: str | None, input: Any) -> bool:
+        return has_step_record(attempt, step_for(id, input))
+
+    id, input = as_recorded(attempt, id, input, has_record)
+    check_child_options(attempt, "start", options, lambda: has_record(id, input))
+    task = task_request(callee.name, input, callee.options, is_typed=bool(task_type), warn=attempt.warn)
     identity = identity_of(input, options.get("files"))
 
     async def create() -> Object:
@@ -94,9 +116,12 @@ async def start(
             on_started(request)
         return {"child": child, "request": request}
 
-    step_id = f"{id or digest(identity)}{callee.key.removeprefix(callee.name)}{START_ID_SUFFIX}"
     started = await run_once(
-        attempt, Step(f"start {callee.name}", id=step_id), create, variant=None if id else callee.variant
+        attempt,
+        step_for(id, input),
+        create,
+        variant=None if id else callee.variant,
+        target=None if id else callee.name,
     )
     # If this task is a retry, it may have inherited the step's result from the original task. `started` then
     # holds the id of the original task's child. So prefer this task's own child, if there is one.
@@ -111,7 +136,7 @@ async def post(
     options: Mapping[str, Any],
 ) -> None:
     turn: TaskRequest = checked_json(
-        "an instruction", turn_request("instruction", instruction, target, options)
+        "an instruction", turn_request("instruction", instruction, target, options, attempt.warn)
     )
     arguments = [turn["instruction"], turn.get("capability"), turn.get("provider_agent_id"), conversation]
 

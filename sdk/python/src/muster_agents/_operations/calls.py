@@ -9,30 +9,41 @@ The `await_turn_*` calls matter only inside `task.race`. They make a branch of t
 certain that no other branch can finish before it.
 """
 
+import dataclasses
 import functools
 from collections import defaultdict, deque
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, Generic
 
-from .._attempt.attempt import Attempt, log
+from .._attempt.attempt import Attempt
 from .._attempt.children import PendingChild, has_ended
 from .._messages.history import text_of
-from .._replay.records import Record, RecordChanges, RecordState, state_of
+from .._replay.records import Record, RecordChanges, RecordState, RejectedRequest, state_of
 from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
+from .._replay.thrown import restore_error, store_error
 from .._rest.api import path_of
 from .._rest.submissions import task_request
 from .._rest.targets import Callee, callee_of
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import Child, ChildRequest, TaskRequest
 from .._shared.encoding import checked_json
-from .._shared.errors import ChildFailed, Fatal, ReplayDiverged, TaskFailed, TypeMismatch
+from .._shared.errors import (
+    ChildFailed,
+    Fatal,
+    MusterError,
+    ReplayDiverged,
+    TaskFailed,
+    TypeMismatch,
+    describe_error,
+)
 from .._shared.file_values import Files, identity_of
 from .._shared.marketplace import Target
 from .._shared.parts import Part
 from .._shared.values import digest, encode
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input
+from .child_options import as_recorded, check_child_options
 from .race_waits import await_turn_for_outcome
 from .relay import Relay
 
@@ -68,7 +79,22 @@ def _has_outcome(record: Record) -> bool:
 
     A failure is final too. If the parent were tried again, it would get the same failed child, not a new one.
     """
-    return record.get("status") in ("completed", "caught", "failed")
+    return record.get("status") in ("completed", "caught", "failed") and "rejected" not in state_of(record)
+
+
+def _record_rejection(attempt: Attempt, scope: Scope, error: MusterError, request: RejectedRequest) -> None:
+    """Records that the server created no child. The cause may pass, but a replay must take the same path."""
+    attempt.raise_if_ended(scope)
+    state: RecordState = {"thrown": store_error(error), "rejected": request}
+    attempt.replay.record_failure(scope, error, {"error": describe_error(error), "state": state})
+
+
+def _raise_if_rejected(attempt: Attempt, scope: Scope, record: Record) -> None:
+    """Raises a rejection again that the handler caught in an earlier attempt."""
+    if record.get("status") == "caught" and "rejected" in state_of(record):
+        error = restore_error(state_of(record)["thrown"]).error
+        attempt.replay.record_failure(scope, error)
+        raise error
 
 
 def _check_input(record: Record, input_digest: str, name: object) -> None:
@@ -96,26 +122,20 @@ def _check_child(child: Child, task: TaskRequest) -> None:
         )
 
 
-@functools.cache
-def _warn_once(message: str) -> None:
-    log.warning(message)
-
-
-def warn_if_key_option(options: Mapping[str, Any]) -> None:
-    """Warns that the `key` option is ignored.
-
-    The library must generate a child's key itself, because a replay uses that key to find the child.
-    """
-    if options.get("key") is not None:
-        _warn_once("The `key` option has no effect on a child task, so it does not prevent duplicates.")
-
-
 def _child_request(task: TaskRequest, key: str, record: Record) -> ChildRequest:
     """Builds the request for a child, with an idempotency key that makes the request safe to repeat.
 
     If an earlier try of the call was cancelled (its record is "withdrawn"), the key gets a suffix. With the
     old key, the server would return the cancelled child instead of creating a new one.
     """
+    if record.get("status") != "withdrawn" and (rejected := state_of(record).get("rejected")):
+        # In a retry, the record may lead the server to a child that an earlier task created for this call.
+        is_inherited = record["status"] == "pending"
+        return {
+            "task": {**task, "key": rejected["key"]},
+            "record": record["number"] if is_inherited else rejected.get("record"),
+        }
+
     suffix = f"-{record['tries']}" if record.get("status") == "withdrawn" else ""
     # An earlier child of this call may have finished some steps. Sending the record's number lets the new
     # child skip those steps. We want that in two cases. In the first, this task is a retry, and the retry has
@@ -150,6 +170,10 @@ async def _create_child(attempt: Attempt, scope: Scope, request: ChildRequest) -
 
     attempt.children.create(PendingChild(request, done, lambda: not scope.is_aborted))
     await attempt.wait(scope, Wait(), lambda: created)
+    if isinstance(created[0], MusterError):
+        _record_rejection(
+            attempt, scope, created[0], {"key": request["task"]["key"], "record": request["record"]}
+        )
     if isinstance(created[0], Exception):
         raise created[0]
     return created[0]
@@ -194,7 +218,14 @@ async def _run_child(
         await await_turn_for_outcome(attempt, scope, outcomes.time_of(f"child:{child_id}"))
         end = await _outcome_fields(attempt, outcomes.child(child_id), text)
 
-    if text is None:
+    if is_streamed and end["status"] == "caught":
+        # Readers never see the part of a failed child's output that has not been sent yet.
+        scope.buffered_parts = []
+        scope.is_new_failure = True
+
+    if scope.is_new_failure and scope.unfinished_parts:
+        attempt.replay.record_failed_stream(scope, end, _task_part(outcomes.child(child_id)))
+    elif text is None:
         await attempt.finish(scope, end, _task_part(outcomes.child(child_id)))
     else:
         attempt.replay.record(scope, {**end, "order": scope.order, "ended_ms": scope.started_ms})
@@ -207,23 +238,43 @@ def _encoded_input(task_type: TaskType | None, input: Any) -> Any:
 async def call(
     attempt: Attempt, target: "Target | Typed", raw_input: Any, id: str | None, options: Mapping[str, Any]
 ) -> Any:
-    warn_if_key_option(options)
     callee = callee_of(target, options, may_stream=True)
     task_type = callee.task_type
     input = _encoded_input(task_type, raw_input)
-    identity = identity_of(input, options.get("files"))
-    name = id or f"{callee.key}:{digest(identity)}"
-    input_digest = digest([callee.key, identity])
+    parent = attempt.scope()
+
+    def name_and_digest(id: str | None, input: Any) -> tuple[str, str]:
+        identity = identity_of(input, options.get("files"))
+        return id or f"{callee.key}:{digest(identity)}", digest([callee.key, identity])
+
+    def records_named(name: str) -> list[Record]:
+        return attempt.replay.records.with_stem(f"{parent.key}/call:{name}")
+
+    def has_record(id: str | None, input: Any) -> bool:
+        name, input_digest = name_and_digest(id, input)
+        return any(record.get("digest") == input_digest for record in records_named(name))
+
+    id, input = as_recorded(attempt, id, input, has_record)
+    name, input_digest = name_and_digest(id, input)
+    check_child_options(attempt, "call", options, lambda: records_named(name))
     operation = Operation(
-        f"call:{name}", "call", str(id or callee.name), input_digest, variant=None if id else callee.variant
+        f"call:{name}",
+        "call",
+        str(id or callee.name),
+        input_digest,
+        variant=None if id else callee.variant,
+        target=None if id else callee.name,
     )
 
     async with attempt.operation(operation) as (scope, earlier_record):
         _check_input(earlier_record, input_digest, name)
+        _raise_if_rejected(attempt, scope, earlier_record)
         if _has_outcome(earlier_record):
             await attempt.replay_output(scope, earlier_record)
         else:
-            task = task_request(callee.name, input, callee.options, is_typed=bool(task_type))
+            task = task_request(
+                callee.name, input, callee.options, is_typed=bool(task_type), warn=attempt.warn
+            )
             await _run_child(
                 attempt, scope, task, earlier_record, bool(options.get("stream")) and not attempt.is_check
             )
@@ -235,6 +286,13 @@ async def call(
             raise error
         output = decode_result(record)
     return decode_output(task_type, output)
+
+
+def _map_name_and_digests(
+    callee: Callee, id: str | None, inputs: list[Any], files: Files | None
+) -> tuple[str, list[str]]:
+    digests = [digest([callee.key, identity_of(input, files)]) for input in inputs]
+    return f"map:{id or f'{callee.key}:{digest(digests)}'}", digests
 
 
 class _MapRun:
@@ -266,9 +324,9 @@ class _MapRun:
         # (`variant`).
         self._state: RecordState = {"variant": callee.variant} if callee.variant and not id else {}
         self._parent = attempt.scope()
-        self._digests = [digest([callee.key, identity_of(input, files)]) for input in inputs]
-        name = id or f"{callee.key}:{digest(self._digests)}"
-        self._key = attempt.replay.next_key(self._parent, f"map:{name}")
+        self._target = None if id else callee.name
+        name, self._digests = _map_name_and_digests(callee, id, inputs, files)
+        self._key = attempt.replay.next_key(self._parent, name)
 
         # The indexes of the inputs that have no child yet.
         self._unstarted_indexes: deque[int] = deque()
@@ -284,6 +342,7 @@ class _MapRun:
 
         for index in range(len(inputs)):
             self._restore(index)
+        self._is_new = not any(map(self.record, range(len(inputs))))
         self._last_recorded_pull = max(self._indexes_by_pull, default=0)
 
     def record(self, index: int) -> Record:
@@ -292,17 +351,23 @@ class _MapRun:
     async def pull(self, number: int) -> list[int]:
         """Returns the input indexes of the next batch of children that have ended."""
         self._attempt.raise_if_ended(self._parent)
-        operation = Operation(f"{self._key[len(self._parent.key) + 1 :]}/pull")
-        async with self._attempt.operation(operation, self._parent) as (scope, _):
+        operation = Operation(f"{self._key[len(self._parent.key) + 1 :]}/pull", target=self._target)
+        async with self._attempt.operation(operation, self._parent) as (scope, rejection):
+            # A pull has a record only if the server rejected one of the children that the pull asked for.
+            _raise_if_rejected(self._attempt, scope, rejection)
+            if rejection and rejection["status"] != "withdrawn":
+                self._attempt.replay.records.put(scope.key, {"status": "withdrawn", "order": None})
             if number <= self._last_recorded_pull:
                 return await self._replay_pull(scope, number)
+            if number == 1 and self._is_new and not rejection:
+                await self._attempt.check_new_operation(scope, self._key_of(0), "call", f"{self._label}[0]")
             return await self._run_pull(scope, number)
 
     def _key_of(self, index: int) -> str:
         return f"{self._key}/call:{index}#1"
 
     def _restore(self, index: int) -> None:
-        record = self._attempt.replay.reach(self._key_of(index))
+        record = self._attempt.replay.reach(self._parent, self._key_of(index))
         _check_input(record, self._digests[index], self._label)
         if state_of(record).get("variant") not in (None, self._state.get("variant")):
             error = ReplayDiverged(
@@ -408,6 +473,9 @@ class _MapRun:
             await self._attempt.commit(scope, lambda: [write(*pair) for pair in children])
 
         for _, outcome in created:
+            if isinstance(outcome, MusterError):
+                scope.operation = dataclasses.replace(scope.operation, kind="call", label=self._label)
+                _record_rejection(self._attempt, scope, outcome, {})
             if isinstance(outcome, Exception):
                 raise outcome
 
@@ -469,13 +537,25 @@ async def map_calls(
         raise Fatal("the `limit` of task.map() must be an integer that is 1 or more")
 
     inputs = list(raw_inputs)
-    warn_if_key_option(options)
     callee = callee_of(target, options)
     task_type = callee.task_type
     build_task = functools.partial(
-        task_request, callee.name, task_options=callee.options, is_typed=bool(task_type)
+        task_request, callee.name, task_options=callee.options, is_typed=bool(task_type), warn=attempt.warn
     )
     encoded_inputs = [_encoded_input(task_type, input) for input in inputs]
+    parent = attempt.scope()
+
+    def has_records(id: str | None, inputs: list[Any]) -> bool:
+        name, digests = _map_name_and_digests(callee, id, inputs, options.get("files"))
+        records = [
+            attempt.replay.records.get(f"{parent.key}/{name}#1/call:{index}#1")
+            for index in range(len(inputs))
+        ]
+        pairs = zip(records, digests, strict=True)
+        return any(records) and all(record.get("digest", expected) == expected for record, expected in pairs)
+
+    id, encoded_inputs = as_recorded(attempt, id, encoded_inputs, has_records)
+    check_child_options(attempt, "map", options, lambda: has_records(id, encoded_inputs))
     map_run = _MapRun(attempt, callee, encoded_inputs, limit, id, build_task, options.get("files"))
 
     pull = 0

@@ -7,16 +7,18 @@ The handler can unregister a cleanup with `withdraw`.
 from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
-from .._attempt.attempt import Attempt, log
+from .._attempt.attempt import Attempt
 from .._rest.api import path_of
 from .._rest.submissions import task_request
+from .._shared import warnings
 from .._shared.class_paths import pin_class_paths
 from .._shared.encoding import checked_depth, checked_json
 from .._shared.errors import Fatal, refusals_as_fatal
 from .._shared.threads import block_on
 from .._shared.values import Object, digest
 from .._typed.task_type import Typed, encode_input, resolve
-from .background import run_once
+from .background import has_step_record, run_once
+from .child_options import as_recorded
 from .meters import exempt_from_budget
 from .steps import Step
 
@@ -86,12 +88,16 @@ async def defer(attempt: Attempt, target: "str | Typed", raw_input: Any, when: C
     )
     encoded = checked_depth("a cleanup's input", encoded)
     input = task_request(capability, encoded, {}, is_typed=bool(task_type)).get("input")
+
     # Use the input in the step's id, so that different inputs register different cleanups. For example, a
     # step may create a resource, fail, and create another resource in its next try. Each resource then gets
     # its own cleanup.
-    step = Step(f"defer {capability}", id=digest([input, when]))
+    def step_for(input: Any) -> Step:
+        return Step(f"defer {capability}", id=digest([input, when]))
+
+    _, input = as_recorded(attempt, None, input, lambda _, input: has_step_record(attempt, step_for(input)))
     id = await _request_in_step(
-        attempt, step, "cleanups", {"capability": capability, "input": input, "when": when}
+        attempt, step_for(input), "cleanups", {"capability": capability, "input": input, "when": when}
     )
     _warn_if_withdrawn(attempt, capability, id)
     return Cleanup(attempt, capability, id)
@@ -106,14 +112,8 @@ def _warn_if_withdrawn(attempt: Attempt, capability: str, id: str) -> None:
     scope = attempt.scope()
     # The caller is inside a step, and an earlier try of that step recorded a `withdraw` of this cleanup.
     if scope.parent and attempt.replay.records.with_stem(f"{scope.key}/step:withdraw {capability}@{id}"):
-        message = (
-            "task %s: the cleanup %r will not run, because this step already cancelled it with withdraw(). %s"
-        )
-        advice = (
-            "Calling defer() again does not restore a withdrawn cleanup. Move the defer() and withdraw() "
-            "calls out of the step."
-        )
-        log.warning(message, attempt.task["id"], capability, advice)
+        attempt.warn(warnings.cleanup_withdrawn(capability))
+        attempt.raise_if_ended()
 
 
 async def _request_in_step(attempt: Attempt, step: Step, route: str, fields: Object) -> Any:

@@ -86,7 +86,10 @@ async def race(attempt: Attempt, id: str | None, branches: Mapping[str, Work]) -
             winner = await _run_branches(attempt, scope, branches)
         except Exception as error:
             await withdraw()
-            replay.record_failure(scope, error, {"error": describe_error(error)} if is_new else None)
+            if is_new:
+                replay.record_failure(scope, error, {"error": describe_error(error)})
+            else:
+                replay.replay_failure(scope, error, replay.recorded_path_of(scope).is_exact_copy(error))
             raise
         await withdraw()
         if is_new:

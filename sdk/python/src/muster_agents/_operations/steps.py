@@ -8,27 +8,29 @@ other branch can finish earlier. They do nothing outside a race.
 """
 
 import asyncio
-import contextlib
-import json
-import sys
 import time
 import uuid
-from collections.abc import Awaitable, Callable
-from dataclasses import KW_ONLY, dataclass
-from typing import Any, TypedDict
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import KW_ONLY, FrozenInstanceError, dataclass, field
+from typing import Any
 
+from .._attempt import going_on
 from .._attempt.attempt import Attempt, node_key
+from .._replay.digests import HASHED_IF_SET
 from .._replay.race_order import Backoff
 from .._replay.records import Record, RecordChanges, RecordState, is_finished, state_of
 from .._replay.results import DeclaredType, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
+from .._replay.thrown import restore_error, store_error
 from .._shared.class_paths import pin_class_paths
-from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe_error, printable
-from .._shared.values import Duration, Object, copy_json, milliseconds, without_none
+from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe_error
+from .._shared.values import Duration, milliseconds
+from .._typed.task_type import Typed, resolve
 from .handover import block_if_draining
 from .meters import check_budget
 from .race_waits import await_turn_for_step, await_turn_for_timer, await_turn_to_win
 from .started_children import continue_children_in
+from .undos import register_undo
 from .waits import extend_deadline, extend_deadline_for_retry, wait_until
 
 _TIMEOUT_MARGIN_SECONDS = 5
@@ -68,6 +70,13 @@ class Step:
 
     Python cannot interrupt a thread, so a synchronous step function keeps running after its timeout.
     """
+    undo: "str | Typed | None" = field(default=None, metadata={HASHED_IF_SET: True})
+    """The capability that undoes this step if the task fails, is cancelled or misses its deadline.
+
+    Undos run as separate tasks, in the reverse order of their steps. The undo's handler reads the step's idempotency
+    key and result from `task.undoing`. The undo also runs if the step itself failed or was cut short, so it must
+    tolerate that there is nothing to undo. A handler that has reached a step with an undo runs in strict mode.
+    """
 
     def __post_init__(self) -> None:
         if isinstance(self.backoff, str):
@@ -101,9 +110,22 @@ class StepRun:
     # If True, the step does not start while the worker is shutting down, and another worker runs it instead.
     # This is False for the library's own steps, because they are short.
     is_blocked_by_drain: bool = False
+    # The step's function and arguments, through which a replay finds the class of a recorded error.
+    nearby: Sequence[object] = ()
 
     async def run(self, operation: Operation, within: Scope | None = None) -> Any:
+        try:
+            return await self._run(operation, within)
+        except FrozenInstanceError as error:
+            # `contextlib` assigns to the `__traceback__` of each error that passes it, which a frozen dataclass
+            # rejects. The handler must get the step's error instead.
+            if "__traceback__" not in str(error) or not (frozen := error.__context__):
+                raise
+        raise frozen
+
+    async def _run(self, operation: Operation, within: Scope | None) -> Any:
         attempt = self.attempt
+        attempt.is_strict |= self.step.undo is not None
         async with attempt.operation(operation, within) as (scope, record):
             # A retry of the task may skip this step, but still needs the background children that the step
             # started. A finished step is always skipped. A withdrawn step is one that the handler cancelled
@@ -117,7 +139,10 @@ class StepRun:
             attempt.raise_if_ended(scope)
             await self._settle(scope)
             attempt.report_skipped_records(scope)
+            attempt.raise_if_ended(scope)
             await self._finish(scope, {"status": "completed", **encoded})
+            if self.step.undo is not None:
+                attempt.stop_reports.forget_result(scope.key)
             return decode_result(encoded, self.declared)
 
     async def _finish(self, scope: Scope, changes: RecordChanges) -> None:
@@ -132,8 +157,8 @@ class StepRun:
         await self.attempt.replay_output(scope, record)
         if record["status"] == "completed":
             return decode_result(record, self.declared)
-        error = _restore_exception(json.loads(state_of(record).get("thrown", "{}")))
-        self.attempt.replay.record_failure(scope, error)
+        error, is_exact = restore_error(state_of(record).get("thrown", "{}"), self.nearby)
+        self.attempt.replay.replay_failure(scope, error, is_exact)
         raise error
 
     async def _run_with_retries(self, scope: Scope, record: Record) -> RecordChanges:
@@ -148,17 +173,26 @@ class StepRun:
                 await extend_deadline_for_retry(self.attempt, record)
                 await self._back_off(scope, state.get("until", 0), needs_new_attempt=False)
             await await_same_cancellation(record)
+            unregistered_undo = self.step.undo
             while True:
                 if scope.operation.kind == "step":
                     await check_budget(self.attempt, scope)
                     await await_turn_for_step(self.attempt, scope)
                 if self.is_blocked_by_drain:
                     await block_if_draining(self.attempt, scope)
+                if unregistered_undo is not None:
+                    self.attempt.replay.record(scope, {"status": "running"})
+                    key = await _stored_key(self.attempt, scope)
+                    await register_undo(self.attempt, scope, key, resolve(unregistered_undo)[0])
+                    unregistered_undo = None
                 try:
                     value = await self._try_once(scope)
+                    await going_on.before_step_returns(self.attempt, scope)
                     self.attempt.replay.check_output(scope)
                     return encode_result(f"the result of step {self.step.name!r}", value, self.declared)
                 except Exception as error:
+                    if divergence := going_on.divergence_behind(scope, error):
+                        self.attempt.fail_with(divergence)
                     self.attempt.raise_if_ended(scope)
                     await self._retry_or_raise(scope, error)
         except asyncio.CancelledError as error:
@@ -201,16 +235,19 @@ class StepRun:
         delay_ms = self._delay_ms(error, failures)
         if delay_ms is None:
             await self._settle(scope)
-            state: RecordState = {"thrown": json.dumps(_serialize_exception(error))}
+            state: RecordState = {"thrown": store_error(error)}
             if self.step.retries is not None and not isinstance(error, Fatal):
                 state["exhausted"] = True
             replay.record_failure(scope, error, {"error": describe_error(error), "state": state})
             raise error
 
         attempt.end_aborted(replay.abandon_try(scope))
+        going_on.before_next_try(attempt, replay.failures.prepare_retry(error, scope), error)
+        attempt.raise_if_ended(scope)
+
         # If the failed try streamed output, the stream's readers must discard that output. They do so only
         # when a new attempt of the task begins, so in that case the next try needs a new attempt.
-        needs_new_attempt = replay.restart(scope, error)
+        needs_new_attempt = replay.restart(scope)
         until = replay.now() + delay_ms
         if not isinstance(error, RetryLater):
             scope.state["failures"] = failures + 1
@@ -259,47 +296,16 @@ async def idempotency_key(attempt: Attempt) -> str:
     scope = attempt.scope()
     if not scope.parent:
         raise Fatal("task.idempotency_key() can only be called inside a step")
+    return await _stored_key(attempt, scope)
+
+
+async def _stored_key(attempt: Attempt, scope: Scope) -> str:
     if "idempotency_key" not in scope.state:
         scope.state["idempotency_key"] = str(uuid.uuid4())
         attempt.replay.record(scope, {"status": "running"})
     await attempt.flush()
     attempt.raise_if_ended(scope)
     return scope.state["idempotency_key"]
-
-
-class _StoredException(TypedDict, total=False):
-    """A stored exception. `classes` has the module and name of its class and of each base class."""
-
-    classes: list[list[str]]
-    attributes: Object
-    message: str
-
-
-def _serialize_exception(error: Exception) -> _StoredException:
-    attributes: Object = {"args": [printable(error)]}
-    built_in = without_none(
-        **{name: getattr(error, name, None) for name in ("args", "errno", "strerror", "filename")}
-    )
-    for name, value in {**vars(error), **built_in}.items():
-        with contextlib.suppress(TypeError, ValueError, RecursionError):
-            attributes[name] = copy_json(value)
-    classes = [[base.__module__, base.__name__] for base in type(error).__mro__]
-    return {"classes": classes, "attributes": attributes, "message": printable(error)}
-
-
-def _restore_exception(stored: _StoredException) -> Exception:
-    """Rebuilds an exception as the most specific class that is loaded. Nothing is imported, and no `__init__` runs."""
-    for module, name in stored.get("classes", []):
-        found = getattr(sys.modules.get(module), name, None)
-        if isinstance(found, type) and issubclass(found, Exception):
-            with contextlib.suppress(Exception):
-                error: Exception = found.__new__(found)
-                for attribute, value in stored["attributes"].items():
-                    setattr(error, attribute, value)
-                if str(error) != stored["message"]:
-                    error.args = (stored["message"],)
-                return error
-    return Exception(stored.get("message"))
 
 
 pin_class_paths(__name__, "muster_agents._steps")

@@ -9,7 +9,10 @@ signatures differ in each replay.
 import dataclasses
 import enum
 import hashlib
-from collections.abc import Collection, Iterable
+import inspect
+import itertools
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 
 from .._shared.encoding import SCALARS, is_model
 from .._shared.file_values import without_signatures
@@ -20,6 +23,10 @@ from .record_matching import PARTIAL_PREFIX
 # with the square of the history's length.
 _VALUES_MAX = 500
 _CHARS_MAX = 64 * 1024
+_CAPTURED_VARIABLES_MAX = 16
+
+HASHED_IF_SET = "muster_hashed_if_set"
+"""The metadata key of a dataclass field that is left out of digests while it is None, so that old digests match."""
 
 
 class _ArgumentDescriber:
@@ -52,7 +59,11 @@ class _ArgumentDescriber:
 
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
             return self._describe_fields(
-                {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+                {
+                    field.name: getattr(value, field.name, None)
+                    for field in dataclasses.fields(value)
+                    if HASHED_IF_SET not in field.metadata or getattr(value, field.name) is not None
+                }
             )
         return self._mark_partial()
 
@@ -90,3 +101,30 @@ def digest_of_arguments(args: tuple[object, ...], kwargs: Object) -> str:
         return PARTIAL_PREFIX
     prefix = "" if describer.is_complete else PARTIAL_PREFIX
     return prefix + hashlib.sha256(description.encode()).hexdigest()[:24]
+
+
+def _captured_variables(function: object) -> Iterator[tuple[str, object]]:
+    if inspect.ismethod(function):
+        yield "self", function.__self__
+        function = function.__func__
+    if not inspect.isfunction(function):
+        return
+
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        # A cell is empty until its variable has been assigned.
+        with suppress(ValueError):
+            yield name, cell.cell_contents
+    for index, default in enumerate(function.__defaults__ or ()):
+        yield str(index), default
+    yield from (function.__kwdefaults__ or {}).items()
+
+
+def digests_of_captured(function: object) -> dict[str, str]:
+    """Returns a short digest for each comparable value that a function can use besides its arguments."""
+    digests: dict[str, str] = {}
+    for name, value in itertools.islice(_captured_variables(function), _CAPTURED_VARIABLES_MAX):
+        # The value may be nested too deeply, or another thread may be changing it.
+        with suppress(Exception):
+            if (description := _ArgumentDescriber().describe(value)) != PARTIAL_PREFIX:
+                digests[name] = hashlib.sha256(description.encode()).hexdigest()[:12]
+    return digests

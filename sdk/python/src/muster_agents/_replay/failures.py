@@ -9,12 +9,26 @@ called the *mark*. A step that runs again must write its output again, so this m
 before the failed step.
 """
 
-from collections import defaultdict
+import inspect
+from collections import defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
-from .records import ROOT_KEY, Record, Records, stem_of
+from .records import ROOT_KEY, Record, Records, state_of, stem_of
 from .scope import Scope
+
+# The most errors that are examined in the chain of causes of one error.
+_CHAIN_MAX = 100
+
+
+class Blame(NamedTuple):
+    """Says why a try has failed."""
+
+    # The operations that the next try runs again, starting with those that led to the error.
+    failed: list[Record]
+    # The steps and calls that completed after those failures, and so may have undone earlier work.
+    later: list[Record]
 
 
 @dataclass(eq=False)
@@ -29,10 +43,49 @@ def _group_name(record: Record) -> str:
     """Returns a string that is the same for all operations with this record's name.
 
     An operation that follows a failure may be a cleanup. But if it has the same name as the failed operation,
-    it is probably just the next iteration of a loop. `_flag_cleanup` compares these strings to tell the two
+    it is probably just the next iteration of a loop. `_completed_after` compares these strings to tell the two
     cases apart.
     """
     return f"call {record['name']}" if record["kind"] == "call" else stem_of(record["key"])
+
+
+def _causing(cause: BaseException, failures: list[_Failure]) -> list[_Failure]:
+    """Returns the failures that led to an error.
+
+    Python links an error that is raised in an `except` block to the error that the block handles. If a refund
+    fails in such a block, the handled failure is not a cause. So the search does not continue from one
+    operation's error to an operation outside that one.
+    """
+    by_error: defaultdict[int, list[_Failure]] = defaultdict(list)
+    for failure in failures:
+        by_error[id(failure.error)].append(failure)
+
+    causing: list[_Failure] = []
+    unvisited: deque[tuple[object, Scope | None]] = deque([(cause, None)])
+    for _ in range(_CHAIN_MAX):
+        if not unvisited:
+            break
+        error, within = unvisited.popleft()
+        if not isinstance(error, BaseException):
+            continue
+
+        found = [failure for failure in by_error[id(error)] if not within or within in failure.scope.path]
+        if found:
+            # Unrelated operations may have raised the very same object. Only the last of them is the cause.
+            within = found[-1].scope
+            causing += [failure for failure in found if within in failure.scope.path]
+
+        context = error.__context__ if error is cause or found else None
+        members = inspect.getattr_static(error, "exceptions", None) and getattr(error, "exceptions", ())
+        linked = (error.__cause__, context, *(members if isinstance(members, list | tuple) else ()))
+        unvisited += [(other, within) for other in linked if other is not None]
+    return causing
+
+
+def _is_handled(failure: _Failure) -> bool:
+    """Returns whether an earlier attempt went on after this failure, further than the replay has come."""
+    path = failure.scope.path[-2].recorded_path
+    return bool(path and path.is_owing_after(failure.scope.key))
 
 
 class Failures:
@@ -68,34 +121,39 @@ class Failures:
         """
         self._failures[scope] = _Failure(scope, error, len(self._begun_keys))
 
-    def prepare_retry(self, cause: BaseException, outer: Scope) -> list[Record]:
+    def prepare_retry(self, cause: BaseException, outer: Scope) -> Blame:
         """Marks steps inside `outer` as failed, so that the next try of `outer` runs them again.
 
         `cause` is the error that ended the current try. A step is marked if its error led to `cause`. It is
         also marked if no other operation began after it failed. Any other step's error counts as handled, and
         that step does not run again.
-
-        Returns the records of the marked steps, starting with the steps that led to `cause`.
         """
-        errors = (cause, cause.__cause__, cause.__context__, *getattr(cause, "exceptions", ()))
-        causes = {id(error) for error in errors}
         inside = [failure for failure in self._failures.values() if outer in failure.scope.path]
-        latest = [failure for failure in inside if failure.operations_begun in (None, len(self._begun_keys))]
-        causing = [failure for failure in inside if id(failure.error) in causes]
+        unhandled = [failure for failure in inside if not _is_handled(failure)]
+        latest = [
+            failure for failure in unhandled if failure.operations_begun in (None, len(self._begun_keys))
+        ]
+        causing = _causing(cause, unhandled)
         blamed = dict.fromkeys([*causing, *latest])
+        if not causing:
+            self._note_varying_path(failure for failure in inside if failure not in blamed)
 
         moved_scope_keys = {outer.key}
         failed_records = []
         for scope in (failure.scope for failure in blamed):
             # The next try will write a failed step's output again, so move the parent's output mark back to
             # that step. A failed child task does not run again, so its output stays in the stream.
-            if scope.parent and scope.operation.kind != "call":
+            record = self._records.get(scope.key)
+            if scope.parent and (scope.operation.kind != "call" or "rejected" in state_of(record)):
                 self._move_mark_back(scope.parent.key, self._index_by_key[scope.key])
                 moved_scope_keys.add(scope.parent.key)
-            failed_records.append(self._records.put(scope.key, {"status": "failed"}))
+            state = state_of(record).copy()
+            state.pop("next", None)
+            failed_records.append(self._records.put(scope.key, {"status": "failed", "state": state or None}))
 
+        blame = Blame(failed_records, self._completed_after(blamed))
         if not outer.parent:
-            self._flag_cleanup(blamed)
+            self.flag_cleanups(blame)
         for failure in inside:
             del self._failures[failure.scope]
 
@@ -107,11 +165,28 @@ class Failures:
             self._move_mark_back(outer.key, self._last_writes.pop(outer.key))
         elif not outer.is_replaying:
             self._records.marks.pop(outer.key, None)
-        self._record_marks(moved_scope_keys)
-        return failed_records
+        self.record_marks(moved_scope_keys)
+        return blame
 
-    def _flag_cleanup(self, blamed: Iterable[_Failure]) -> None:
-        """Flags the steps and calls that completed after a failure, because they may have undone earlier work."""
+    def flag_cleanups(self, blame: Blame) -> None:
+        """Flags the operations that may have undone earlier work. The server then rejects a plain retry."""
+        for record in blame.later:
+            self._records.put(record["key"], {"cleanup": True})
+
+    def _note_varying_path(self, handled: Iterable[_Failure]) -> None:
+        """Notes that the try has ended with an error that no record explains.
+
+        The try may have run operations in an `except` block that the next try never enters. Their records must
+        not count as evidence that the copy of an earlier error has taken another branch.
+        """
+        for failure in handled:
+            record = self._records.get(failure.scope.key)
+            is_copied = record.get("status") == "caught" and record["kind"] in ("step", "race")
+            if is_copied and not state_of(record).get("path_varies") and not _is_handled(failure):
+                self._records.put(record["key"], {"state": {**state_of(record), "path_varies": True}})
+
+    def _completed_after(self, blamed: Iterable[_Failure]) -> list[Record]:
+        """Returns the steps and calls that completed after one of the failures."""
         failed_names = set()
         # Maps a parent record's number to the index of the first operation that began after the parent
         # received the error. Each parent has its own index, because a parallel branch may begin operations
@@ -125,6 +200,7 @@ class Failures:
                     first_index_after_error[record.get("parent")], failure.operations_begun
                 )
 
+        later: list[Record] = []
         for index, record in enumerate(map(self._records.get, self._begun_keys)):
             has_effect = record.get("status") == "completed" and record["kind"] in ("step", "call")
             if (
@@ -132,7 +208,8 @@ class Failures:
                 and index >= first_index_after_error[record.get("parent")]
                 and _group_name(record) not in failed_names
             ):
-                self._records.put(record["key"], {"cleanup": True})
+                later.append(record)
+        return later
 
     def _move_mark_back(self, key: str, index: int) -> None:
         marks = self._records.marks
@@ -142,12 +219,11 @@ class Failures:
             )
             marks[key] = next(later_key for later_key in later_keys if later_key.startswith(f"{key}/"))
 
-    def _record_marks(self, moved: set[str]) -> None:
-        """Stores the output marks that were moved back. `moved` has the keys of the scopes whose marks
-        changed.
+    def record_marks(self, moved: set[str]) -> None:
+        """Stores the output marks of the scopes with these keys in the handler's own record.
 
         A mark says where a scope's stored output ends, and is normally stored in the record of the operation
-        that set it. These marks were not set by an operation, so they are stored in the handler's own record.
+        that set it. That is not possible if the mark was moved back, or if that operation has failed.
         """
         if len(self._records) > 0:
             earlier = self._records.get(ROOT_KEY).get("marks", {}).get("scopes", {})

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, Literal, TypedDict
 
-from .._shared.documents import Question, TaskError, TaskView
+from .._shared.documents import Question, TaskError, TaskView, TaskWarning
 from .._shared.parts import Part
 from .records import Record
 
@@ -86,6 +86,7 @@ class FrameFields(TypedDict, total=False):
     needs_ms: int
     seen: Seen
     charged: str
+    warnings: list[TaskWarning]
     # For `release`. These fields say when the server should wake the task. `tasks` has the ids of the awaited
     # children, and `unanswered` has the ids of the awaited questions. `events` maps each awaited event name
     # to the last known event number.

@@ -12,6 +12,7 @@ from collections.abc import Mapping, MutableSequence, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
 
+from .._shared.documents import TaskWarning
 from .._shared.parts import Part
 from .._shared.values import encode
 from .frames import Action, FrameFields, LogLine
@@ -65,6 +66,7 @@ class _Commit:
     logs: list[LogLine] = field(default_factory=list)
     # The total that the task has charged, if one of the records is a new charge.
     charged: str | None = None
+    warnings: list[TaskWarning] = field(default_factory=list)
     size: int = 0
     number: int = 0
     # How many times this commit appears in the queue. The commit is appended again whenever new records are
@@ -131,6 +133,11 @@ class Outbox:
         self._unsent.append(commit)
         return commit.number
 
+    def add_warning(self, warning: TaskWarning) -> None:
+        """Queues a warning. Every later commit is stored after the warning."""
+        self.add_commit(False, [])
+        cast(_Commit, self._last_commit).warnings.append(warning)
+
     def take(self) -> tuple[Action, FrameFields]:
         """Removes the next item from the queue, and returns the action and the fields of the request that sends it."""
         while isinstance(item := self._unsent.popleft(), _Commit):
@@ -143,6 +150,8 @@ class Outbox:
             fields: FrameFields = {"records": item.records}
             if item.logs:
                 fields["logs"] = item.logs
+            if item.warnings:
+                fields["warnings"] = item.warnings
             if item.charged:
                 fields["charged"] = item.charged
             return self._chunk({"part": {"type": "step"}, **fields}) if item.is_step else ("renew", fields)

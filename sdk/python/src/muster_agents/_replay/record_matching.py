@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from .._shared.errors import ReplayDiverged
+from .captured import AmbiguousCapture, Captured, CapturedValues
 from .records import Record, RecordState, state_of
 
 PARTIAL_PREFIX = "?"
@@ -21,6 +22,8 @@ PARTIAL_PREFIX = "?"
 
 A digest gets this prefix if the step has no arguments, or if some of its arguments cannot be compared.
 """
+
+_REORDERED = "started in a different order than in an earlier attempt"
 
 
 class RecordMatcher:
@@ -63,6 +66,11 @@ class RecordMatcher:
             self._highest_number = max(self._highest_number, int(number) if number.isdecimal() else 0)
             if "digest" in record:
                 self._by_digest.setdefault(record["digest"], deque()).append(record)
+        self._captured_by_digest = {
+            digest: CapturedValues(records)
+            for digest, records in self._by_digest.items()
+            if all("captured" in state_of(record) for record in records)
+        }
 
     @property
     def is_decided(self) -> bool:
@@ -139,7 +147,7 @@ class RecordMatcher:
         if expected and "digest" not in expected:
             return self._use(expected["key"])
         if digest in self._blocked_digests:
-            raise _ambiguous_steps_error(name, "started in a different order than in an earlier attempt")
+            raise _ambiguous_steps_error(name, _REORDERED)
         if self._is_unordered:
             return self._key_in_any_order(position, digest, name)
         if expected.get("digest") == digest:
@@ -160,6 +168,28 @@ class RecordMatcher:
         if expected["digest"] not in self._digest_counts:
             self._blocked_digests.add(expected["digest"])
         return self._use(expected["key"])
+
+    def key_of_closure(
+        self, position: int, digest: str, name: str, has_waited: bool, captured: Captured
+    ) -> str:
+        """Like `key_of_step`, but the captured values choose among the records with the step's digest."""
+        values = self._captured_by_digest.get(digest)
+        if not values:
+            return self.key_of_step(position, digest, name, has_waited)
+        try:
+            key = values.find(captured, self._used_keys)
+        except AmbiguousCapture:
+            raise _ambiguous_steps_error(name, _REORDERED) from None
+
+        if key:
+            values.is_reordered |= self._recorded[key] is not self._find_by_digest(digest)
+            self._use(key)
+        elif values.is_reordered:
+            key = self._new_key(position)
+        else:
+            key = self.key_of_step(position, digest, name, has_waited)
+        values.note_use(key, captured)
+        return key
 
     def key_of_effect(self, position: int, digest: str, name: str, has_waited: bool) -> str:
         """Like `key_of_step`, for a charge or a message.

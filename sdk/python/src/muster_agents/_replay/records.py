@@ -7,6 +7,8 @@ record's *key* is the operation's path in the handler. For example, `/step:order
 This module does no I/O.
 """
 
+import itertools
+import sys
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal, TypedDict, cast
@@ -32,6 +34,13 @@ Kind = Literal[
 """The kind is empty for a scope that has no record of its own, such as the wait for the next results of a `map`."""
 
 
+class RejectedRequest(TypedDict, total=False):
+    """What a call must send again to get the child that the rejected request asked for."""
+
+    key: str
+    record: int | None
+
+
 class RecordState(TypedDict, total=False):
     """The part of a record that only the library reads."""
 
@@ -47,6 +56,10 @@ class RecordState(TypedDict, total=False):
     failures: int  # The tries that count against a step's own retries.
     exhausted: bool  # The step has no retries left.
     thrown: str  # The copy of a step's exception, as JSON text.
+    next: str  # What the enclosing scope did first after it had caught this step's error.
+    path_varies: bool  # A try that had caught this step's error failed for a reason that has no record.
+    rejected: RejectedRequest  # The server created no child for this call.
+    captured: dict[str, str]  # A digest of each variable that the step's function captured.
     final: int  # The number of parts at the start of a failed step's `output` that are permanent.
     output_omitted: bool  # The step's output was too large for its record.
     idempotency_key: str
@@ -160,6 +173,11 @@ class Records:
         key_by_number: dict[int | None, str] = {record["number"]: record["key"] for record in stored}
         for record in stored:
             self._add(record, key_by_number.get(record.get("parent"), ROOT_KEY))
+
+        # The lowest number without a record. A retry leaves a gap where it has dropped a record.
+        self.first_gap = next(number for number in itertools.count(1) if number not in key_by_number)
+        if self.first_gap > self._last_number:
+            self.first_gap = sys.maxsize
 
         all_marks = [record["marks"] for record in stored if "marks" in record]
         for written in sorted(all_marks, key=lambda written: written["at"]):

@@ -40,6 +40,7 @@ from .logs import LogBuffer
 from .outbox import Outbox, append_part
 from .race_order import RaceOperation, join_race
 from .record_matching import RecordMatcher
+from .recorded_path import RecordedPath
 from .records import (
     ROOT_KEY,
     STARTED_PREFIX,
@@ -66,8 +67,15 @@ def _extend_parts(parts: list[Part], more: Iterable[Part]) -> list[Part]:
 
 class Replay:
     def __init__(
-        self, records: Sequence[Record], checkpoint: object, attempt: int, now: Callable[[], int]
+        self,
+        records: Sequence[Record],
+        checkpoint: object,
+        attempt: int,
+        now: Callable[[], int],
+        task_ids: Sequence[str] = ("",),
     ) -> None:
+        """`task_ids` has the task's own id, followed by the ids of the tasks that it retries, newest first."""
+        self.task_ids = task_ids
         saved = checkpoint if isinstance(checkpoint, dict) else {}
         self.now = now
         self.outbox = Outbox()
@@ -91,6 +99,8 @@ class Replay:
         self._end_order_heap: list[tuple[int, int, Scope]] = []
         self._tie_breaker = itertools.count()
         self._reached_keys: set[str] = set()
+        # A counter that increases whenever the replay reaches or leaves a recorded operation.
+        self.progress = 0
         # The records that were converted from a checkpoint. They are sent before the first new record.
         self._imported_records = import_checkpoint_entries(
             self.records, saved.get("entries", {}), max(attempt - 1, 1), now()
@@ -100,6 +110,8 @@ class Replay:
         self._writing_scope = self.root
         # Whether a step has failed since the last `step` part.
         self._has_failed = False
+        # The failed operations that have unfinished output in the stream, which a new attempt would discard.
+        self.partly_streamed: list[Scope] = []
         # The keys of the records whose output was sent after the last `step` part. The dict is an ordered set.
         self._unfinished_records: dict[str, None] = {}
 
@@ -111,6 +123,7 @@ class Replay:
         A step gets its key later, from `assign_key`. Any other operation gets its key at once.
         """
         scope = Scope(parent, operation)
+        self._count_on_path(scope)
         scope.matcher = self._matcher_for(parent, operation)
         scope.position = scope.matcher.begin(has_fixed_start, operation.matching and operation.digest)
         scope.started_ms = self.now()
@@ -134,7 +147,12 @@ class Replay:
         if not matcher or not parent or scope.key:
             return True
 
-        if operation.matching == "step":
+        if operation.matching == "step" and operation.captured:
+            scope.state["captured"] = dict(operation.captured)
+            scope.key = matcher.key_of_closure(
+                scope.position, operation.digest or "", operation.label, has_waited, operation.captured
+            )
+        elif operation.matching == "step":
             key_of = matcher.key_of_effect if operation.is_effect else matcher.key_of_step
             scope.key = key_of(scope.position, operation.digest or "", operation.label, has_waited)
         elif operation.matching == "sleep":
@@ -153,7 +171,7 @@ class Replay:
         parent.is_replaying &= self.records.marks.get(parent.key) != scope.key
         scope.is_replaying = scope.key in self.records.marks
         self.failures.record_start(scope)
-        if record := self.reach(scope.key):
+        if record := self.reach(parent, scope.key):
             self._restore(scope, record)
 
         if scope.is_open:
@@ -170,10 +188,20 @@ class Replay:
         matcher = self._matcher_for(parent, Operation(name))
         return matcher.key_by_position(matcher.begin(has_fixed_start=True))
 
-    def reach(self, key: str) -> Record:
-        """Returns a record, and remembers that the replay did not skip it."""
+    def reach(self, parent: Scope, key: str) -> Record:
+        """Returns a record that is directly inside `parent`, and remembers that the replay did not skip it."""
         self._reached_keys.add(key)
-        return self.records.get(key)
+        path = self.recorded_path_of(parent)
+        if record := self.records.get(key):
+            path.reach(record)
+            self.progress += 1
+        return record
+
+    def recorded_path_of(self, scope: Scope) -> RecordedPath:
+        if not scope.recorded_path:
+            children = self.records.children_of(scope.key)
+            scope.recorded_path = RecordedPath(scope.key, children, self.records.first_gap)
+        return scope.recorded_path
 
     def has_reached(self, key: str) -> bool:
         return key in self._reached_keys
@@ -240,6 +268,10 @@ class Replay:
         self.working.discard(scope)
         self._waiting.pop(scope, None)
         scope.matcher.end()
+        self.progress += scope.is_restored
+        if scope.is_new_failure:
+            scope.has_permanent_text = any(part["type"] == "text" for part in scope.permanent_parts)
+            parent.new_failures.append(scope)
 
         if scope.race_operation:
             del self.scopes_in_races[scope.race_operation]
@@ -272,13 +304,14 @@ class Replay:
         scope.generation += 1
         return [aborted for inner in list(scope.open_children) for aborted in self.abort(inner)]
 
-    def restart(self, scope: Scope, error: BaseException) -> bool:
+    def restart(self, scope: Scope) -> bool:
         """Resets a failed step for its next try. Returns whether the stream contains output of the failed try."""
-        has_unfinished = bool(scope.unfinished_parts)
-        self.failures.prepare_retry(error, scope)
+        has_unfinished = bool(scope.unfinished_parts) or self.has_partial_output(scope)
         self._has_failed |= has_unfinished
         self._stop_writing(scope)
         scope.matchers_by_name.clear()
+        scope.recorded_path = None
+        scope.new_failures = []
         scope.permanent_parts = []
         scope.unfinished_parts = []
         scope.buffered_parts = []
@@ -294,6 +327,10 @@ class Replay:
         return self._writing_scope is scope or all(
             len(outer.open_children) <= 1 and not outer.buffered_parts for outer in scope.path
         )
+
+    def has_partial_output(self, scope: Scope) -> bool:
+        """Returns whether the stream has unfinished output of an operation that has failed inside the scope."""
+        return any(scope in failed.path for failed in self.partly_streamed)
 
     def write(self, scope: Scope, part: Part) -> None:
         self.failures.record_write(scope)
@@ -442,6 +479,12 @@ class Replay:
         The handler may catch the error and continue. A replay must then raise the same error again.
         """
         if changes:
+            scope.is_new_failure = "status" not in changes
+            if scope.is_new_failure and scope.unfinished_parts:
+                # The partial output is left out of every record, so that no later attempt sends it again.
+                self.partly_streamed.append(scope)
+                self._has_failed = True
+                scope.unfinished_parts = []
             scope.has_discarded_output = bool(scope.buffered_parts)
             scope.buffered_parts = []
             record = self.finish(scope, {"status": "caught", **changes})
@@ -461,6 +504,28 @@ class Replay:
         self.failures.add(scope, error)
         self._has_failed |= scope.operation.kind != "call"
         self._stop_writing(scope)
+
+    def replay_failure(self, scope: Scope, error: BaseException, is_exact: bool) -> None:
+        """Notes that an operation raises a copy of its recorded error."""
+        self.record_failure(scope, error)
+        self.recorded_path_of(scope.path[-2]).raise_copy(self.records.get(scope.key), error, is_exact)
+
+    def record_failed_stream(self, scope: Scope, changes: RecordChanges, task_part: Part) -> None:
+        """Records a call whose child has failed after streaming output that is not permanent yet.
+
+        A commit would make that output permanent. `task_part` says that the child has failed, and a replay
+        writes only that part again.
+        """
+        self.outbox.add(task_part)
+        self.partly_streamed.append(scope)
+        self._has_failed = True
+        scope.unfinished_parts = [task_part]
+        scope.buffered_parts = []
+
+        state: RecordState = {**state_of(changes), "final": len(scope.permanent_parts)}
+        self.finish(scope, {**changes, "state": state, "marks": None})
+        self.failures.record_marks({outer.key for outer in scope.path[:-1]})
+        scope.unfinished_parts = []
 
     def may_commit(self, scope: Scope) -> bool:
         """Returns whether the scope may commit now.
@@ -496,6 +561,7 @@ class Replay:
             self.records.put(key, {"marks": self.records.marks_of(outer.key for outer in scope.path[:-1])})
 
         self._unfinished_records.clear()
+        self.partly_streamed = []
         self._has_failed = False
         self._writing_scope = self.root
         return self._send(is_step=True)
@@ -515,16 +581,21 @@ class Replay:
 
     # Divergence
 
-    def flag_skipped_records(self, scope: Scope) -> list[Record]:
-        """Flags the records directly inside a scope that the replay has not reached, and returns them."""
+    def skipped_records(self, scope: Scope) -> list[Record]:
+        """Returns the records directly inside a scope that the replay has not reached, and that are not flagged."""
         skipped: list[Record] = []
         for record in self.records.children_of(scope.key):
             key = record["key"]
             if key in self._reached_keys or record.get("left_behind") or key.startswith(STARTED_PREFIX):
                 continue
             if record["kind"] != "message" and (is_finished(record) or record["status"] == "waiting"):
-                skipped.append(self.records.put(key, {"left_behind": True}))
+                skipped.append(record)
         return skipped
+
+    def flag_skipped_records(self, scope: Scope) -> list[Record]:
+        return [
+            self.records.put(record["key"], {"left_behind": True}) for record in self.skipped_records(scope)
+        ]
 
     def check_output(self, scope: Scope) -> None:
         """Fails if the replay of a scope ends without reaching the scope's output mark.
@@ -556,9 +627,29 @@ class Replay:
                 "that can change, such as the time, compute that value in a step"
             )
 
+    def _count_on_path(self, scope: Scope) -> None:
+        path = self.recorded_path_of(scope.path[-2])
+        operation = scope.operation
+        if operation.former_name:
+            path.begin(operation.former_name.partition("@")[0])
+        if operation.kind == "step":
+            # The name is used, because the label of a charge has the amount. The step's id may vary.
+            label = operation.name.partition("@")[0]
+        elif operation.kind:
+            label = f"{operation.kind}:{operation.label}"
+        elif operation.name.startswith("map:"):
+            label = "map"
+        else:
+            return
+        scope.label_with_count = path.begin(label.replace(self.task_ids[0], self.task_ids[-1]))
+
     def _matcher_for(self, parent: Scope, operation: Operation) -> RecordMatcher:
         if operation.name not in parent.matchers_by_name:
-            stems = [f"{parent.key}/{name}" for name in (operation.name, operation.former_name) if name]
+            names = [name for name in (operation.name, operation.former_name) if name]
+            own_id, *earlier_ids = self.task_ids
+            if operation.kind == "step" and own_id in operation.name:
+                names += [operation.name.replace(own_id, earlier_id) for earlier_id in earlier_ids]
+            stems = [f"{parent.key}/{name}" for name in names]
             stem = next(filter(self.records.with_stem, stems), stems[0])
             parent.matchers_by_name[operation.name] = RecordMatcher(stem, self.records.with_stem(stem))
         return parent.matchers_by_name[operation.name]
@@ -568,9 +659,8 @@ class Replay:
         state = state_of(record)
         # The record still applies if the operation has finished, is waiting, or is a call whose child failed.
         # In all other cases, the operation starts a new try.
-        continues_record = (
-            is_finished(record) or status == "waiting" or (status == "failed" and record["kind"] == "call")
-        )
+        has_failed_child = status == "failed" and record["kind"] == "call" and "rejected" not in state
+        continues_record = is_finished(record) or status == "waiting" or has_failed_child
         scope.is_restored = True
         scope.is_recorded = continues_record
         scope.tries = record.get("tries", 0) + (0 if continues_record else 1)

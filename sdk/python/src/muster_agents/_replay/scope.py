@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from typing import Literal
 
 from .._shared.parts import Part
+from .captured import Captured
 from .race_order import RaceOperation
 from .record_matching import RecordMatcher
+from .recorded_path import RecordedPath
 from .records import Kind, RecordState
 
 
@@ -50,6 +52,10 @@ class Operation:
     # Whether this step makes a charge or sends a message. The digest of such a step covers all of its
     # arguments.
     is_effect: bool = False
+    # The variables that the step's function has captured.
+    captured: Captured | None = None
+    # The target of a child that has no id, so that a replay finds the child's record by the input.
+    target: str | None = None
 
 
 @dataclass
@@ -116,6 +122,18 @@ class Scope:
         self.generation = 0
 
         self.usage_reports: UsageReports | None = None
+
+        # The records that this try of the scope should reach. It is set when the first operation begins.
+        self.recorded_path: RecordedPath | None = None
+        # Identifies this operation in the `state.next` field of a failed operation before it.
+        self.label_with_count: str | None = None
+        # Whether this new operation waits to see if it contradicts the records. It must get no record meanwhile.
+        self.is_held = False
+        # Whether the operation has failed in this attempt, and whether readers keep text that it wrote.
+        self.is_new_failure = False
+        self.has_permanent_text = False
+        # The operations directly inside this scope that have failed since the scope last went on.
+        self.new_failures: list[Scope] = []
 
         self.tries = 1
         self.started_ms = 0

@@ -64,6 +64,16 @@ class Channel:
         self._socket: ClientConnection | None = None
         self._disconnected_socket: ClientConnection | None = None
 
+    @property
+    def is_usable(self) -> bool:
+        """Like `is_ready`, but it is false as soon as another thread has called `force_disconnect`."""
+        return self.is_ready.is_set() and self._socket is not self._disconnected_socket
+
+    async def until_usable(self) -> None:
+        while not self.is_usable:
+            self.is_ready.clear()
+            await self.is_ready.wait()
+
     def force_disconnect(self) -> None:
         """Disconnects from another thread while the event loop is blocked.
 

@@ -5,7 +5,7 @@ user does not see the message.
 """
 
 import uuid
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any, cast
 
@@ -13,12 +13,15 @@ from .._shared.documents import TaskRequest
 from .._shared.encoding import to_json
 from .._shared.errors import InvalidRequest
 from .._shared.file_values import Files, to_file_part
-from .._shared.options import warn_of_unknown_options
+from .._shared.options import log_once, unknown_option_warnings
 from .._shared.tracing import with_trace
 from .._shared.values import Object, milliseconds
+from .._shared.warnings import WorkerWarning
 from .._typed.inputs import as_message, as_task_input
 from .._typed.task_type import Typed, encode_input, resolve
 from .targets import is_agent
+
+Warn = Callable[[WorkerWarning], None]
 
 
 def _submission(target: str | None, fields: Object) -> TaskRequest:
@@ -58,8 +61,12 @@ def _input_with_files(input: Any, files: Files) -> Object:
     return {**(input or {}), "files": [{**file, **to_file_part(file)} for file in files]}
 
 
-def task_request(target: str, input: Any, task_options: Mapping[str, Any], *, is_typed: bool) -> TaskRequest:
-    warn_of_unknown_options("task", task_options)
+def task_request(
+    target: str, input: Any, task_options: Mapping[str, Any], *, is_typed: bool, warn: Warn = log_once
+) -> TaskRequest:
+    for warning in unknown_option_warnings("task", task_options):
+        warn(warning)
+
     fields = dict(task_options)
     files = fields.pop("files", None)
     if is_typed and files:
@@ -77,10 +84,12 @@ def task_request(target: str, input: Any, task_options: Mapping[str, Any], *, is
 
 
 def turn_request(
-    field: str, message: Any, target: "str | Typed | None", options: Mapping[str, Any]
+    field: str, message: Any, target: "str | Typed | None", options: Mapping[str, Any], warn: Warn = log_once
 ) -> TaskRequest:
     """Builds the request for a turn. `field` is "message" or "instruction"."""
-    warn_of_unknown_options("turn", options)
+    for warning in unknown_option_warnings("turn", options):
+        warn(warning)
+
     name, task_type = (None, None) if target is None else resolve(target)
     if task_type:
         message = as_message(encode_input(task_type, message))

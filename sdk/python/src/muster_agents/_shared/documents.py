@@ -47,6 +47,15 @@ class TaskSummary(TypedDict):
     status: TaskStatus
 
 
+class TaskWarning(TypedDict):
+    """Reports something that Muster could not decide, or that had no effect."""
+
+    code: str
+    """A stable identifier, such as `step_after_failure`."""
+    message: str
+    remedy: str
+
+
 class _Schedule(TypedDict):
     name: str
     due_at: str
@@ -90,6 +99,11 @@ class TaskView(TaskSummary, total=False):
     # The time of a database failover that may have lost some of the task's output.
     possible_loss_at: str
     existed: bool
+    warnings: list[TaskWarning]
+    retry_of: str | None
+    # The tasks that this task retries or continues, oldest first. An older server gives only `retry_of`.
+    earlier_task_ids: list[str]
+    latest_retry: str
 
 
 class TaskRow(TaskSummary):

@@ -102,6 +102,20 @@ class ReplayDiverged(Fatal):
     """A replay cannot safely match an operation to its record. The task fails even if the handler catches this."""
 
 
+class StrictStop(Fatal):
+    """A strict worker has stopped the task instead of issuing a warning. The handler cannot catch this error."""
+
+    def __init__(self, message: str, warning: str) -> None:
+        super().__init__(message)
+        self.details: dict[str, Any] = {"warning": warning}
+        """The `warning` field has the code of the warning."""
+
+    def add_cause(self, cause: TaskError, step: str) -> None:
+        """:meta private:"""
+        self.args = (f"{self} The failure was: {cause['message']}",)
+        self.details |= {"cause": cause, "step": step}
+
+
 class NoDeal(Fatal):
     """A negotiation ended without an agreement within the price limit.
 
@@ -166,6 +180,9 @@ def printable(value: object) -> str:
 
 def describe_error(error: BaseException, step: str | None = None) -> TaskError:
     """Converts an exception into the error document that the server stores."""
+    if isinstance(error, StrictStop):
+        return {"type": "strict_stop", "message": str(error)[:_ERROR_CHARS_MAX], "details": error.details}
+
     name = "replay_diverged" if isinstance(error, ReplayDiverged) else type(error).__name__
     if isinstance(error, MusterError) and not isinstance(error, TaskFailed):
         step = step or error.details.get("step")

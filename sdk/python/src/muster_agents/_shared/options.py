@@ -8,13 +8,14 @@ run a task.
 import difflib
 import functools
 import logging
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from datetime import date, tzinfo
 from decimal import Decimal
 from typing import Any, Literal, TypedDict
 
 from .file_values import Files
 from .values import Duration, Object
+from .warnings import WorkerWarning, unknown_option
 
 Tags = Mapping[str, str | int]
 """Key-value labels on a task. Filters and rules use tags to select tasks."""
@@ -65,8 +66,8 @@ class _Common(TypedDict, total=False):
     key: str | None
     """An idempotency key.
 
-    If you submit the same key again, Muster returns the existing task instead of creating a new task. This option has
-    no effect on `task.call`, `task.map` and `task.start`, which generate their own keys.
+    If you submit the same key again, Muster returns the existing task instead of creating a new task. `task.call`,
+    `task.map` and `task.start` reject this option, because a child belongs to one parent.
     """
     lease_ms: int | None
     """The inactivity timeout for workers that use the REST API, in milliseconds.
@@ -237,15 +238,15 @@ _OPTION_NAMES = {"task": TaskOptions.__optional_keys__, "turn": TurnOptions.__op
 _PARAMETERS = ("answers", "conversation", "id", "input", "limit", "target", "user")
 
 
-def warn_of_unknown_options(kind: str, names: Iterable[str]) -> None:
-    """Warns of unknown options, which a newer server may support. `kind` is "task" or "turn"."""
+def unknown_option_warnings(kind: str, names: Iterable[str]) -> Iterator[WorkerWarning]:
+    """Yields a warning for each unknown option, which a newer server may support. `kind` is "task" or "turn"."""
     for name in names:
         if name not in _OPTION_NAMES[kind]:
-            _warn_once(kind, name)
+            nearest = difflib.get_close_matches(name, {*_OPTION_NAMES[kind], *_PARAMETERS} - {name}, n=1)
+            yield unknown_option(name, kind, next(iter(nearest), None))
 
 
 @functools.cache
-def _warn_once(kind: str, name: str) -> None:
-    nearest = difflib.get_close_matches(name, {*_OPTION_NAMES[kind], *_PARAMETERS} - {name}, n=1)
-    advice = f" Did you mean {nearest[0]!r}?" if nearest else ""
-    logging.getLogger("muster_agents").warning("%r is not an option of a %s.%s", name, kind, advice)
+def log_once(warning: WorkerWarning) -> None:
+    """Logs a warning that belongs to no task."""
+    logging.getLogger("muster_agents").warning("%s %s", warning.message, warning.remedy)

@@ -9,9 +9,11 @@ During a shutdown the consumer *drains*: it takes no new tasks, and waits for it
 """
 
 import asyncio
+import functools
 import itertools
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import cast
 
@@ -43,6 +45,8 @@ _UPGRADE_POLL_SECONDS = 2
 RENEW_SECONDS = 3
 # How long a draining worker waits for the server to confirm that the worker has no tasks left.
 _LEAVE_CONFIRM_SECONDS = 1
+# Returns the tasks of a closed connection to the queue without using a try, except those that the request lists.
+RELEASE_UNBEGUN_PATH = "/api/v1/work/release"
 
 
 @dataclass(frozen=True)
@@ -72,13 +76,16 @@ class Consumer:
         # The attempts that occupy a slot. An interrupted attempt keeps its slot until its handler has exited.
         self._admitted: set[Attempt] = set()
         self._server_has_records = False
+        # The server's name for the latest connection. An older server gives none.
+        self.connection: str | None = None
+        self._releasing: set[asyncio.Task[None]] = set()
 
     async def run(self) -> None:
         renewing = asyncio.create_task(self._renew_silent_claims())
         try:
             await self.channel.run(self._on_join, self._on_event)
         finally:
-            for task in (renewing, *self.attempts.values()):
+            for task in (renewing, *self._releasing, *self.attempts.values()):
                 task.cancel()
 
     async def drain(self) -> None:
@@ -113,6 +120,23 @@ class Consumer:
         while self.attempts:
             await asyncio.wait(self.attempts.values())
 
+    def release_request(self, connection: str) -> Object:
+        """Returns the request that gives up a closed connection's tasks whose handlers have not begun.
+
+        An assignment may have been lost with the connection, so the request names the tasks to keep. Any thread
+        may call this.
+        """
+        begun = [attempt.claim for attempt in list(self.attempts) if attempt.stop.has_started]
+        return {"connection": connection, "holding": begun}
+
+    async def release_if_disconnected(self) -> None:
+        if self.connection and not self.channel.is_usable:
+            await self._release(self.release_request(self.connection))
+
+    async def _release(self, request: Object) -> None:
+        with suppress(MusterError):
+            await self.api.request("POST", RELEASE_UNBEGUN_PATH, request)
+
     def needs_slot(self) -> bool:
         return len(self.attempts) >= self._slots
 
@@ -130,11 +154,23 @@ class Consumer:
         ready = {
             "slots": self._slots,
             "capabilities": [registration.capability],
-            "records": {"version": registration.version, "continues": registration.continues},
+            "records": {
+                "version": registration.version,
+                "continues": registration.continues,
+                "reports_stops": True,
+                **without_none(strict=registration.is_strict or None),
+            },
             "holding": [{**attempt.claim, "seen": attempt.seen} for attempt in claimed],
             **without_none(name=self._worker.name, sticky_ms=registration.sticky_ms if self._slots else None),
         }
         reply = await self.channel.push_once("work.ready", encode(ready))
+        if self.connection:
+            request = {"connection": self.connection, "holding": [attempt.claim for attempt in self.attempts]}
+            releasing = asyncio.create_task(self._release(request))
+            self._releasing.add(releasing)
+            releasing.add_done_callback(self._releasing.discard)
+        self.connection = reply.get("connection")
+
         # Notifications may have been lost during the disconnect, so each attempt checks again for messages,
         # answers, child results and events.
         for attempt in claimed:
@@ -166,7 +202,7 @@ class Consumer:
         match event, payload:
             case "task.assigned", {"task": {"id": task_id}, "attempt": number}:
                 self._revoke(task_id, number - 1, "lost")
-                attempt = Attempt(self, cast(Assignment, payload))
+                attempt = Attempt(self, cast(Assignment, payload), is_strict=self.registration.is_strict)
                 self._attempt_by_task_id[task_id] = attempt
                 self.attempts[attempt] = asyncio.create_task(self._run_attempt(attempt))
             case "task.revoked", {"task_id": task_id, "attempt": number}:
@@ -204,7 +240,8 @@ class Consumer:
         registration = self.registration
         try:
             await self._admit(attempt)
-            await supervise(attempt, lambda: call_handler(registration, attempt), registration.timeout_ms)
+            handler = functools.partial(call_handler, registration, attempt)
+            await supervise(attempt, handler, registration.timeout_ms, lambda: self._begin(attempt))
         except MusterError as error:
             log.error(
                 "task %s: cannot tell the server that the attempt has ended: %s", attempt.task["id"], error
@@ -230,11 +267,23 @@ class Consumer:
 
         # An assignment that was read after a disconnect may be stale. Wait for the channel to rejoin, because
         # the server then reports which tasks this worker has lost.
-        await self.channel.is_ready.wait()
+        await self.channel.until_usable()
         await unwinding.changed.until(may_start, UNWIND_SECONDS)
         self._admitted.add(attempt)
         if self._slots == 0:
             attempt.end("shutdown")
+
+    async def _begin(self, attempt: Attempt) -> None:
+        """Waits until the handler may begin.
+
+        The watchdog thread first disconnects, and then gives up every task whose handler has not begun. This
+        method sets the flag first and then checks the connection, so one thread always sees what the other did.
+        """
+        attempt.stop.has_started = True
+        while not self.channel.is_usable:
+            attempt.stop.has_started = False
+            await self.channel.until_usable()
+            attempt.stop.has_started = True
 
     async def _renew_silent_claims(self) -> None:
         while True:

@@ -44,6 +44,7 @@ class Registration:
     sticky_ms: int | None = None
     # This is the worker's own list and not a copy, so middleware may be added after the handler.
     middleware: Sequence[Middleware] = ()
+    is_strict: bool = False
 
     @property
     def answers_offers(self) -> bool:
@@ -59,12 +60,16 @@ class Registration:
 def with_type(handler: Handler, task_type: TaskType) -> Handler:
     """Wraps a handler that takes a task and a typed input, so that it takes only the task."""
 
+    def input_of(task: Task | SyncTask) -> Any:
+        # An undo has no input.
+        return None if task.undoing else decode_input(task_type, task.input)
+
     async def run(task: Task) -> Any:
-        result = handler(task, decode_input(task_type, task.input))
+        result = handler(task, input_of(task))
         return encode_output(task_type, await _finish(result, task))
 
     def run_in_thread(task: SyncTask) -> Any:
-        result = handler(task, decode_input(task_type, task.input))
+        result = handler(task, input_of(task))
         return encode_output(task_type, _finish_in_thread(result, task))
 
     return run if _is_async(handler) else run_in_thread
@@ -88,7 +93,7 @@ async def run_handler(handler: Handler, attempt: Attempt) -> Any:
     if _is_async(handler):
         return await _finish(handler(Task(attempt)), Task(attempt))
     task = SyncTask(attempt)
-    return await attempt.stop.in_thread(lambda: _finish_in_thread(handler(task), task))
+    return await attempt.stop.in_thread(lambda: _finish_in_thread(handler(task), task), is_step=False)
 
 
 def _is_async(handler: Handler) -> bool:

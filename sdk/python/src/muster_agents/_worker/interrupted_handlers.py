@@ -21,6 +21,7 @@ class UnwindingHandlers:
         # Notified whenever a slot has become free.
         self.changed = Notifier()
         self._waiters: dict[Attempt, asyncio.Task[None]] = {}
+        self._stop_reports: set[asyncio.Task[None]] = set()
 
     def track(self, attempt: Attempt, free_slot: Callable[[], None]) -> None:
         """Takes an attempt that has ended, and frees its slot as soon as its handler has exited."""
@@ -38,6 +39,11 @@ class UnwindingHandlers:
                 )
                 log.warning(message, attempt.task["id"], UNWIND_SECONDS)
             finish()
+
+        if attempt.stop_reports.is_due:
+            report = asyncio.create_task(attempt.stop_reports.report())
+            self._stop_reports.add(report)
+            report.add_done_callback(self._stop_reports.discard)
 
         if attempt.stop.was_interrupted:
             self._waiters[attempt] = asyncio.create_task(wait())
@@ -58,4 +64,6 @@ class UnwindingHandlers:
         )
 
     async def finished(self) -> None:
+        if self._stop_reports:
+            await asyncio.wait(self._stop_reports, timeout=UNWIND_SECONDS)
         await self.changed.until(lambda: not self._waiters)

@@ -8,6 +8,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Coroutine, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import closing, contextmanager
 from typing import Any
 
@@ -20,6 +21,20 @@ _CANCEL_SECONDS = 1
 
 # The signal handlers that the program had before the worker replaced them.
 _earlier_handlers: dict[int, Any] = {}
+
+
+class _StepCountingExecutor(ThreadPoolExecutor):
+    """Counts a function that a step passes to `asyncio.to_thread` as part of the step.
+
+    Cancelling the step does not stop that function, so the task's cleanups must wait for the function too.
+    """
+
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future = super().submit(function, *args, **kwargs)
+        if (context := current_context.get()) and context.scope.parent and context.attempt.is_own_thread():
+            leave = context.attempt.stop.enter_thread(is_step=True)
+            future.add_done_callback(lambda _: leave())
+        return future
 
 
 def is_imported_by_child() -> bool:
@@ -78,6 +93,7 @@ def run_loop(main: Coroutine[Any, Any, None]) -> None:
         raise RuntimeError("worker.run() cannot be called in an event loop: use `await worker.serve()`")
     adapt_to_gevent()
     with closing(asyncio.new_event_loop()) as loop:
+        loop.set_default_executor(_StepCountingExecutor(thread_name_prefix="asyncio"))
         try:
             run_in_loop(loop, main)
         finally:

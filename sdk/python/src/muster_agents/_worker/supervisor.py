@@ -13,6 +13,7 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from .._attempt import going_on
 from .._attempt.attempt import Attempt, log
 from .._operations.handover import has_running_step, is_handing_over
 from .._operations.meters import check_budget
@@ -45,8 +46,12 @@ _DELAY_MS_MAX = 30 * 86_400_000
 
 
 async def supervise(
-    attempt: Attempt, handler: Callable[[], Awaitable[Any]], timeout_ms: int | None = None
+    attempt: Attempt,
+    handler: Callable[[], Awaitable[Any]],
+    timeout_ms: int | None = None,
+    begin: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
+    """`begin` waits until the handler may begin, and then sets `has_started` in the attempt's `stop`."""
     capture_logging()
     try:
         await attempt.load()
@@ -55,7 +60,7 @@ async def supervise(
         attempt.end("lost")
     attempt.spawn(attempt.send_chunks())
 
-    running = asyncio.create_task(_run_handler(attempt, handler))
+    running = asyncio.create_task(_run_handler(attempt, handler, begin))
     attempt.stop.handler = running
     running.add_done_callback(lambda _: attempt.changed.notify())
 
@@ -74,6 +79,7 @@ async def supervise(
         is_listening = bool(attempt.replay.listening)
         is_blocking = attempt.children.are_blocked
         attempt.end("parked" if waits else None)
+        await attempt.stop_reports.announce()
 
         if timeouts:
             await _fail(attempt, timeouts[0])
@@ -102,7 +108,11 @@ async def supervise(
         attempt.end("shutdown")
 
 
-async def _run_handler(attempt: Attempt, handler: Callable[[], Awaitable[Any]]) -> Any:
+async def _run_handler(
+    attempt: Attempt, handler: Callable[[], Awaitable[Any]], begin: Callable[[], Awaitable[None]] | None
+) -> Any:
+    if begin:
+        await begin()
     attempt.stop.has_started = True
     attempt.raise_if_ended()
     try:
@@ -133,11 +143,14 @@ def timeout_error(ms: int) -> TimedOut:
 def _time_out(attempt: Attempt, ms: int, timeouts: list[TimedOut]) -> None:
     if attempt.has_ended:
         return
+    if not attempt.stop.has_started:
+        return attempt.end("lost")
+
     error = timeout_error(ms)
     timeouts.append(error)
     for scope in attempt.replay.working:
         # The step has been matched to a record (`key`), and has not ended yet (`order`).
-        if scope.operation.kind == "step" and scope.key and scope.order is None:
+        if scope.operation.kind == "step" and scope.key and scope.order is None and not scope.is_held:
             attempt.replay.record_failure(scope, error, {"error": describe_error(error)})
     attempt.end("timed_out")
 
@@ -275,8 +288,13 @@ async def _park(attempt: Attempt, waits: list[Wait], is_listening: bool, is_bloc
 
 
 async def _complete(attempt: Attempt, output: Any) -> None:
-    attempt.replay.check_output(attempt.replay.root)
-    attempt.report_skipped_records(attempt.replay.root)
+    root = attempt.replay.root
+    if going_on.prepare_return(attempt, root):
+        await _flush(attempt)
+        return await attempt.send("release", wake_at_first=True, sleep_ms=0)
+
+    attempt.replay.check_output(root)
+    attempt.report_skipped_records(root)
     await _flush(attempt)
     if attempt.has_earlier_output and not attempt.replay.outbox.sent_chunks:
         # Readers discard an earlier attempt's unfinished output only when a new chunk arrives. This attempt
@@ -291,27 +309,15 @@ def _log_failure(attempt: Attempt, error: BaseException) -> None:
     log.error("task %s failed in attempt %d", attempt.task["id"], attempt.number, exc_info=error)
 
 
-def _warn_of_rollback(attempt: Attempt) -> None:
-    """Warns if a step ran after a failure, because the step may have undone earlier steps.
-
-    This is only a warning, because the step may be harmless. For example, it may just send a notification
-    before the task is retried.
-    """
-    if steps := [record for record in attempt.replay.records.all() if record.get("cleanup")]:
-        log.warning(
-            "task %s: the step %r ran after a failure. If it undid earlier steps, raise Fatal after it, "
-            "because another try does not repeat those steps.",
-            attempt.task["id"],
-            steps[-1]["name"],
-        )
-
-
 async def _fail(attempt: Attempt, error: BaseException) -> None:
-    failed_records = attempt.replay.failures.prepare_retry(error, attempt.replay.root)
-    failed = failed_records[0] if failed_records else Record()
+    if divergence := going_on.divergence_behind(attempt.replay.root, error):
+        raise divergence
+
+    blame = attempt.replay.failures.prepare_retry(error, attempt.replay.root)
+    failed = blame.failed[0] if blame.failed else Record()
     # The task may be retried, unless the error is fatal or the failed step has used up its own retries.
-    if not isinstance(error, Fatal) and not state_of(failed).get("exhausted"):
-        _warn_of_rollback(attempt)
+    if isinstance(error, RetryLater) or not (isinstance(error, Fatal) or state_of(failed).get("exhausted")):
+        going_on.before_next_try(attempt, blame, error)
 
     await _flush(attempt)
     if isinstance(error, RetryLater):

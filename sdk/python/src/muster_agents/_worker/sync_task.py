@@ -117,6 +117,8 @@ class SyncTask(TaskFields):
 
         async def request(call: Callable[[], T]) -> T:
             result: Future[T] = Future()
+            leave = self._attempt.stop.enter_thread(is_step=True)
+            result.add_done_callback(lambda _: leave())
             tries.put(functools.partial(contextvars.copy_context().run, run_into_future, result, call))
             return await asyncio.wrap_future(result)
 

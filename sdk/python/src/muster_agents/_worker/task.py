@@ -6,13 +6,15 @@ the `_operations` package.
 
 from __future__ import annotations
 
+import dataclasses
 import functools
 import inspect
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import suppress
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, ParamSpec, TypeVar, cast, overload
 
-from .._attempt.attempt import Attempt
+from .._attempt.attempt import Attempt, current_context
 from .._messages.history import History
 from .._operations import (
     background,
@@ -37,8 +39,9 @@ from .._operations.races import Winner
 from .._operations.steps import Step, StepRun, idempotency_key
 from .._operations.task_files import read_turns, transfers_of, upload
 from .._operations.writes import write_from_any_thread
-from .._replay.digests import digest_of_arguments
+from .._replay.digests import digest_of_arguments, digests_of_captured
 from .._replay.record_matching import PARTIAL_PREFIX
+from .._replay.results import DeclaredType, encode_result
 from .._rest.attachments import Attachments, HistoryFiles
 from .._rest.transfers import Destination
 from .._rest.uploads import FileData
@@ -608,7 +611,7 @@ class Task(TaskFields):
 
 
 async def _call_sync_or_async(attempt: Attempt, call: Callable[[], Any]) -> Any:
-    result = call() if inspect.iscoroutinefunction(call) else await attempt.stop.in_thread(call)
+    result = call() if inspect.iscoroutinefunction(call) else await attempt.stop.in_thread(call, is_step=True)
     return await result if inspect.isawaitable(result) else result
 
 
@@ -641,9 +644,15 @@ async def run_step(
     operation = step.operation(
         PARTIAL_PREFIX + digest.removeprefix(PARTIAL_PREFIX) if has_hidden_inputs else digest
     )
+    if step.id is None:
+        operation = dataclasses.replace(operation, captured=digests_of_captured(call.func))
+    nearby = (call.func, *call.args, *call.keywords.values())
+    declared = declared_result_type(step.name, function)
 
     if mock := attempt.step_mocks.get(step.name):
         call = functools.partial(mock, *args, **kwargs)
+    if step.undo is not None:
+        call = _keeping_result(attempt, call, declared)
     # Only the library's own steps are exempt from budgets, so the exemption tells them apart from the
     # application's steps. The library's steps also skip the middleware, and may run during a shutdown.
     is_from_application = not meters.is_budget_exempt.get()
@@ -653,10 +662,33 @@ async def run_step(
             return through_middleware(Call("step", step.name, Task(attempt)), lambda: run(call))
         return run(call)
 
-    declared = declared_result_type(step.name, function)
-    return await StepRun(attempt, step, work, declared, is_blocked_by_drain=is_from_application).run(
-        operation
-    )
+    step_run = StepRun(attempt, step, work, declared, is_blocked_by_drain=is_from_application, nearby=nearby)
+    return await step_run.run(operation)
+
+
+def _keeping_result(
+    attempt: Attempt, call: Callable[[], Any], declared: DeclaredType
+) -> functools.partial[Any]:
+    """Wraps a step's function, so that the step's undo gets the result even if the attempt has already ended."""
+
+    def keep(result: Any) -> Any:
+        if inspect.isawaitable(result):
+            return await_and_keep(lambda: result)
+        # A result that cannot be encoded fails the step later.
+        with suppress(Fatal):
+            if context := current_context.get():
+                attempt.stop_reports.keep_result(
+                    context.scope.key, encode_result("a result", result, declared)
+                )
+        return result
+
+    async def await_and_keep(work: Callable[[], Any]) -> Any:
+        return keep(await work())
+
+    def call_and_keep(work: Callable[[], Any]) -> Any:
+        return keep(work())
+
+    return functools.partial(await_and_keep if inspect.iscoroutinefunction(call) else call_and_keep, call)
 
 
 def _checked_part(raw_part: object) -> WorkerPart:

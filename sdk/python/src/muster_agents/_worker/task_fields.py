@@ -7,6 +7,7 @@ from typing import Any
 from .._attempt.attempt import Attempt
 from .._attempt.stopping import StopReason
 from .._operations.cleanups import TaskOutcome, outcome_of
+from .._operations.undos import Undoing, undoing_of
 from .._rest.schedules import ScheduledBy, parse_timestamp
 from .._shared.errors import Fatal
 from .._shared.file_values import TaskFile, files_of
@@ -18,6 +19,11 @@ class TaskFields:
         """:meta private:"""
         self._attempt = attempt
         self.id: str = attempt.task["id"]
+        self.work_id: str = attempt.replay.task_ids[-1]
+        """An id that stays the same when the task is retried. It is the id of the first task.
+
+        A retry is a new task with a new `id`. Use `task.work_id` as a reference in other systems.
+        """
         self.input: Any = attempt.task["input"]
         """The input that the client submitted."""
         fields = self.input if isinstance(self.input, dict) else {"text": self.input}
@@ -93,6 +99,11 @@ class TaskFields:
         For a task outside a conversation, the list contains all files in the input.
         """
         return files_of(self._attempt.task["input"])
+
+    @functools.cached_property
+    def undoing(self) -> Undoing | None:
+        """In a handler that a step names in its `undo` option, this describes the step to undo."""
+        return undoing_of(self._attempt)
 
     @property
     def cancelled(self) -> bool:

@@ -19,7 +19,7 @@ from .._attempt.attempt import Attempt, log
 from .._attempt.stopping import CLAIM_ENDED_CODES, StopReason, to_stop_reason
 from .._rest.api import Api, path_of
 from .._shared.errors import describe_error
-from .consumer import Consumer
+from .consumer import RELEASE_UNBEGUN_PATH, Consumer
 from .supervisor import timeout_error
 
 # The watchdog measures how long the loop has been blocked by counting its own ticks, not by reading a clock.
@@ -37,6 +37,8 @@ class Watchdog:
         self._consumers = consumers
         self._missed_ticks = 0
         self._stopped = threading.Event()
+        # The connection of each consumer that this thread has closed.
+        self._closed_connections: dict[Consumer, str | None] = {}
 
     async def run(self) -> None:
         """Runs until it is cancelled."""
@@ -55,7 +57,9 @@ class Watchdog:
             missed = self._missed_ticks
             if missed == _TICKS_UNTIL_HUNG:
                 for consumer in self._consumers:
+                    connection = consumer.connection
                     consumer.channel.force_disconnect()
+                    self._closed_connections[consumer] = connection
                 log.warning(
                     "The event loop is blocked, so this worker takes no tasks. Move blocking calls into a "
                     "plain `def` function, and run that function as a step."
@@ -71,6 +75,9 @@ class Watchdog:
     def _maintain_claims(self) -> None:
         with httpx.Client(**self._api.http_options(), headers=self._api.headers) as http:
             for consumer in self._consumers:
+                if self.is_hung and (connection := self._closed_connections.get(consumer)):
+                    with suppress(httpx.HTTPError):
+                        http.post(RELEASE_UNBEGUN_PATH, json=consumer.release_request(connection))
                 for attempt in list(consumer.attempts):
                     if self._missed_ticks >= _TICKS_PER_RENEWAL and not attempt.stop.is_abandoned:
                         with suppress(httpx.HTTPError):

@@ -10,7 +10,7 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator, Callable, Coroutine, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any, NamedTuple, Protocol, TypeVar, overload
 
 from .._attempt.attempt import Attempt
@@ -43,6 +43,7 @@ Items = TypeVar("Items", bound=AsyncIterator[object])
 # arrive faster, they are merged into larger chunks.
 _CHUNKS_PER_SECOND = 2000
 _RELEASE_SECONDS = 3
+_RELEASE_UNBEGUN_SECONDS = 1
 _BARGAINING_SLOTS = 10
 _STICKY_MS = 30_000
 _STICKY_MS_MAX = 3_600_000
@@ -116,6 +117,9 @@ class Worker:
 
     Set `probe_port` or `MUSTER_PROBE_PORT` to serve the health probes `GET /ready` and `GET /live`.
 
+    Muster stores a warning with a task if an effect may be repeated, skipped or unpaid. With `strict=True`, the worker
+    fails the task before that effect instead. Use `strict=True` in production.
+
     To negotiate prices, install `muster-agents[signing]` and set `signing_key` or `MUSTER_SIGNING_KEY`. The key is an
     Ed25519 seed of 32 bytes, encoded as base64 or hex.
     """
@@ -129,7 +133,9 @@ class Worker:
         signing_key: str | None = None,
         name: str | None = None,
         probe_port: int | None = None,
+        strict: bool = False,
     ) -> None:
+        self._is_strict = strict
         self._name = name
         self._probe_port = probe_port
         self._url = url
@@ -256,6 +262,7 @@ class Worker:
                 declared_options or None,
                 sticky_ms=sticky_ms,
                 middleware=self._middleware,
+                is_strict=self._is_strict,
             )
 
             # The handler has a minimum price, so add a built-in handler that answers price offers. The server
@@ -321,7 +328,13 @@ class Worker:
             if wrap := {"vote": wrap_vote_handler, "offer": wrap_offer_handler}.get(type):
                 wrapped = wrap(wrapped)
             self._handlers[name] = Registration(
-                name, wrapped, *limits, declared_options={}, is_trigger=True, middleware=self._middleware
+                name,
+                wrapped,
+                *limits,
+                declared_options={},
+                is_trigger=True,
+                middleware=self._middleware,
+                is_strict=self._is_strict,
             )
             return handler
 
@@ -425,6 +438,9 @@ class Worker:
                 for attempt in self._attempts():
                     attempt.end("shutdown")
                 await self._drain(_RELEASE_SECONDS)
+            releases = asyncio.gather(*(consumer.release_if_disconnected() for consumer in self._consumers))
+            with suppress(asyncio.TimeoutError):
+                await asyncio.wait_for(releases, _RELEASE_UNBEGUN_SECONDS)
             working.cancel()
             await asyncio.wait([working])
             await self._until_stopped(asyncio.create_task(unwinding.finished()))

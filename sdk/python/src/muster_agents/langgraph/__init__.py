@@ -23,6 +23,7 @@ from .._attempt.attempt import node_output
 from .._frameworks.approvals import approving, current_approver
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._operations.meters import exempt_from_budget
+from .._shared import warnings
 from .._shared.errors import Fatal
 from .._shared.values import Object
 from .._worker.task import Respondent, Task, write_withheld
@@ -82,6 +83,8 @@ async def run(
     chosen_approver = approver or to or current_approver.get()
     # The caller is a node of another graph.
     if node_output.get():
+        if isinstance(memory, str) and task._attempt.task.get("conversation_id"):
+            task._attempt.warn(warnings.nested_memory_ignored())
         with metering(task._attempt, cost), approving(chosen_approver, was_ignored=False):
             return await _run_as_subgraph(task, graph, input, config, options)
 

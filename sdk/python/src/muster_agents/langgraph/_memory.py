@@ -20,6 +20,7 @@ from .._messages.exchanges import NO_MESSAGE
 from .._messages.history import History, openai_file, without_message
 from .._messages.reasoning import object_at
 from .._operations.task_files import read_turns
+from .._shared import warnings
 from .._shared.documents import Turn
 from .._shared.errors import Fatal, make_fatal
 from .._shared.values import Object
@@ -57,6 +58,8 @@ class Memory:
 
         # Nothing is saved outside a conversation, or if the graph runs inside a step.
         if not attempt.task.get("conversation_id") or attempt.scope() is not attempt.replay.root:
+            if isinstance(name, str) and attempt.task.get("conversation_id"):
+                attempt.warn(warnings.nested_memory_ignored())
             name = None
         elif name is ...:
             default_name = f"langgraph:{graph.get_name()}"

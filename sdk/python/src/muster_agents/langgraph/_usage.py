@@ -67,7 +67,7 @@ class ModelRequest:
         usage = _usage_of(self.streamed or getattr(reply, "usage_metadata", None))
         usage = usage or openai_usage((result.llm_output or {}).get("token_usage"))
         if not usage:
-            warn_of_missing_usage(self.model)
+            warn_of_missing_usage(self.meter, self.model)
         return usage
 
 

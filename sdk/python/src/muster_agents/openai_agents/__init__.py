@@ -30,6 +30,7 @@ from .._frameworks.approvals import approving, current_approver
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import PERMANENT_CODES, causes_of, decide_retry
 from .._messages.files import File
+from .._shared import warnings
 from .._shared.errors import make_fatal
 from .._worker.task import Respondent, Task
 from ._memory import Memory
@@ -93,6 +94,8 @@ async def run(
         refuse_options(options, config, has_input=input is not None)
         refuse_agents(agent)
 
+    if isinstance(memory, str) and steps.is_inside_step and task._attempt.task.get("conversation_id"):
+        task._attempt.warn(warnings.nested_memory_ignored())
     if memory is ...:
         memory = f"openai_agents:{agent.name}" if input is None else None
     if steps.began_in_checkpoint or steps.is_inside_step:

@@ -12,13 +12,13 @@ from typing import Any
 
 from agents import Agent, InputGuardrailTripwireTriggered, ItemHelpers, RunResult
 
-from .._attempt.attempt import log
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
 from .._messages.history import History, without_message
 from .._messages.reasoning import object_at
 from .._operations.task_files import read_turns
+from .._shared import warnings
 from .._shared.documents import Turn
 from .._shared.values import Object, as_text
 from .._worker.task import Task
@@ -71,13 +71,7 @@ class Memory:
         if index is not None and index < len(same_named):
             return same_named[index]
 
-        log.warning(
-            "task %s: the OpenAI agent %r was active at the end of the previous turn, but is no longer "
-            "in any `handoffs` list. This turn starts with the agent %r instead",
-            self._task.id,
-            name,
-            self._agent.name,
-        )
+        self._task._attempt.warn(warnings.agent_not_found(name, self._agent.name))
         return self._agent
 
     def continue_response(self) -> str | None:

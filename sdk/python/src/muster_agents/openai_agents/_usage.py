@@ -18,7 +18,7 @@ def model_name_of(model: str | Model | None) -> str | None:
 
 async def report_response(meter: ModelMeter, model: str | None, usage: ModelUsage | None) -> None:
     if not usage:
-        warn_of_missing_usage(model)
+        warn_of_missing_usage(meter, model)
     await meter.report(model, usage)
 
 

@@ -33,10 +33,11 @@ from .._frameworks.approvals import approving, current_approver
 from .._frameworks.model_usage import Cost, ModelUsage, metering
 from .._frameworks.provider_errors import decide_retry
 from .._frameworks.state_files import StateFiles
+from .._shared import warnings
 from .._shared.errors import Fatal, make_fatal
 from .._shared.values import Object
 from .._worker.task import Respondent, Task
-from ._memory import input_of, new_state_files, read_conversation, save_messages
+from ._memory import input_of, new_state_files, read_conversation, read_saved_messages, save_messages
 from ._model import RecordModel
 from ._output import RecordOutput
 from ._run import RecordRun
@@ -83,8 +84,8 @@ async def run(
     passed to `agent.run`. If you omit `deps`, the Muster task is passed as `deps`.
 
     Muster saves the Pydantic AI agent's messages as its memory for the next turn. If several AI agents share a
-    conversation, give each a separate memory by passing a name, such as `memory="sales"`. If you pass `prompt` or
-    `message_history`, Muster saves no memory.
+    conversation, give each a separate memory by passing a name, such as `memory="sales"`. If you pass `prompt`,
+    Muster saves the memory only if you also pass such a name. With `message_history`, Muster saves no memory.
 
     `approver` specifies who can approve tool calls. The default is `"client"`. If a tool of another agent calls `run`,
     the default is that agent's approver.
@@ -98,12 +99,19 @@ async def run(
             "option. If you want to supply your own history, pass `message_history` instead"
         )
 
+    has_own_history = "message_history" in options
     if prompt is not None:
         options = {"message_history": None, **options, "user_prompt": prompt}
     has_own_input = "message_history" in options
     # The run is nested if it begins inside another run or inside a step.
     is_nested = _is_in_run.get() or task._attempt.scope() is not task._attempt.replay.root
-    if has_own_input or is_nested:
+    is_named = isinstance(memory, str)
+    if is_named and has_own_history:
+        task._attempt.warn(warnings.option_ignored("memory", "`message_history` replaces the saved messages"))
+    elif is_named and is_nested and task._attempt.task.get("conversation_id"):
+        task._attempt.warn(warnings.nested_memory_ignored())
+
+    if has_own_history or is_nested or (has_own_input and not is_named):
         memory = None
     elif isinstance(memory, EllipsisType):
         memory = f"pydantic_ai:{agent.name}" if agent.name else "pydantic_ai"
@@ -115,8 +123,13 @@ async def run(
     files = new_state_files(task)
     if not has_own_input:
         await _add_conversation(task, memory, options, files)
+    elif memory is not None:
+        saved_messages = await read_saved_messages(task, memory, files)
+        has_results = bool(options.get("deferred_tool_results"))
+        options["message_history"] = input_of(saved_messages, [], prompt, has_results=has_results)[0] or None
 
-    steps = Steps(task, [agent.name, memory, options.get("user_prompt")])
+    # The identity of a run with its own prompt has no memory name, as in the records of older releases.
+    steps = Steps(task, [agent.name, None if has_own_input else memory, options.get("user_prompt")])
     view = View(steps, agent, options.get("output_type"), is_private=is_nested and has_own_input)
     chosen_approver = approver or current_approver.get()
     options["capabilities"] += [

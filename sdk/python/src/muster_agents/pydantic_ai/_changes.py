@@ -10,7 +10,7 @@ from typing import Any
 
 from pydantic_ai import AbstractToolset, FunctionToolset, RunContext
 
-from .._attempt.attempt import log
+from .._shared import warnings
 from .._shared.encoding import SCALARS, is_model
 from ._steps import StepResult, Steps
 
@@ -43,7 +43,7 @@ class ChangeDetector:
         """Warns of each change since `before`, and returns the fields for the step's result."""
         changed = {what: digest for what, digest in self.digests().items() if digest != before[what]}
         for what in changed:
-            log.warning("task %s: %s", self.steps.task.id, self._message_about(what))
+            self.steps.task._attempt.warn(warnings.run_state_changed(self.subject, what, self.advice))
         return {"changed": changed} if changed else {}
 
     def check_replay(self, recorded: StepResult) -> None:

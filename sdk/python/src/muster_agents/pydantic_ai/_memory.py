@@ -12,13 +12,13 @@ from typing import Any
 
 from pydantic_ai import messages as ai
 
-from .._attempt.attempt import log
 from .._frameworks.response_parts import displayable
 from .._frameworks.state_files import SavedState, StateFiles
 from .._messages.exchanges import NO_MESSAGE, Exchange
 from .._messages.files import File
 from .._messages.history import History
 from .._operations.task_files import read_turns
+from .._shared import warnings
 from .._worker.task import Task
 
 Prompt = str | Sequence[ai.UserContent]
@@ -44,19 +44,20 @@ def save_messages(task: Task, name: str, messages: list[ai.ModelMessage], files:
         # Two runs in this turn use the same memory name, so clear the memory. Saving either run's messages
         # would be wrong: they cover only part of the turn, and they would give one agent's system prompt to
         # the other agent.
-        log.warning(
-            "task %s: run() was called twice in one turn with memory=%r. The calls would overwrite each "
-            "other's messages, so Muster cleared that memory. Pass a different `memory` name to each "
-            "call to run().",
-            task.id,
-            name,
-        )
+        task._attempt.warn(warnings.memory_conflict(name))
         task.keep({}, name)
     else:
         # Use the fields' aliases as names. The model received tool results with those names, so the saved
         # copy must match.
         text = ai.ModelMessagesTypeAdapter.dump_json(files.stripped(messages), by_alias=True)
         task.keep({"upto": task.id, "messages": displayable(json.loads(text)), **files.state_fields()}, name)
+
+
+async def read_saved_messages(task: Task, name: str, files: StateFiles) -> list[ai.ModelMessage]:
+    """Returns the messages that were saved under a name, without the conversation's other turns."""
+    state: _State = await task.state(name)
+    await files.load(state)
+    return files.restored(ai.ModelMessagesTypeAdapter.validate_python(state.get("messages", [])))
 
 
 async def read_conversation(

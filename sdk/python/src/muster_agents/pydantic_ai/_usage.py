@@ -78,7 +78,7 @@ async def report_request(
     if response:
         usage = _usage_of(response.usage, total_tokens)
         if not usage and not error:
-            warn_of_missing_usage(name)
+            warn_of_missing_usage(meter, name)
         await meter.report(response.model_name if name.startswith("fallback:") else name, usage)
 
 

@@ -28,7 +28,7 @@ from .._rest.api import Api
 from .._rest.settings import read_env_file
 from .._shared import values
 from .._shared.amounts import format_amount, micros_of
-from .._shared.documents import TaskRow, TaskSummary
+from .._shared.documents import TaskRow, TaskSummary, TaskWarning
 from .._shared.encoding import to_json
 from .._shared.errors import MusterError, NotFound, TaskFailed
 from .._shared.loops import background_loop as _loop
@@ -80,6 +80,8 @@ class Outcome(Generic[Output]):
     text: str
     parts: list[Part]
     task: TaskHandle[Output] = dataclasses.field(compare=False, repr=False)
+    warnings: list[TaskWarning] = dataclasses.field(default_factory=list, compare=False)
+    """The warnings that Muster stored with the task, oldest first."""
 
 
 class _ParkedTasks(NamedTuple):
@@ -262,7 +264,11 @@ class TestServer:
         result = task.result(self._timeout)
         parts = block_on(_loop(), self.client._client._api.turn(task.id))["parts"]
         written = [part for part in parts if part["type"] not in _SERVER_PART_TYPES]
-        return Outcome(result, "".join(task.text_stream()), written, task)
+        warnings = [
+            TaskWarning(code=warning["code"], message=warning["message"], remedy=warning["remedy"])
+            for warning in task.get().get("warnings", ())
+        ]
+        return Outcome(result, "".join(task.text_stream()), written, task, warnings)
 
     @overload
     def run_with_crashes(

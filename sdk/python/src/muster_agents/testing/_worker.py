@@ -106,6 +106,7 @@ class TestWorker(Worker):
 
     def take_handlers(self, worker: Worker, mocks: Mapping[str, Handler]) -> None:
         self._name = worker._name
+        self._is_strict = worker._is_strict
         for capability, handler in mocks.items():
             self.task(capability)(handler)
             if real := worker._handlers.get(capability):

@@ -1,0 +1,115 @@
+"""Stores and restores the HTTP requests and responses that an exception refers to. This module does no I/O.
+
+A request carries credentials in its headers, body and URL. Only its method and the plain part of its URL are
+stored. A response keeps its status, its other headers, and its body if the body has been read.
+"""
+
+import base64
+import re
+import sys
+from types import SimpleNamespace
+from typing import Any
+from urllib.parse import urlsplit
+
+import httpx
+
+from .._shared.values import Object
+
+_SECRET_NAME = re.compile(
+    r"authorization|cookie|password|passwd|secret|api_?key|credential|private_?key|^_*auth$"
+    r"|(^|_|access|refresh|auth)token$"
+)
+_HTTPX_MODULES = ("httpx", "httpx2")
+
+
+def is_secret_name(name: object) -> bool:
+    text = name.decode("latin-1") if isinstance(name, bytes) else name
+    return isinstance(text, str) and bool(_SECRET_NAME.search(text[:200].lower().replace("-", "_")))
+
+
+def plain_url(url: object) -> str:
+    """Returns the URL without a user name, a password, a query or a fragment."""
+    parts = urlsplit(str(url))
+    return parts._replace(netloc=parts.netloc.rpartition("@")[2], query="", fragment="").geturl()
+
+
+def store_headers(headers: Any) -> list[list[str]]:
+    return [[str(name), str(value)] for name, value in headers.items() if not is_secret_name(name)]
+
+
+def restore_headers(stored: list[list[str]]) -> httpx.Headers:
+    return httpx.Headers([(name, value) for name, value in stored], encoding="utf-8")
+
+
+def library_of(value: object) -> str:
+    return type(value).__module__.partition(".")[0]
+
+
+def is_request(value: object) -> bool:
+    return all(hasattr(value, name) for name in ("method", "url", "headers")) and not is_response(value)
+
+
+def is_response(value: object) -> bool:
+    """Returns whether the value is the response object of an HTTP client, which holds a connection."""
+    status = getattr(value, "status_code", None) or getattr(value, "status", None)
+    return isinstance(status, int) and hasattr(value, "headers") and hasattr(value, "close")
+
+
+def store_request(request: Any) -> Object:
+    return {"library": library_of(request), "method": str(request.method), "url": plain_url(request.url)}
+
+
+def store_response(response: Any, bytes_max: int) -> Object:
+    fields = vars(response)
+    stored: Object = {
+        "library": library_of(response),
+        "status": int(getattr(response, "status_code", None) or response.status),
+        "headers": store_headers(response.headers),
+    }
+    if isinstance(reason := fields.get("reason"), str):
+        stored["reason"] = reason
+    if isinstance(body := fields.get("_content"), bytes) and len(body) <= bytes_max:
+        stored["body"] = base64.b64encode(body).decode()
+    if request := fields.get("_request") or fields.get("request"):
+        stored["request"] = store_request(request)
+    return stored
+
+
+def restore_request(stored: Object) -> Any:
+    if stored["library"] in _HTTPX_MODULES and (library := sys.modules.get(stored["library"])):
+        return library.Request(stored["method"], stored["url"])
+    # The errors of aiohttp print the `real_url` of their request.
+    return SimpleNamespace(method=stored["method"], url=stored["url"], real_url=stored["url"])
+
+
+def restore_response(stored: Object) -> Any:
+    """Restores a response. If its body was not stored, reading the body raises an error."""
+    library = sys.modules.get(stored["library"])
+    headers = restore_headers(stored["headers"])
+    request = restore_request(stored["request"]) if "request" in stored else None
+    body = base64.b64decode(stored["body"]) if "body" in stored else None
+
+    if library and stored["library"] in _HTTPX_MODULES:
+        response = library.Response(
+            stored["status"], headers=headers.raw, stream=library.ByteStream(b""), request=request
+        )
+        response.is_closed = True
+        response.is_stream_consumed = True
+    elif library and stored["library"] == "requests":
+        response = library.Response()
+        response.status_code = stored["status"]
+        response.reason = stored.get("reason")
+        response.headers.update(headers)
+        response.encoding = library.utils.get_encoding_from_headers(response.headers)
+        response.request = request
+        response.url = request and request.url
+        response._content_consumed = True
+    else:
+        status = stored["status"]
+        return SimpleNamespace(
+            status=status, status_code=status, reason=stored.get("reason"), headers=headers
+        )
+
+    if body is not None:
+        response._content = body
+    return response

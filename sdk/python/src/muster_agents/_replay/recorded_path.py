@@ -1,0 +1,204 @@
+"""Detects that a replay has left the path which earlier attempts recorded. This module does no I/O.
+
+A *scope* is the handler or a step. Its *path* consists of the records of the operations directly inside it.
+A replay that begins a new operation while such a record is still unreached may be about to repeat work.
+
+A replay raises a *copy* of a step's recorded error. The copy may lack something that the handler tests, so
+the handler may take another branch. After the copy, the scope therefore *owes* the operations that followed
+the original error, and must reach them before it does anything new.
+"""
+
+import math
+import re
+from collections import Counter, defaultdict, deque
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from .._shared.errors import ReplayDiverged
+from .records import STARTED_PREFIX, Record, is_finished, state_of
+
+NEXT_WRITE = "write"
+NEXT_RETURN = "return"
+"""The values of `state.next` for a scope that went on after a failure without beginning an operation."""
+
+# The keys of the children that are identified by their input. The first group is the part before the digest.
+_CHILD_KEYS = [
+    re.compile(r"(call:.+:)[0-9a-f]{24}#\d+"),
+    re.compile(r"(map:.+:)[0-9a-f]{24}#\d+/call:\d+#1"),
+    re.compile(r"(step:start .+@)[0-9a-f]{24}(?::[0-9a-f]{24})?:\$start#\d+"),
+]
+
+
+@dataclass(eq=False)
+class RaisedCopy:
+    """The copy of a recorded error that the replay has raised."""
+
+    record: Record
+    error: BaseException
+    # Whether the scope owes every later record, and not only the operation that came next.
+    owes_all: bool
+    # What the scope did next after the original error, until the scope has done so again.
+    owed_next: str | None
+    # The number of operations that had begun in the scope when the copy was raised.
+    operations_begun: int
+
+    def divergence(self) -> ReplayDiverged:
+        error_type = (self.record.get("error") or {}).get("type", "an error")
+        return ReplayDiverged(
+            f"the step {self.record['name']!r} failed with {error_type} in an earlier attempt, and the handler "
+            "took another path after the copy of that error. The copy may lack a class or a field: catch the "
+            "error inside the step, and return what the handler needs. To run the step again, retry the task "
+            f"with `from` set to {self.record['number']}"
+        )
+
+
+def _has_child(record: Record) -> bool:
+    """Returns whether the record of a call, or of the step that starts a child, may stand for a child task."""
+    if record["kind"] == "step":
+        return record["status"] not in ("caught", "failed", "withdrawn")
+    return record["status"] != "withdrawn" and "rejected" not in state_of(record)
+
+
+def _expected_records(records: Sequence[Record], first_gap: float) -> Iterator[Record]:
+    """Yields the records that a replay of unchanged code is certain to reach.
+
+    An operation that runs again may end differently. Whatever began before its new outcome belongs to an
+    earlier try, for example to an `except` block. The same holds after an operation that a retry has dropped.
+    """
+    horizon: float = 0
+    for record in records:
+        follows_gap = not record.get("attempt") and record["number"] > first_gap
+        is_current = record.get("began", 0) >= horizon and not follows_gap and not record.get("cleanup")
+        if is_current and (is_finished(record) or record["status"] == "waiting"):
+            yield record
+
+        if record["status"] in ("failed", "pending"):
+            horizon = math.inf
+        elif record.get("tries", 1) > 1:
+            horizon = max(horizon, record.get("order", math.inf))
+
+
+class RecordedPath:
+    """The records that existed when one try of a scope began, and how far the try has followed them."""
+
+    def __init__(self, scope_key: str, children: Sequence[Record], first_gap: float) -> None:
+        """`children` must be sorted by number. `first_gap` is the lowest number that no record of the task has."""
+        records = [
+            record
+            for record in children
+            if record["kind"] != "message"
+            and not record.get("left_behind")
+            and not record["key"].startswith(STARTED_PREFIX)
+        ]
+        # Whether a recorded operation began before the previous one had ended.
+        self.has_overlapped = any(
+            later.get("began", 0) < earlier.get("order", math.inf) for earlier, later in pairwise(records)
+        )
+        self._name_start = len(scope_key) + 1
+        self._names = {(record["kind"], record["name"]) for record in records}
+        # The records that the try must still reach, by key.
+        self._expected = {record["key"]: record for record in _expected_records(records, first_gap)}
+        self._initially_expected = set(self._expected)
+        self._copies: list[RaisedCopy] = []
+        self._begun: Counter[str] = Counter()
+
+        # Children are grouped by the part of their keys before the digest of the input.
+        self._unmatched_children: defaultdict[str, set[str]] = defaultdict(set)
+        self._children_in_order: defaultdict[str, deque[Record]] = defaultdict(deque)
+        for record in records:
+            if (prefix := self._child_prefix(record["key"])) and _has_child(record):
+                self._unmatched_children[prefix].add(record["key"])
+                self._children_in_order[prefix].append(record)
+
+    # What the try does
+
+    def begin(self, label: str) -> str:
+        """Counts an operation, and returns the value of `state.next` that identifies the operation."""
+        self._begun[label] += 1
+        return f"{label}#{self._begun[label]}"
+
+    def reach(self, record: Record) -> None:
+        self._expected.pop(record["key"], None)
+        if prefix := self._child_prefix(record["key"]):
+            self._unmatched_children[prefix].discard(record["key"])
+            # This child may have replaced an earlier one whose input has changed, which was reported then.
+            in_order = self._children_in_order[prefix]
+            while in_order and in_order[0]["number"] <= record["number"]:
+                self._expected.pop(in_order.popleft()["key"], None)
+
+    def go_on(self, how: str) -> None:
+        """Notes that the scope writes output or returns."""
+        for copy in self._copies:
+            if copy.owed_next == how:
+                copy.owed_next = None
+
+    def raise_copy(self, record: Record, error: BaseException, is_exact: bool) -> None:
+        if record["key"] in self._initially_expected:
+            state = state_of(record)
+            owes_all = not is_exact and not state.get("path_varies")
+            self._copies.append(RaisedCopy(record, error, owes_all, state.get("next"), self._begun.total()))
+
+    def is_exact_copy(self, error: BaseException) -> bool:
+        return not any(copy.error is error and copy.owes_all for copy in self._copies)
+
+    def excuse_children_like(self, key: str) -> None:
+        """Stops expecting the earlier children of a target whose new input has been reported."""
+        for unmatched in self._unmatched_children.pop(self._child_prefix(key), ()):
+            self._expected.pop(unmatched, None)
+
+    # What the try has skipped
+
+    def was_expected(self, key: str) -> bool:
+        return key in self._initially_expected
+
+    def has_unmatched_child_like(self, key: str) -> bool:
+        """Returns whether an unreached child has the same target as the new child with this key."""
+        return bool(self._unmatched_children.get(self._child_prefix(key)))
+
+    def owing_copy(self, kind: str = "", name: str = "") -> RaisedCopy | None:
+        """Returns the latest copy after which the scope still owes something.
+
+        Records with this kind and name do not count, because a loop may run its items in another order.
+        """
+        self._copies = [copy for copy in self._copies if self._owes(copy)]
+        return next((copy for copy in reversed(self._copies) if self._owes(copy, kind, name)), None)
+
+    def is_owing_after(self, key: str) -> bool:
+        return any(copy.record["key"] == key and self._owes(copy) for copy in self._copies)
+
+    def copy_that_caused(self, error: BaseException) -> RaisedCopy | None:
+        """Returns the copy that made the scope raise `error` where an earlier attempt went on."""
+        for copy in reversed(self._copies):
+            is_raised_again = copy.error is error or copy.error is error.__cause__
+            # For example, the handler has read a field that the copy lacks.
+            is_reaction = copy.owes_all and copy.operations_begun == self._begun.total()
+            if (is_raised_again or is_reaction) and self._owes(copy):
+                return copy
+        return None
+
+    def skipped_effects(self) -> list[Record]:
+        """Returns the completed steps and calls that the try has yet to reach."""
+        return [
+            record
+            for record in self._expected.values()
+            if record["status"] == "completed" and record["kind"] in ("step", "call")
+        ]
+
+    def has_name(self, kind: str, name: str) -> bool:
+        return (kind, name) in self._names
+
+    def _owes(self, copy: RaisedCopy, kind: str = "", name: str = "") -> bool:
+        if copy.owed_next:
+            label, _, count = copy.owed_next.rpartition("#")
+            if not label or self._begun[label] < int(count):
+                return True
+        return copy.owes_all and any(
+            record.get("began", 0) >= copy.record.get("order", math.inf)
+            and (record["kind"], record["name"]) != (kind, name)
+            for record in reversed(self._expected.values())
+        )
+
+    def _child_prefix(self, key: str) -> str:
+        matches = (pattern.fullmatch(key, self._name_start) for pattern in _CHILD_KEYS)
+        return next((match[1] for match in matches if match), "")

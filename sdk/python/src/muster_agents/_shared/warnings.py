@@ -1,0 +1,132 @@
+"""The warnings that a worker stores with a task.
+
+The server drops a warning that repeats an earlier one. A message must therefore be the same in every replay,
+so it names steps and targets, but no ids, times or inputs.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+_NAMES_MAX = 10
+
+
+class WorkerWarning(NamedTuple):
+    code: str
+    message: str
+    remedy: str
+    # Whether an effect may be repeated, skipped or unpaid. A strict worker fails the task in that case.
+    stops: bool = False
+
+
+def child_input_changed(target: str) -> WorkerWarning:
+    return WorkerWarning(
+        "child_input_changed",
+        f"The handler calls '{target}' with a new input while an earlier child of that target is unmatched, so "
+        "the work may be done and paid for twice.",
+        "Compute values that change, such as the time, in a step, or give the call an `id`. To repeat the call "
+        "on purpose, retry the task with `from`.",
+        stops=True,
+    )
+
+
+def step_after_failure(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "step_after_failure",
+        f"The step '{name}' ran after a failure and may have undone earlier steps, which another try would not "
+        "repeat.",
+        "If the step undoes work, use `undo` or raise Fatal after it. If it only notifies, move it into a "
+        "cleanup with `defer`.",
+        stops=True,
+    )
+
+
+def step_not_replayed(names: Sequence[str], *, stops: bool) -> WorkerWarning:
+    listed = ", ".join(f"'{name}'" for name in names[:_NAMES_MAX])
+    return WorkerWarning(
+        "step_not_replayed",
+        f"The replay did not reach the recorded operations {listed}, so their work may be repeated or missing.",
+        "If you renamed a step, set `formerly` to its former name. For other changes, give the handler a new "
+        "`version`, or retry the task with `from`.",
+        stops,
+    )
+
+
+def cleanup_withdrawn(capability: str) -> WorkerWarning:
+    return WorkerWarning(
+        "cleanup_withdrawn",
+        f"The cleanup '{capability}' will not run, because an earlier try of this step withdrew it.",
+        "Move the defer() and withdraw() calls out of the step.",
+        stops=True,
+    )
+
+
+def output_not_replayed(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "output_not_replayed",
+        f"The step '{name}' streamed too much output to store, so this retry reuses its result but cannot "
+        "stream the output again.",
+        "Read the output from the earlier task, or return it in the step's result.",
+    )
+
+
+def output_not_taken_back(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "output_not_taken_back",
+        f"The failed operation '{name}' wrote output that was already permanent, so readers still see that "
+        "output.",
+        "Catch the failure inside the step or the child, or call the child without `stream`.",
+    )
+
+
+def usage_missing(model: str | None) -> WorkerWarning:
+    subject = f"The model '{model}'" if model else "An unnamed model"
+    return WorkerWarning(
+        "usage_missing",
+        f"{subject} reported no usage, so its tokens and cost do not count towards any budget.",
+        "Turn on usage reporting in the model's client, or report the usage with `use`.",
+    )
+
+
+def option_ignored(name: str, reason: str) -> WorkerWarning:
+    return WorkerWarning(
+        "option_ignored", f"The option `{name}` has no effect, because {reason}.", "Remove it."
+    )
+
+
+def nested_memory_ignored() -> WorkerWarning:
+    return option_ignored("memory", "run() was called inside a step or another run")
+
+
+def unknown_option(name: str, kind: str, nearest: str | None) -> WorkerWarning:
+    remedy = f"Did you mean '{nearest}'?" if nearest else "Remove the option."
+    return WorkerWarning("option_ignored", f"'{name}' is not an option of a {kind}.", remedy)
+
+
+def agent_not_found(name: str, replacement: str) -> WorkerWarning:
+    return WorkerWarning(
+        "agent_not_found",
+        f"The OpenAI agent '{name}' was active at the end of the previous turn, but is no longer in any "
+        f"`handoffs` list. This turn starts with the agent '{replacement}' instead.",
+        "Keep the agent in a `handoffs` list while conversations still use it.",
+    )
+
+
+def memory_conflict(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "memory_conflict",
+        f"run() was called twice in one turn with memory='{name}'. The calls would overwrite each other's "
+        "messages, so Muster cleared that memory.",
+        "Pass a different `memory` name to each call to run().",
+    )
+
+
+def run_state_changed(subject: str, what: str, advice: str) -> WorkerWarning:
+    return WorkerWarning(
+        "run_state_changed",
+        f"{_capitalized(subject)} changed {what}, and a replay would not repeat that change.",
+        f"{_capitalized(advice)}.",
+    )
+
+
+def _capitalized(text: str) -> str:
+    return text[:1].upper() + text[1:]
