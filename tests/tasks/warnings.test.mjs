@@ -147,7 +147,9 @@ describe("why a task has no worker", () => {
     await credit(world.server, fleet.client, "10");
     const absent = await fleet.agent();
     const handlers = { [fleet.capability]: { price: "3" } };
-    await fleet.worker({ agent: await fleet.agent({ handlers }) });
+    const seller = await fleet.agent();
+    await world.server.ok("PUT", "/api/v1/agents/me", { key: seller.key, body: { handlers } });
+    await fleet.worker({ agent: seller });
     const restricted = await fleet.give({ price: "3", agents: [absent.id] });
     const cheap = await fleet.give({ price: "2" });
     const addressed = await fleet.give({ provider_agent_id: absent.id, priority: "urgent" });

@@ -33,6 +33,7 @@ pub const KNOWN_CODES: &[&str] = &[
     "cleanup_failed",
     "cleanup_started_early",
     "cleanup_withdrawn",
+    "error_not_restored",
     "memory_conflict",
     "option_ignored",
     "output_not_replayed",
