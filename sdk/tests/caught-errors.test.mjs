@@ -135,6 +135,17 @@ describe("a replay", { concurrency: true }, () => {
     });
   }
 
+  test("on a strict worker passes an operation that was rejected before it had a record", async () => {
+    const model = new TaskModel({ isStrict: true });
+    const end = await model.runTwice(async (task) => {
+      const error = await task.ask("When?", { timeoutMs: "soon" }).catch((error) => error);
+      await task.step("fallback", () => {});
+      await park(task);
+      return error instanceof Fatal;
+    });
+    assert.deepEqual([end.output, model.warnings], [true, []]);
+  });
+
   test("lets a slower branch match its child before a new child is created", async () => {
     const model = new TaskModel({ isStrict: true });
     const end = await model.runTwice(async (task) => {

@@ -1,4 +1,5 @@
-// `muster-agents/client`: submits tasks and reads their answers. It needs only `fetch`, and a WebSocket for `watchAgents`.
+// `muster-agents/client`: submits tasks and reads their answers. It needs only `fetch`, and a WebSocket for
+// `watchAgents`.
 //
 // `Client` is the entry point. It also manages conversations, files, schedules and rules, and finds other agents.
 

@@ -90,8 +90,8 @@ export interface WorkerTask<Input = Json> {
   /** The id of the task. A retry is a new task, which has a new id. */
   id: string;
   /**
-   * An id that stays the same across retries. It is the id of the first task that this task retries, or the task's own id.
-   * Use it as a reference in a child's input or in another system.
+   * An id that stays the same across retries. It is the id of the first task that this task retries, or the task's own
+   * id. Use it as a reference in a child's input or in another system.
    */
   workId: string;
   /** The input that the client submitted. */
@@ -290,9 +290,9 @@ export interface WorkerTask<Input = Json> {
    */
   approve: (prompt: string, options?: QuestionOptions<boolean> & { call?: string }) => Promise<boolean>;
   /**
-   * Asks a person a question, and returns the answer. `schema` is a JSON Schema that describes the expected answer. If the
-   * schema is a boolean, a number or an enum, Muster converts the answer or rejects it. With any other schema, the answer
-   * can be any JSON value, so you must validate it.
+   * Asks a person a question, and returns the answer. `schema` is a JSON Schema that describes the expected answer. If
+   * the schema is a boolean, a number or an enum, Muster converts the answer or rejects it. With any other schema, the
+   * answer can be any JSON value, so you must validate it.
    *
    * ```ts
    * worker.task("greet", async (task) => {

@@ -31,6 +31,7 @@ import type { Operation, Scope, Wait } from "../replay/scope.js";
 import { noteAcknowledgement, noteRequest, type Seen } from "../replay/testimony.js";
 import { reasonOfStatus, type StopReason } from "./stop-reason.js";
 import { awaitNewAttempt, checkNewOperation, goOn } from "./path-checks.js";
+import { recordRejection, replayRejection } from "./rejections.js";
 import { StopReports } from "./stop-reports.js";
 import { outputNotReplayed, outputNotTakenBack, stepNotReplayed, unknownOption, type Warning } from "./warnings.js";
 import { type Action, type Claim, withStepName, type Transport, type UsageResponse } from "./transport.js";
@@ -326,9 +327,16 @@ export class Attempt {
       const checking = isNew ? checkNewOperation(this, scope) : undefined;
       if (checking) await checking;
       scope.isHeld = false;
+
+      replayRejection(this, scope, record);
       return await work(scope, record);
     } catch (error) {
       if (error instanceof ReplayDiverged) this.failWith(error);
+      // The handler can see this error, so a replay must throw it too.
+      const isUnrecorded = operation.kind !== undefined && scope.key !== "" && !scope.isRecorded;
+      if (isUnrecorded && !this.hasEnded && !scope.isAborted && !(error instanceof Interrupted)) {
+        recordRejection(this, scope, error);
+      }
       throw error;
     } finally {
       while (!this.hasEnded && !replay.mayLeave(scope)) await this.#untilWoken(scope);
@@ -544,7 +552,8 @@ export class Attempt {
   }
 
   async send(action: Action, fields: Fields = {}): Promise<void> {
-    // The server accepts warnings only while the claim lasts. It must also know of running steps before a cleanup can start.
+    // The server accepts warnings only while the claim lasts. It must also know of running steps before a cleanup can
+    // start.
     if (action === "complete" || action === "fail" || action === "release") {
       await this.#sendingWarnings;
       await this.stopReports.reportRunningSteps();

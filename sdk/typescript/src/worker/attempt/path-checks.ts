@@ -19,8 +19,9 @@ const PARALLEL_QUIET_MS = 10_000;
 const HOLD_POLL_MS = 25;
 
 /**
- * Called when a scope (the handler or a step) goes on: it begins the operation that `next` identifies, writes, or returns.
- * Returns true if output of a failed operation must first be removed from the stream, which takes a new attempt.
+ * Called when a scope (the handler or a step) goes on: it begins the operation that `next` identifies, writes, or
+ * returns. Returns true if output of a failed operation must first be removed from the stream, which takes a new
+ * attempt.
  */
 export function goOn(attempt: Attempt, scope: Scope, next: string): boolean {
   if (scope.failures.length === 0 && !scope.hasPartialOutput) return scope.needsNewAttempt;
@@ -42,7 +43,9 @@ export function awaitNewAttempt(attempt: Attempt, scope: Scope): Promise<never> 
   return awaitedLater(attempt.operation({ name: "take back output" }, () => Promise.resolve(), scope));
 }
 
-/** Waits until `condition` is false, or until no branch seems able to change that. Returns the condition's last value. */
+/**
+ * Waits until `condition` is false, or until no branch seems able to change that. Returns the condition's last value.
+ */
 async function holdWhile(
   attempt: Attempt,
   scope: Scope,

@@ -189,8 +189,9 @@ function awaitsBackoff({ replay: { working } }: Attempt): boolean {
 
 /**
  * Whether the task may be released while its handler listens for messages from the user. The release is allowed if a
- * child task needs this task's slot, if the worker is shutting down, or if output must be removed from the stream. It is never allowed while a step is running.
- * Even a step that is listening may be doing other work too, and a replay would repeat that work.
+ * child task needs this task's slot, if the worker is shutting down, or if output must be removed from the stream. It
+ * is never allowed while a step is running. Even a step that is listening may be doing other work too, and a replay
+ * would repeat that work.
  */
 function mayInterruptListeners(attempt: Attempt): boolean {
   const { working, listening } = attempt.replay;
@@ -306,7 +307,7 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
   // if any. Its `exhausted` flag means that another try is pointless, for example because the step has used all its
   // retries.
   const { failed, possibleUndo } = replay.failures.prepareRetry(error, replay.root);
-  const step = failed[0]?.name;
+  const step = failed[0]?.name || undefined;
 
   // A step that ran after the failure may have refunded a payment, which another try would not make again. The step
   // could also be harmless, such as a notification. So the task is tried again, unless the attempt is strict.

@@ -29,8 +29,8 @@ export interface Transport {
   /** Whether a warning about a possibly repeated, skipped or unpaid effect fails the task. */
   readonly isStrict?: boolean;
   /**
-   * Called just before the handler. Returns `undefined` if the handler may begin at once. Otherwise it returns a promise,
-   * after which the caller must ask again.
+   * Called just before the handler. Returns `undefined` if the handler may begin at once. Otherwise it returns a
+   * promise, after which the caller must ask again.
    */
   admit?(attempt: Attempt): Promise<unknown> | undefined;
   send(action: Action, payload: Fields): Promise<unknown>;

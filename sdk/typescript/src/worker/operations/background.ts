@@ -59,7 +59,8 @@ export async function start(
   function operationFor({ id, input }: { id: string | undefined; input: unknown }): Operation {
     const stepId = `${id || digest(inputIdentity(input, options.files))}${ID_SUFFIX}`;
     const operation = operationOf({ name: `start ${recordedAs}`, id: stepId }, []);
-    // Two children may run different capabilities of the same agent. A replay tells them apart by the hash in `variant`.
+    // Two children may run different capabilities of the same agent. A replay tells them apart by the hash in
+    // `variant`.
     return id ? operation : { ...operation, variant: variantOf(recordedAs, options), childTarget: target };
   }
 

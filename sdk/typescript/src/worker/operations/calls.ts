@@ -18,13 +18,13 @@ import { asText, type Fields, type Json, type Part, type TaskView, textOf } from
 import type { Attempt } from "../attempt/attempt.js";
 import { checkNewOperation } from "../attempt/path-checks.js";
 import { asRecorded } from "../replay/earlier-ids.js";
-import { serializeError } from "../replay/error-copies.js";
+import { recordRejection } from "../attempt/rejections.js";
 import { checkChildOptions } from "./child-options.js";
-import { recordedError, recordsNamed } from "./steps.js";
+import { recordsNamed } from "./steps.js";
 import { type ChildCreation, hasEnded } from "../attempt/children.js";
 import { digest } from "../replay/digests.js";
 import { checkedJson, decodeResult, encodeResult } from "../replay/encoding.js";
-import { ChildFailed, errorToJson, Fatal, ReplayDiverged } from "../errors.js";
+import { ChildFailed, Fatal, ReplayDiverged } from "../errors.js";
 import type { Child } from "../attempt/outcomes.js";
 import { isFailedChild, type RecordChanges, type RecordState, type StepRecord } from "../replay/records.js";
 import { Relay } from "./relay.js";
@@ -84,20 +84,6 @@ const hasCallEnded = (
 ): record is StepRecord & { status: "completed" | "caught" | "failed" } =>
   record !== undefined && (record.status === "completed" || isFailedChild(record));
 
-/** If the handler caught the server's refusal to create a child in an earlier attempt, throws that refusal again. */
-function replayRejection(attempt: Attempt, scope: Scope, record: StepRecord | undefined): void {
-  if (record?.status !== "caught" || !record.state?.rejected) return;
-  const error = recordedError(attempt, record);
-  attempt.replay.recordFailure(scope, error);
-  throw error;
-}
-
-/** Returns the record fields that store the server's refusal to create a child. */
-const rejectionFields = (error: Error, rejected: NonNullable<RecordState["rejected"]>): RecordChanges => ({
-  error: errorToJson(error),
-  state: { thrown: serializeError(error), rejected },
-});
-
 /**
  * If a call's target is an agent id, returns a hash of the call's capability and agreement. The key of a call's record
  * contains neither value, so the key alone may not identify a call to that agent. A replay uses the hash to tell such
@@ -133,7 +119,7 @@ function creationRequest(task: Fields, key: string, record: StepRecord | undefin
   const continues = record?.status === "pending" || (record?.status === "withdrawn" && record.attempt);
   return {
     task: { ...task, key: digest(key) + suffix },
-    record: continues ? record.number : undefined,
+    record: continues && !rejected ? record.number : undefined,
   };
 }
 
@@ -155,9 +141,7 @@ async function createChild(attempt: Attempt, scope: Scope, request: ChildCreatio
   await attempt.wait(scope, {}, () => created);
   if (!(created instanceof Error)) return created as Child;
 
-  // The cause of the refusal may have gone by the time of a replay, which must still take the same path.
-  const rejected = { key: String(request.task.key), record: request.record };
-  attempt.replay.recordFailure(scope, created, rejectionFields(created, rejected));
+  recordRejection(attempt, scope, created, { key: String(request.task.key), record: request.record });
   throw created;
 }
 
@@ -274,7 +258,6 @@ export function call(
 
   const output = attempt.operation(operation, async (scope, earlierRecord) => {
     checkInput(earlierRecord, operation.digest, operation.name.slice("call:".length));
-    replayRejection(attempt, scope, earlierRecord);
     if (hasCallEnded(earlierRecord)) await attempt.replayOutput(scope, earlierRecord);
     else await runCall(attempt, scope, task, earlierRecord);
     const record = attempt.replay.records.get(scope.key) as StepRecord;
@@ -357,8 +340,7 @@ class MapRun {
     };
 
     const work = async (scope: Scope, record: StepRecord | undefined): Promise<number[]> => {
-      // A pull has a record only if the server has refused to create a child.
-      replayRejection(this.#attempt, scope, record);
+      // A pull has a record only if the server has refused to create a child. This try asks again.
       if (record && record.status !== "withdrawn")
         this.#attempt.replay.records.put(record.key, { status: "withdrawn" });
 
@@ -512,7 +494,7 @@ class MapRun {
     for (const { outcome } of created) {
       if (!(outcome instanceof Error)) continue;
       const name = asText(this.id || this.target);
-      replay.recordFailure(scope, outcome, { kind: "call", name, ...rejectionFields(outcome, {}) });
+      recordRejection(this.#attempt, scope, outcome, {}, { kind: "call", name });
       throw outcome;
     }
   }

@@ -6,8 +6,8 @@ import { optionIgnored } from "../attempt/warnings.js";
 import { RejectedOption } from "../errors.js";
 
 /**
- * Rejects `key`, because the library chooses a child's idempotency key itself. Older libraries ignored the option, and a
- * task that such a library began must be able to finish. `hasChild` tells whether the operation has a recorded child.
+ * Rejects `key`, because the library chooses a child's idempotency key itself. Older libraries ignored the option, and
+ * a task that such a library began must be able to finish. `hasChild` tells whether the operation has a recorded child.
  */
 export function checkChildOptions(
   attempt: Attempt,

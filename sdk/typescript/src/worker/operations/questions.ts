@@ -7,6 +7,7 @@
 import { MusterError } from "../../client/errors.js";
 import { asText, type Fields, type Part } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { recordRejection } from "../attempt/rejections.js";
 import { digest } from "../replay/digests.js";
 import { checkedDepth, checkedJson, decodeResult, encodeResult } from "../replay/encoding.js";
 import { Fatal, Interrupted, ReplayDiverged } from "../errors.js";
@@ -42,8 +43,9 @@ export function ask(attempt: Attempt, { id, timeoutMs, ...question }: Fields, se
         );
       }
 
-      if (!record) checkedDepth("a question", checkedJson("a question", { ...question, timeoutMs }));
-      if (!record && Number.isNaN(Number(timeoutMs ?? 0))) {
+      const isUnchecked = !record || record.state?.rejected;
+      if (isUnchecked) checkedDepth("a question", checkedJson("a question", { ...question, timeoutMs }));
+      if (isUnchecked && Number.isNaN(Number(timeoutMs ?? 0))) {
         throw new Fatal("`timeoutMs` must be a number of milliseconds");
       }
 
@@ -130,7 +132,12 @@ async function awaitAnswer(
       await send({ ...question, id, ends_step: false });
     } catch (error) {
       attempt.throwIfEnded(scope);
-      if (!isAlreadyAnswered(error)) throw new Fatal((error as Error).message, { cause: error });
+      if (!isAlreadyAnswered(error)) {
+        const rejection = new Fatal((error as Error).message, { cause: error });
+        recordRejection(attempt, scope, rejection);
+        throw rejection;
+      }
+
       // The question has already been answered, so fetch the answer. The server finds the answer through the question's
       // record, which may be missing if an older library began the task. So save the record first.
       await attempt.save(scope);

@@ -11,9 +11,10 @@ import { warnOfUnknown } from "../../client/tasks/options.js";
 import type { TaskType } from "../../client/typed/task-type.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
+import { recordedError } from "../attempt/rejections.js";
 import { asRecorded } from "../replay/earlier-ids.js";
-import { errorNotRestored, stepAfterFailure } from "../attempt/warnings.js";
-import { isExactCopy, restoreError, serializeError } from "../replay/error-copies.js";
+import { stepAfterFailure } from "../attempt/warnings.js";
+import { isExactCopy, serializeError } from "../replay/error-copies.js";
 import { digest, digestOfArguments } from "../replay/digests.js";
 import { checkedJson, decodeResult, type EncodedResult, encodeResult } from "../replay/encoding.js";
 import {
@@ -66,9 +67,9 @@ export interface StepOptions {
   timeoutMs?: number;
   /**
    * The capability or task type that reverses the step, such as "refund". If the task fails, is cancelled or misses its
-   * deadline, Muster runs the undos of all steps that have begun, newest first. The handler of the undo reads the step's
-   * idempotency key and result from `task.undoing`. Once a handler has reached a step with an undo, the handler runs as
-   * on a `strict` worker.
+   * deadline, Muster runs the undos of all steps that have begun, newest first. The handler of the undo reads the
+   * step's idempotency key and result from `task.undoing`. Once a handler has reached a step with an undo, the handler
+   * runs as on a `strict` worker.
    */
   undo?: string | TaskType | undefined;
 }
@@ -271,13 +272,6 @@ export async function replayOutcome(attempt: Attempt, scope: Scope, record: Step
 /** Notes that the handler gets the copy of a caught error, and must go on as it did after the original. */
 export function oweRecordedPath({ replay }: Attempt, scope: Scope, record: StepRecord, copy: unknown): void {
   replay.pathOf(scope.parent ?? replay.root).owe(record, copy, isExactCopy(copy));
-}
-
-/** Returns a copy of the error that a record stores. */
-export function recordedError(attempt: Attempt, { state, name }: StepRecord): unknown {
-  return restoreError(state?.thrown, () => {
-    if (!attempt.hasEnded) attempt.warn(errorNotRestored(name));
-  });
 }
 
 /** Wraps a step's function, so that cleanups wait for the function even if the step has been abandoned. */

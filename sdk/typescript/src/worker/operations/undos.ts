@@ -1,5 +1,5 @@
-// Implements the `undo` option of a step. The undo is registered with the server before the step's function runs. If the
-// task ends unsuccessfully, the server submits the undo as a cleanup task, whose handler reads `task.undoing`.
+// Implements the `undo` option of a step. The undo is registered with the server before the step's function runs. If
+// the task ends unsuccessfully, the server submits the undo as a cleanup task, whose handler reads `task.undoing`.
 
 import { MusterError, Unavailable } from "../../client/errors.js";
 import { pathOf } from "../../client/http/api.js";

@@ -4,10 +4,10 @@
 // constructor because a record names it. JavaScript also cannot look up a class by its name, so a process knows only
 // the built-in classes, the library's classes, and the classes that its own steps have thrown.
 //
-// Any other class is first replaced by an empty stand-in of the same name. The real class becomes known when the handler
-// evaluates `error instanceof CardDeclined`, because that expression calls `CardDeclined[Symbol.hasInstance]`. Error
-// classes inherit that method from `Error`, so this module defines the method there. If the names match, the copy gets
-// the real class, with its methods. For every value other than a copy, `instanceof` has its usual result.
+// Any other class is first replaced by an empty stand-in of the same name. The real class becomes known when the
+// handler evaluates `error instanceof CardDeclined`, because that expression calls `CardDeclined[Symbol.hasInstance]`.
+// Error classes inherit that method from `Error`, so this module defines the method there. If the names match, the copy
+// gets the real class, with its methods. For every value other than a copy, `instanceof` has its usual result.
 
 import * as clientErrors from "../../client/errors.js";
 import { TypeMismatch } from "../../client/typed/task-type.js";
@@ -28,7 +28,9 @@ const LIBRARY_CLASSES = {
   TypeMismatch,
 };
 
-/** The recorded names of the classes that every process knows. The `$` sets them apart from an application's classes. */
+/**
+ * The recorded names of the classes that every process knows. The `$` sets them apart from an application's classes.
+ */
 const FIXED_NAMES = new Map<object, string>([
   ...[...BUILT_IN_CLASSES, DOMException].map(({ name, prototype }) => [prototype, `$${name}`] as const),
   ...Object.entries(LIBRARY_CLASSES).map(([name, { prototype }]) => [prototype, `$${name}`] as const),

@@ -42,7 +42,9 @@ function failuresBehind(cause: unknown, outer: Scope, failures: Failure[]): Fail
 
 /** What the next try of a handler or step must know about the try that has failed. */
 export interface FailedTry {
-  /** The records of the operations whose failures were not handled. The first one has thrown the try's error, if any. */
+  /**
+   * The records of the operations whose failures were not handled. The first one has thrown the try's error, if any.
+   */
   failed: StepRecord[];
   /** The steps and calls that completed after such a failure, and so may have undone earlier work. */
   cleanups: StepRecord[];
@@ -143,8 +145,8 @@ export class Failures {
   }
 
   /**
-   * Notes that the scope's own code has failed after these failures. What the scope recorded since may belong to a `catch`
-   * block, which the next try need not reach.
+   * Notes that the scope's own code has failed after these failures. What the scope recorded since may belong to a
+   * `catch` block, which the next try need not reach.
    */
   #flagVaryingPath(failures: Failure[]): void {
     for (const { scope } of failures) {

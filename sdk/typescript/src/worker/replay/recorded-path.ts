@@ -166,8 +166,8 @@ export class RecordedPath {
   }
 
   /**
-   * Returns an error if the scope owes something, and so must not return or begin a new operation. `name` is the name of
-   * that operation. Owed records of the same name do not count, because a loop may have changed its order.
+   * Returns an error if the scope owes something, and so must not return or begin a new operation. `name` is the name
+   * of that operation. Owed records of the same name do not count, because a loop may have changed its order.
    */
   divergenceBefore(name?: string): ReplayDiverged | undefined {
     const latest = this.#owingCopies(name).at(-1);

@@ -55,13 +55,16 @@ export interface RecordState {
   /** The copy of a step's error, as JSON text. */
   thrown?: string;
   /**
-   * What the enclosing scope did first after it had caught this failure. It is "write", "return", or an operation's kind,
-   * name and count. For example, `step:invoice#2` is the second step of that name in the scope.
+   * What the enclosing scope did first after it had caught this failure. It is "write", "return", or an operation's
+   * kind, name and count. For example, `step:invoice#2` is the second step of that name in the scope.
    */
   next?: string;
   /** True if the scope failed for another reason after it had caught this failure, so later tries may differ. */
   path_varies?: boolean;
-  /** Set if the server refused to create a call's child. It has the request's idempotency key and record number. */
+  /**
+   * Set if the operation was rejected before it could do its work. For a call, it has the idempotency key and the
+   * record number of the request that the server refused.
+   */
   rejected?: { key?: string; record?: number | undefined };
   /** How many leading items of a failed step's `output` are already final in the stream. */
   final?: number;

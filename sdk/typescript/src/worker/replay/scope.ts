@@ -119,8 +119,8 @@ export class Scope {
   /** The value of `state.next` that identifies this operation in its parent scope. */
   pathId = "";
   /**
-   * True while a new operation is being compared with the recorded path. It must get no record meanwhile, because a retry
-   * would then let the operation pass.
+   * True while a new operation is being compared with the recorded path. It must get no record meanwhile, because a
+   * retry would then let the operation pass.
    */
   isHeld = false;
   /** Set if this operation has failed in this attempt. */

@@ -32,8 +32,8 @@ export interface WorkerOptions extends ConnectionOptions {
    */
   probePort?: number | undefined;
   /**
-   * If true, the worker fails a task before an effect that may be repeated, skipped or left unpaid. The task's error has
-   * the type `strict_stop`. By default, the worker stores a warning with the task and continues. Use `strict` in
+   * If true, the worker fails a task before an effect that may be repeated, skipped or left unpaid. The task's error
+   * has the type `strict_stop`. By default, the worker stores a warning with the task and continues. Use `strict` in
    * production.
    */
   strict?: boolean | undefined;
