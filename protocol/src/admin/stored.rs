@@ -118,9 +118,10 @@ pub struct TaskRow {
     pub provider: Option<AgentRef>,
     /// Whether it waits in a queue for a worker.
     pub waiting: bool,
-    /// What the task is waiting for: `input`, `tasks`, `time`, `rule`, `budget`, `event` or `turn`.
+    /// What the task is waiting for: `input`, `tasks`, `time`, `rule`, `budget`, `event`, `turn`, `steps` or `cleanup`.
     /// The value `turn` means that the task waits for an earlier turn of its conversation, or for
-    /// an earlier cleanup. Waiting for a worker is not listed here.
+    /// an earlier cleanup. With `steps`, a cleanup waits for the steps of the ended task to stop. With
+    /// `cleanup`, a retry waits for a cleanup. Waiting for a worker is not listed here.
     pub waiting_for: Vec<String>,
     /// The name of the rule that keeps the task from starting. A rule is a limit that an owner puts
     /// on tasks.
