@@ -48,10 +48,10 @@ export async function sagaOf(fleet, { records = { reports_stops: true }, at = ()
       return claim.task.outcome.undoing;
     },
     /** Whether a task is still held. A claim makes the server check the hold at once. */
-    isHeld: async (id) => (await fleet.refusal(agent, `POST /${id}/claim`)) === "TASK_TAKEN" && isUnclaimed(id),
+    async isHeld(id) {
+      const refusal = await fleet.refusal(agent, `POST /${id}/claim`);
+      const { status, attempt } = await fleet.ok(fleet.owner, `GET /${id}`);
+      return refusal !== undefined && status === "pending" && attempt === 0;
+    },
   };
-
-  async function isUnclaimed(id) {
-    return (await fleet.ok(fleet.owner, `GET /${id}`)).attempt === 0;
-  }
 }
