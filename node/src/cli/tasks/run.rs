@@ -27,8 +27,6 @@ use crate::cli::common::{input, output};
 use crate::cli::{RunError, wait_for_shutdown_signal};
 use crate::typed_answer::read_answer;
 
-/// How often the command asks why a pending task has no worker.
-const NO_WORKER_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The command exits without the task's warnings if reading them takes longer than this.
 const WARNINGS_TIMEOUT: Duration = Duration::from_secs(3);
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -83,7 +81,6 @@ pub(crate) async fn run(
     }
 
     let task = submission.await?;
-    let watched_task = task.clone();
     let mut reader = TaskFollower {
         task,
         printer: StreamPrinter::new(false),
@@ -92,15 +89,15 @@ pub(crate) async fn run(
         questions: VecDeque::new(),
     };
 
+    // If no worker may claim the task, the library prints the reason while `follow` waits.
     let result = tokio::select! {
         result = Box::pin(reader.follow()) => Some(result),
-        () = Box::pin(explain_while_pending(&watched_task)) => None,
         () = wait_for_shutdown_signal() => None,
     };
     reader.printer.end_line();
 
     if let Some(result) = result {
-        Box::pin(print_warnings(&watched_task)).await;
+        Box::pin(print_warnings(&reader.task)).await;
         result?;
         for (_, file) in &reader.files {
             run_files::save_or_print_url(&client, file, save_to.as_deref()).await?;
@@ -117,42 +114,12 @@ pub(crate) async fn run(
     Err(format!("task {} {outcome}", reader.task.id).into())
 }
 
-fn warnings_of(task: &Value) -> impl Iterator<Item = &Value> {
-    task["warnings"].as_array().into_iter().flatten()
-}
-
-/// Prints why no worker may claim the task, whenever the reason changes, until the task has started.
-/// The future never completes, because that would end the `select!` that polls it.
-async fn explain_while_pending(task: &TaskHandle) {
-    let mut last_line = String::new();
-    loop {
-        tokio::time::sleep(NO_WORKER_CHECK_INTERVAL).await;
-        let Ok(view) = task.get().await else { continue };
-        if view["status"] != "pending" || view["attempt"] != 0 {
-            break;
-        }
-
-        let reason = warnings_of(&view)
-            .find(|warning| format_value(&warning["code"]).starts_with("no_worker"));
-        if let Some(line) = reason.map(warning_line)
-            && line != last_line
-        {
-            output::print_to_stderr(&format!(
-                "{line}\nThe task will wait for a worker. Press Ctrl-C to cancel the task."
-            ));
-            last_line = line;
-        }
-    }
-
-    std::future::pending().await
-}
-
 /// Prints the warnings of a task that has ended.
 async fn print_warnings(task: &TaskHandle) {
     let Ok(Ok(view)) = tokio::time::timeout(WARNINGS_TIMEOUT, task.get()).await else {
         return;
     };
-    for warning in warnings_of(&view) {
+    for warning in view["warnings"].as_array().into_iter().flatten() {
         output::print_to_stderr(&format!("Warning: {}", warning_line(warning)));
     }
 }
