@@ -1,5 +1,7 @@
 //! The library's error type, and the conversion of panics into errors.
 
+mod boxed;
+
 use std::any::Any;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, Location};
@@ -9,6 +11,7 @@ use futures_util::FutureExt;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
+pub use self::boxed::{BoxedError, adapt_errors};
 use crate::json::{as_text, or_default, view};
 use crate::time::milliseconds;
 
@@ -16,6 +19,9 @@ use crate::time::milliseconds;
 pub(crate) const GENERIC_FAILURE_MESSAGE: &str = "The agent's code failed";
 /// Longer error messages are shortened before they are sent to Muster.
 pub(crate) const ERROR_BYTES_MAX: usize = 16 * 1024;
+/// An error keeps at most this many of its sources, because a chain of sources can be circular.
+const CAUSES_MAX: usize = 32;
+const STRICT_STOP: &str = "strict_stop";
 
 /// The fields of [`Error::details`] that the library itself acts on.
 #[derive(Default, Deserialize)]
@@ -57,7 +63,11 @@ pub(crate) struct TaskError<'a> {
 }
 
 /// The error type of this library. The `?` operator converts any [`std::error::Error`] into this
-/// type.
+/// type, and converts this type into an `anyhow::Error` or a boxed error. Use [`Self::from_boxed`]
+/// to convert those two back.
+///
+/// `{error}` displays the error's own message. `{error:#}` appends the [causes](Self::causes), and
+/// so does the message that Muster stores for a failed task or step.
 ///
 /// In a hosted agent, an error from a method call or a task is sent to the caller with its message.
 /// The messages of all other errors, and of panics, are never sent to clients.
@@ -67,6 +77,12 @@ pub struct Error {
     kind: ErrorKind,
     code: Option<String>,
     details: Box<Value>,
+    #[serde(default, skip_serializing_if = "<[String]>::is_empty")]
+    causes: Box<[String]>,
+    /// True if the code was added to an error that had none. Any other error with a code comes from
+    /// the server or from another task.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    has_own_code: bool,
     /// The source location at which the error was created or converted by `?`.
     #[serde(skip)]
     location: Option<&'static Location<'static>>,
@@ -104,6 +120,8 @@ impl Error {
             kind: ErrorKind::Other,
             code: None,
             details: Box::default(),
+            causes: Box::default(),
+            has_own_code: false,
             location,
         }
     }
@@ -144,14 +162,49 @@ impl Error {
         }
     }
 
-    /// Returns the server's stable error code, such as `not_found`. For a failed task, the code is
-    /// the `type` of the task's error.
+    /// Gives the error a code of your own. A replay restores the code, so a handler can branch on
+    /// it. If the error fails the task, the code becomes the `type` of the task's error.
+    ///
+    /// ```
+    /// let error = muster_agents::Error::fatal("the card has expired").with_code("card_declined");
+    /// assert_eq!(error.code(), Some("card_declined"));
+    /// ```
+    #[must_use]
+    pub fn with_code(self, code: impl Into<String>) -> Self {
+        Self {
+            has_own_code: self.has_own_code || self.code.is_none(),
+            code: Some(code.into()),
+            ..self
+        }
+    }
+
+    /// Adds data that a handler can read with [`Self::details`], also in a replay. The data is
+    /// stored in the failed step's record, and is not sent to the task's client.
+    #[must_use]
+    pub fn with_details(mut self, details: Value) -> Self {
+        match (&mut *self.details, details) {
+            (Value::Object(fields), Value::Object(more)) => fields.extend(more),
+            (current, details) => *current = details,
+        }
+        self
+    }
+
+    /// Returns the messages of the original error's [`source`](std::error::Error::source) chain.
+    /// The last message is that of the root cause.
+    #[must_use]
+    pub fn causes(&self) -> &[String] {
+        &self.causes
+    }
+
+    /// Returns the server's stable error code, such as `not_found`, or the code that you set with
+    /// [`Self::with_code`]. For a failed task, the code is the `type` of the task's error.
     #[must_use]
     pub fn code(&self) -> Option<&str> {
         self.code.as_deref()
     }
 
-    /// Returns additional information from the server, such as the name of the invalid `field`.
+    /// Returns additional information from the server, such as the name of the invalid `field`, or
+    /// the data that you added with [`Self::with_details`].
     #[must_use]
     pub fn details(&self) -> &Value {
         &self.details
@@ -204,6 +257,17 @@ impl Error {
         Self::coded("replay_diverged", message).into_fatal()
     }
 
+    /// Creates the error with which a strict worker fails a task. The task's error includes
+    /// `details`.
+    pub(crate) fn strict_stop(message: String, details: Value) -> Self {
+        Self {
+            location: None,
+            ..Self::fatal(message)
+                .with_code(STRICT_STOP)
+                .with_details(details)
+        }
+    }
+
     pub(crate) fn timed_out(message: String) -> Self {
         Self::coded("TimedOut", message)
     }
@@ -219,11 +283,9 @@ impl Error {
         view(&self.details)
     }
 
-    pub(crate) fn with_details(self, details: Value) -> Self {
-        Self {
-            details: Box::new(details),
-            ..self
-        }
+    /// Returns whether this error is `original`, or wraps `original` as one of its causes.
+    pub(crate) fn stems_from(&self, original: &Self) -> bool {
+        self == original || self.causes.contains(&original.message)
     }
 
     pub(crate) fn retryable_if(self, is_retryable: bool) -> Self {
@@ -285,14 +347,19 @@ impl Error {
             ErrorKind::RetryLaterMs(_) => "RetryLater",
         };
 
-        let message = &self.message[..self.message.floor_char_boundary(ERROR_BYTES_MAX)];
+        let message = self.full_message();
+        let message = &message[..message.floor_char_boundary(ERROR_BYTES_MAX)];
         let traceback = self.location.map(|location| format!("at {location}"));
         let known = self.known_details();
-        let mut details = json!({ "traceback": traceback });
+        let mut details = json!({});
+        if self.has_own_code && self.code() == Some(STRICT_STOP) && self.details.is_object() {
+            details = Value::clone(&self.details);
+        }
+        details["traceback"] = json!(traceback);
         if let Some(step) = step {
             details["step"] = step.into();
         }
-        if self.code.is_none()
+        if (self.code.is_none() || self.has_own_code)
             && let Some(user_message) = known.user_message
         {
             details["user_message"] = user_message.into();
@@ -325,6 +392,31 @@ impl Error {
             &self.message
         }
     }
+
+    /// Returns the message followed by its causes. Many errors already quote their source, and such
+    /// a cause is not repeated.
+    pub(crate) fn full_message(&self) -> String {
+        let mut message = self.message.clone();
+        for cause in &self.causes {
+            if !message.contains(cause.as_str()) {
+                message.push_str(": ");
+                message.push_str(cause);
+            }
+        }
+        message
+    }
+}
+
+/// Returns `first` and its sources.
+fn source_chain<'a>(
+    first: Option<&'a (dyn std::error::Error + 'static)>,
+) -> impl Iterator<Item = &'a (dyn std::error::Error + 'static)> {
+    std::iter::successors(first, |&error| error.source()).take(CAUSES_MAX)
+}
+
+/// Returns the messages of an error's `source` and of the sources behind it.
+fn cause_messages(source: Option<&(dyn std::error::Error + 'static)>) -> Box<[String]> {
+    source_chain(source).map(ToString::to_string).collect()
 }
 
 /// Runs user code, and converts a panic into an error.
@@ -338,15 +430,19 @@ pub(crate) fn catch_panic<T>(
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
+        if f.alternate() {
+            f.write_str(&self.full_message())
+        } else {
+            f.write_str(&self.message)
+        }
     }
 }
 
 // When `main` returns an error, Rust prints its `Debug` form. `Debug` therefore shows the plain
-// message, like `Display`.
+// message with its causes.
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
+        f.write_str(&self.full_message())
     }
 }
 
@@ -355,18 +451,12 @@ impl fmt::Debug for Error {
 impl<E: std::error::Error> From<E> for Error {
     #[track_caller]
     fn from(error: E) -> Self {
-        Self::new(error)
+        Self {
+            causes: cause_messages(error.source()),
+            ..Self::new(&error)
+        }
     }
 }
 
-impl From<Error> for Box<dyn std::error::Error + Send + Sync> {
-    fn from(error: Error) -> Self {
-        error.message.into()
-    }
-}
-
-impl From<Error> for Box<dyn std::error::Error> {
-    fn from(error: Error) -> Self {
-        error.message.into()
-    }
-}
+#[cfg(test)]
+mod tests;

@@ -20,7 +20,9 @@
 //! | Submit tasks, chat, and read results | The [`client`] module |
 //! | Find, message, hire and pay other agents | [`worker::Task::discover`], [`worker::Task::negotiate`] and [`Worker::on`] |
 //! | Declare input and output types | [`TaskType`] |
+//! | Undo work after a failure | [`worker::Step::undo`] and [`Worker::strict`] |
 //! | Inspect errors, or control how a task fails | [`Error`] |
+//! | Write handlers with `anyhow` | [`adapt_errors`] |
 //!
 //! If you enable the `opentelemetry` feature, each handler runs in a span within the caller's
 //! trace.
@@ -104,7 +106,7 @@ pub use rusqlite;
 pub use serde_json::{Value, json};
 
 pub use crate::client::Client;
-pub use crate::error::{Error, Result};
+pub use crate::error::{BoxedError, Error, Result, adapt_errors};
 pub use crate::hosted::agent::{Agent, Context, Source};
 pub use crate::hosted::call::{Args, Stream};
 pub use crate::hosted::caller::Caller;

@@ -24,7 +24,6 @@ pub(crate) mod tasks;
 
 pub(crate) mod agents;
 
-use std::marker::PhantomData;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -48,6 +47,7 @@ pub use self::tasks::schedules::Scheduling;
 pub use self::tasks::selection::BulkResult;
 pub use self::tasks::submission::Submission;
 pub use self::tasks::targets::{Deal, Target};
+pub use self::tasks::warnings::TaskWarning;
 use self::transport::responses::parse_response;
 use crate::error::{Error, Result};
 
@@ -66,12 +66,7 @@ impl Client {
     /// Returns a handle for an existing task.
     #[must_use]
     pub fn task(&self, id: &str) -> TaskHandle {
-        TaskHandle {
-            id: id.to_owned(),
-            existed: false,
-            api: self.api.clone(),
-            output: PhantomData,
-        }
+        TaskHandle::new(self.api.clone(), id.to_owned(), false)
     }
 
     /// Returns a handle for the named conversation. Muster creates the conversation when you send

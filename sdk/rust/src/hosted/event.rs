@@ -88,7 +88,9 @@ pub async fn handle<A: Agent>(
 
     // Choose the error message for the caller, and decide whether to call the `on_error` hook. For
     // a timer, `on_error` is called only after the last try.
+    let full_message = error.full_message();
     let (public_message, is_reported) = match frame.t.as_str() {
+        "task" if !error.is_panic() => (full_message.as_str(), false),
         "call" | "task" => (error.public_text(), false),
         "write" if context.connection().is_some_and(Connection::is_readonly) => (READONLY, false),
         "write" => ("State update rejected", false),

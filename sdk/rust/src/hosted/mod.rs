@@ -27,6 +27,7 @@ pub mod remote;
 pub mod retry;
 pub mod task;
 pub mod timer;
+mod wrong_import;
 
 // The `Agent` trait, and the methods of its `Context`.
 pub mod agent;

@@ -11,7 +11,13 @@ use super::frame::OutgoingFrame;
 use crate::error::Result;
 
 /// A task that was assigned to a hosted agent. Worker handlers receive a
-/// [`worker::Task`](crate::worker::Task) instead.
+/// [`worker::Task`](crate::worker::Task) instead, and the compiler says so if you mix them up:
+///
+/// ```compile_fail,E0599
+/// async fn handler(task: muster_agents::Task) -> muster_agents::Result {
+///     task.write("Hello").await
+/// }
+/// ```
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(from = "Value")]
 #[non_exhaustive]
@@ -26,6 +32,17 @@ pub struct Task {
     pub input: Value,
     /// All other fields of the task, as returned by the REST API.
     pub details: Value,
+}
+
+impl Task {
+    /// Returns an id that stays the same when the task is retried. It is the id of the first task.
+    #[must_use]
+    pub fn work_id(&self) -> &str {
+        self.details["earlier_task_ids"][0]
+            .as_str()
+            .or(self.details["retry_of"].as_str())
+            .unwrap_or(&self.id)
+    }
 }
 
 impl From<Value> for Task {

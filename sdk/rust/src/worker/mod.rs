@@ -44,7 +44,7 @@ pub use self::runtime::builder::Worker;
 pub use self::runtime::middleware::{Invocation, InvocationKind, Next};
 pub use self::runtime::options::HandlerOptions;
 pub use self::task::background::{Post, ScheduledBy, Start};
-pub use self::task::cleanup::{Cleanup, Defer, Outcome};
+pub use self::task::cleanup::{Cleanup, Defer, Outcome, Undoing};
 pub use self::task::handle::Task;
 pub use self::task::logging::{TaskLogger, log_to_task};
 #[doc(hidden)]

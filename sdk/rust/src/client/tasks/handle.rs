@@ -14,10 +14,11 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::selection::event_request;
+use super::warnings::{LoggedWarnings, QueueWatch, TaskCondition, TaskWarning};
 use crate::client::transport::api::{Api, EventStream, random_key, task_path};
 use crate::client::transport::responses::parse_id;
 use crate::error::{Error, Result};
-use crate::json::{take_field, view};
+use crate::json::{into_record, take_field, view};
 use crate::parts::{PartView, StreamEventData};
 use crate::sse::Event;
 use crate::typed_values::decode_output;
@@ -31,10 +32,27 @@ pub struct TaskHandle<Output = Value> {
     /// The id of the task.
     pub id: String,
     /// True if a task with the same idempotency `key` already existed. In that case, the handle
-    /// refers to the existing task.
+    /// refers to the existing task, and [`Self::latest`] finds its newest retry.
     pub existed: bool,
     pub(crate) api: Arc<Api>,
-    pub(crate) output: PhantomData<fn() -> Output>,
+    logged_warnings: LoggedWarnings,
+    output: PhantomData<fn() -> Output>,
+}
+
+impl<Output> TaskHandle<Output> {
+    pub(crate) fn new(api: Arc<Api>, id: String, existed: bool) -> Self {
+        Self {
+            id,
+            existed,
+            api,
+            logged_warnings: LoggedWarnings::default(),
+            output: PhantomData,
+        }
+    }
+
+    fn queue_watch(&self) -> QueueWatch {
+        QueueWatch::new(self.api.clone(), &self.id, self.logged_warnings.clone())
+    }
 }
 
 impl<Output> Clone for TaskHandle<Output> {
@@ -42,6 +60,7 @@ impl<Output> Clone for TaskHandle<Output> {
         Self {
             id: self.id.clone(),
             api: self.api.clone(),
+            logged_warnings: self.logged_warnings.clone(),
             ..*self
         }
     }
@@ -54,6 +73,7 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
         Parts {
             events: EventStream::new(self.api.clone(), &self.id, 0),
             reader: PartReader::default(),
+            queue_watch: self.queue_watch(),
         }
     }
 
@@ -68,10 +88,14 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
 
     /// Waits for the task to end, and returns the handler's result. If the task fails, the error
     /// code is the `type` of the task's error.
+    ///
+    /// If no connected worker may take the task, the client logs the reason and keeps waiting. The
+    /// same applies while you read the task's stream.
     pub async fn result(&self) -> Result<Output> {
         let mut events = EventStream::new(self.api.clone(), &self.id, AFTER_ALL_CHUNKS);
+        let mut queue_watch = self.queue_watch();
         loop {
-            let Event { name, mut data, .. } = events.next().await?;
+            let Event { name, mut data, .. } = next_event(&mut events, &mut queue_watch).await?;
             match name.as_str() {
                 "stream.done" => return decode_output(take_field(&mut data, "result")),
                 "stream.error" => {
@@ -88,6 +112,22 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     /// [`Client::tasks`](crate::client::Client::tasks).
     pub async fn get(&self) -> Result<Value> {
         self.api.get(&task_path(&self.id, "")).await
+    }
+
+    /// Returns the task's warnings, oldest first. They include the reason why no worker takes a
+    /// queued task, and any cleanup that has failed.
+    pub async fn warnings(&self) -> Result<Vec<TaskWarning>> {
+        Ok(into_record::<TaskCondition>(self.get().await?).warnings)
+    }
+
+    /// Returns a handle for the newest retry of the task, or for the task itself if it has no
+    /// retry. This method never starts a retry.
+    pub async fn latest(&self) -> Result<Self> {
+        let task = self.get().await?;
+        Ok(match task["latest_retry"].as_str() {
+            Some(id) => Self::new(self.api.clone(), id.to_owned(), self.existed),
+            None => self.clone(),
+        })
     }
 
     /// Returns the unanswered questions of the task and its child tasks.
@@ -150,11 +190,8 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     pub async fn retry_from(&self, step: impl Into<Value>) -> Result<Self> {
         let body = json!({ "from": step.into(), "idempotency_key": random_key() });
         let task = self.api.post(&task_path(&self.id, "/retry"), &body).await?;
-        Ok(Self {
-            id: parse_id("the retried task", task)?,
-            existed: false,
-            ..self.clone()
-        })
+        let id = parse_id("the retried task", task)?;
+        Ok(Self::new(self.api.clone(), id, false))
     }
 
     /// Returns the steps, questions, calls and sleeps that the task has recorded so far. Their
@@ -190,6 +227,19 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
     }
 }
 
+/// Waits for the next event, and meanwhile checks why the task has not started.
+async fn next_event(events: &mut EventStream, queue_watch: &mut QueueWatch) -> Result<Event> {
+    let event = tokio::select! {
+        biased;
+        event = events.next() => event?,
+        never = queue_watch.run() => never,
+    };
+    if event.name == "stream.chunk" {
+        queue_watch.stop();
+    }
+    Ok(event)
+}
+
 /// A stream of a task's output parts. Each part has a sequence number, `seq`.
 ///
 /// If you receive `{"type": "restart", "keep_seq": n}`, discard the earlier parts whose `seq` is
@@ -198,6 +248,7 @@ impl<Output: DeserializeOwned> TaskHandle<Output> {
 pub struct Parts {
     events: EventStream,
     reader: PartReader,
+    queue_watch: QueueWatch,
 }
 
 impl Parts {
@@ -208,7 +259,8 @@ impl Parts {
             if let Some(end) = &self.reader.end {
                 return end.clone().map(|()| None);
             }
-            self.reader.read(&self.events.next().await?);
+            let event = next_event(&mut self.events, &mut self.queue_watch).await?;
+            self.reader.read(&event);
         }
         Ok(self.reader.ready.pop_front())
     }

@@ -8,3 +8,4 @@ pub mod schedules;
 pub mod selection;
 pub mod submission;
 pub mod targets;
+pub mod warnings;

@@ -110,6 +110,11 @@ impl<Output> Submission<Output> {
         !self.known_fields().key.is_null()
     }
 
+    /// Returns a field of the request, or null if the field is not set.
+    pub(crate) fn field_value(&self, name: &str) -> &Value {
+        &self.fields[name]
+    }
+
     pub(crate) fn is_streamed(&self) -> bool {
         self.known_fields().stream
     }
@@ -296,12 +301,11 @@ impl<Output: 'static> IntoFuture for Submission<Output> {
         Box::pin(async move {
             let response = self.with_output().create().await?;
             let task: SubmittedTask = parse_response("the submitted task", response)?;
-            Ok(TaskHandle {
-                id: task.id,
-                existed: has_custom_key && task.existed,
+            Ok(TaskHandle::new(
                 api,
-                output: PhantomData,
-            })
+                task.id,
+                has_custom_key && task.existed,
+            ))
         })
     }
 }

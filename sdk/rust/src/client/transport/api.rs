@@ -10,6 +10,7 @@ use futures_util::future::BoxFuture;
 use http::{Method, Request, Response};
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
+use parking_lot::Mutex;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
@@ -76,6 +77,21 @@ pub fn percent_encoded(name: &str) -> impl Display {
 
 pub fn task_path(id: &str, rest: &str) -> String {
     format!("/api/v1/tasks/{}{rest}", percent_encoded(id))
+}
+
+fn request_body(body: &Value) -> Bytes {
+    if body.is_null() {
+        Bytes::new()
+    } else {
+        body.to_string().into()
+    }
+}
+
+fn response_data(mut envelope: Value) -> Value {
+    envelope
+        .get_mut("data")
+        .map(Value::take)
+        .unwrap_or(envelope)
 }
 
 fn parse_page_items<'a, T: DeserializeOwned>(
@@ -165,6 +181,8 @@ pub struct Api {
     key_advice: String,
     has_responded: AtomicBool,
     pub concurrency: Semaphore,
+    /// When the client last asked why a task is still queued.
+    pub last_queue_check: Mutex<Option<Instant>>,
 }
 
 impl Api {
@@ -204,6 +222,7 @@ impl Api {
             key_advice,
             has_responded: AtomicBool::new(false),
             concurrency: Semaphore::new(CONCURRENT_REQUESTS),
+            last_queue_check: Mutex::new(None),
         }))
     }
 
@@ -216,16 +235,23 @@ impl Api {
     }
 
     pub async fn request(&self, method: Method, path: &str, body: &Value) -> Result<Value> {
-        let body = if body.is_null() {
-            String::new()
-        } else {
-            body.to_string()
-        };
-        let (mut envelope, _) = self.exchange(method, path, body.into()).await?;
-        Ok(envelope
-            .get_mut("data")
-            .map(Value::take)
-            .unwrap_or(envelope))
+        let (envelope, _) = self.exchange(method, path, request_body(body)).await?;
+        Ok(response_data(envelope))
+    }
+
+    /// Like [`Self::request`], but without retries.
+    pub fn request_once<'a>(
+        &'a self,
+        method: Method,
+        path: &'a str,
+        body: &'a Value,
+    ) -> BoxFuture<'a, Result<Value>> {
+        Box::pin(async move {
+            let client = self.http.with_current_key().await?;
+            let request = client.request(method, path, &[], request_body(body))?;
+            let (envelope, _) = self.exchange_once(request).await?;
+            Ok(response_data(envelope))
+        })
     }
 
     /// Reads all pages of a conversation history, and returns the oldest turn first.

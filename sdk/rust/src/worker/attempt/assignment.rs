@@ -9,7 +9,9 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use crate::error::Result;
-use crate::json::{into_record, object_or_default, objects_or_default, or_default, take_field};
+use crate::json::{
+    into_record, object_or_default, objects_or_default, or_default, take_field, text,
+};
 
 /// The payload of a `task.assigned` event.
 pub struct Assignment {
@@ -91,6 +93,13 @@ pub struct AssignedTask {
     pub is_instruction: bool,
     #[serde(default, deserialize_with = "or_default")]
     pub updated_at: String,
+    /// The id of the task that this task retries.
+    #[serde(default, deserialize_with = "or_default")]
+    pub retry_of: Option<String>,
+    /// The ids of all tasks that this task retries or continues, oldest first. An older server only
+    /// sends `retry_of`.
+    #[serde(default, deserialize_with = "or_default")]
+    earlier_task_ids: Vec<String>,
     /// The number of attempts that failed or were lost.
     #[serde(default, deserialize_with = "or_default")]
     pub tries: Option<u64>,
@@ -129,6 +138,17 @@ pub struct AssignedTask {
     pub unreadable: Option<String>,
 }
 
+impl AssignedTask {
+    /// Returns the ids of the tasks whose work this task continues, oldest first.
+    pub fn earlier_ids(&self) -> &[String] {
+        if self.earlier_task_ids.is_empty() {
+            self.retry_of.as_slice()
+        } else {
+            &self.earlier_task_ids
+        }
+    }
+}
+
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub struct OpenQuestionId {
@@ -165,6 +185,38 @@ pub struct OriginalOutcome {
     pub status: String,
     pub output: Value,
     pub error: Value,
+    /// The step to undo, if the cleanup task is an undo.
+    #[serde(deserialize_with = "or_default")]
+    pub undoing: Option<UndoneStep>,
+}
+
+#[derive(Deserialize)]
+#[serde(from = "Value")]
+pub struct UndoneStep {
+    pub name: String,
+    pub idempotency_key: String,
+    pub is_finished: bool,
+    pub result: Option<Value>,
+}
+
+impl From<Value> for UndoneStep {
+    fn from(mut undoing: Value) -> Self {
+        let is_finished = undoing["finished"] == true;
+        // A record omits a result of null, so a missing result is null too.
+        let mut result = take_field(&mut undoing, "result");
+        if undoing["state"]["as_text"] == true
+            && let Ok(parsed) = text(&result).parse()
+        {
+            result = parsed;
+        }
+
+        Self {
+            name: text(&undoing["step"]).to_owned(),
+            idempotency_key: text(&undoing["key"]).to_owned(),
+            is_finished,
+            result: is_finished.then_some(result),
+        }
+    }
 }
 
 /// One page of a task's step records.
@@ -193,5 +245,41 @@ mod tests {
         assert_eq!(assignment.task_json, task);
 
         assert!(Assignment::parse(json!({ "task": { "input": 1 } })).is_err());
+    }
+
+    fn parse(task: Value) -> AssignedTask {
+        Assignment::parse(json!({ "task": task })).unwrap().task
+    }
+
+    #[test]
+    fn an_older_server_names_only_the_retried_task() {
+        assert!(parse(json!({ "id": "c" })).earlier_ids().is_empty());
+        let task = parse(json!({ "id": "c", "retry_of": "b" }));
+        assert_eq!(task.earlier_ids(), ["b"]);
+        let task = parse(json!({ "id": "c", "retry_of": "b", "earlier_task_ids": ["a", "b"] }));
+        assert_eq!(task.earlier_ids(), ["a", "b"]);
+    }
+
+    #[test]
+    fn an_undo_gets_a_result_only_from_a_finished_step() {
+        let result = |undoing: Value| {
+            let task = parse(json!({ "id": "u", "outcome": { "undoing": undoing } }));
+            task.outcome.undoing.unwrap().result
+        };
+        assert_eq!(result(json!({ "finished": false })), None);
+        assert_eq!(
+            result(json!({ "finished": true, "result": "[1]" })),
+            Some(json!("[1]"))
+        );
+        assert_eq!(
+            result(json!({ "finished": true, "result": "[1]", "state": { "as_text": true } })),
+            Some(json!([1]))
+        );
+        assert!(
+            parse(json!({ "id": "u", "outcome": {} }))
+                .outcome
+                .undoing
+                .is_none()
+        );
     }
 }

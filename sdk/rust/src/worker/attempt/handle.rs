@@ -10,14 +10,14 @@
 //! Many methods take a `key`, such as `/step:pay#1`. A key identifies a *scope*, which is either
 //! the handler itself (`ROOT`) or one of its running operations, such as a step or a sleep.
 
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use parking_lot::Mutex;
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
 use tokio::time::Instant;
@@ -29,6 +29,7 @@ use super::language::check_language;
 use super::signing::WorkerAgent;
 use super::state::AttemptState;
 use super::stop_reason::StopReason;
+use super::warnings::Warning;
 use crate::Log;
 use crate::client::transport::api::{Api, task_path};
 use crate::client::transport::channel::Channel;
@@ -36,7 +37,9 @@ use crate::client::transport::responses::parse_response;
 use crate::error::{Error, Result};
 use crate::legacy_lists::LEGACY_LISTS;
 use crate::time::{now_ms, parse_timestamp_ms};
+use crate::worker::replay::engine::GoingOn;
 use crate::worker::replay::outbox::Part;
+use crate::worker::replay::race_clocks::StepBackoff;
 use crate::worker::replay::records::{ROOT, Record};
 use crate::worker::replay::scope::Wait;
 
@@ -70,6 +73,7 @@ pub struct WorkerServices {
     pub log: Log,
     pub drain: CancellationToken,
     pub step_wrapper: Option<StepWrapper>,
+    pub is_strict: bool,
 }
 
 pub struct Attempt {
@@ -105,6 +109,9 @@ pub struct Attempt {
     pub begun: CancellationToken,
     /// Tracks the handler's future and its blocking threads.
     pub running: TaskTracker,
+    /// Tracks the code that may still have an effect after the attempt has ended: the functions of
+    /// steps, and blocking threads.
+    pub step_code: TaskTracker,
     stop_reason: OnceLock<StopReason>,
     pub log: Log,
     /// Locked while an operation in a `task.race` asks the server whether the waits of the other
@@ -129,6 +136,10 @@ impl Attempt {
         let assigned_ms = parse_timestamp_ms(&task.updated_at).unwrap_or(0);
         let skew_ms = assigned_ms.saturating_sub(now_ms());
         let behind_ms = if skew_ms >= SKEW_MS_MIN { skew_ms } else { 0 };
+        let mut state = AttemptState::new(number, behind_ms);
+        state.is_strict = worker.is_strict;
+        state.replay.task_ids = task.earlier_ids().to_vec();
+        state.replay.task_ids.push(task.id.clone());
 
         Self {
             api: worker.channel.api.clone(),
@@ -146,11 +157,12 @@ impl Attempt {
             within_budget_until: options
                 .is_within_budget
                 .then(|| Instant::now() + BUDGET_CHECK_VALID_FOR),
-            state: Mutex::new(AttemptState::new(number, behind_ms)),
+            state: Mutex::new(state),
             ended: lost.child_token(),
             lost,
             begun: CancellationToken::new(),
             running: TaskTracker::new(),
+            step_code: TaskTracker::new(),
             stop_reason: OnceLock::new(),
             log: worker.log,
             checking: tokio::sync::Mutex::default(),
@@ -295,6 +307,26 @@ impl Attempt {
         error
     }
 
+    /// Logs a warning, and queues it to be stored with the task. If the warning stops a strict
+    /// attempt, this also fails the task, even if the handler catches the returned error.
+    pub fn warn(&self, warning: &Warning) -> Result {
+        let (is_new, is_strict) = self.change(|state| {
+            let is_new = state.warnings.add(warning);
+            if is_new {
+                state.replay.outbox.add_warning(json!(warning));
+            }
+            (is_new, state.is_strict)
+        });
+        if is_new {
+            (self.log)(&format!("task {}: {warning}", self.id()));
+        }
+
+        if warning.stops && is_strict {
+            return Err(self.fail_with(warning.to_error()));
+        }
+        Ok(())
+    }
+
     /// Stops the handler, and parks the task for `ms` milliseconds. The task is not woken earlier,
     /// even if an answer, an event or a child's result arrives.
     pub fn park_for(&self, ms: u64) -> Error {
@@ -356,7 +388,11 @@ impl Attempt {
     }
 
     pub async fn write(&self, part: Value) -> Result {
-        match self.write_in(&self.scope()?, part.into()).await {
+        let scope = self.scope()?;
+        let going_on = self.state.lock().replay.go_on_with_write(&scope);
+        self.go_on(&scope, going_on).await?;
+
+        match self.write_in(&scope, part.into()).await {
             // The write came from a spawned Tokio task. Handlers often ignore the result of a
             // spawned task, and the output would then be lost silently. Fail the whole task
             // instead.
@@ -385,24 +421,71 @@ impl Attempt {
             .await;
     }
 
-    /// Logs a warning if this replay skipped any operations that an earlier attempt recorded in the
-    /// scope.
-    pub fn report_left_behind(&self, scope: &str) {
-        let mut names = self.state.lock().replay.leave_behind(scope);
-        if names.is_empty() {
-            return;
+    /// Returns once the commit with this number is stored. `key` is the operation that waits.
+    pub async fn until_stored(&self, key: &str, number: u64) -> Result {
+        self.change(|state| state.committing.push_back((number, key.to_owned())));
+        self.until_woken(key, |state| {
+            (state.replay.outbox.stored_commits >= number).then_some(())
+        })
+        .await
+    }
+
+    /// Warns if this replay skipped any operations that an earlier attempt recorded in the scope.
+    pub fn report_left_behind(&self, scope: &str) -> Result {
+        let Some(skipped) = self.state.lock().replay.skipped_operations(scope) else {
+            return Ok(());
+        };
+
+        // A strict attempt stops before it flags the records. The flags would let a retry pass the
+        // same check.
+        if !skipped.expected_names.is_empty() {
+            let warning = Warning::step_not_replayed(&skipped.expected_names, skipped.has_effects);
+            self.warn(&warning)?;
+        }
+        self.change(|state| {
+            state.replay.leave_behind(scope);
+            state.replay.save();
+        });
+        Ok(())
+    }
+
+    /// Warns about the failed operations whose text stays in the stream although a scope goes on.
+    pub fn report_permanent_failures(&self, going_on: &GoingOn) -> Result {
+        for name in &going_on.permanent_failures {
+            self.warn(&Warning::output_not_taken_back(name))?;
+        }
+        Ok(())
+    }
+
+    /// Lets a scope go on after the failures that it has caught. If the stream has partial output
+    /// of such a failure, this instead ends the attempt without using a try. The next attempt
+    /// discards that output, and replays the failure.
+    ///
+    /// `key` is the scope, or the operation with which the scope goes on.
+    pub async fn go_on(&self, key: &str, going_on: GoingOn) -> Result {
+        self.report_permanent_failures(&going_on)?;
+        if !going_on.needs_new_attempt {
+            return Ok(());
+        }
+        if !self.state.lock().replay.is_open(key) {
+            return Err(self.park_for(0));
         }
 
-        names.truncate(10);
-        let advice = "If you renamed a step, pass its old name in the step's `formerly` option. Without that \
-             option, the renamed step runs again.";
-        (self.log)(&format!(
-            "task {}: the replay did not reach the recorded operations '{}'. An earlier attempt ran them, but \
-             this attempt skipped them. {advice}",
-            self.id(),
-            names.join("', '")
-        ));
-        self.change(|state| state.replay.save());
+        // The task is parked once the running steps of other branches have finished. In a race, a
+        // rival's timer must not win just because of that pause.
+        let until = self.now_ms();
+        self.change(|state| {
+            let since = state.replay.scope(key).started_ms;
+            if let Some(operation) = state.replay.races.get_mut(key) {
+                let at = operation.position(until).time;
+                operation.backoff = Some(StepBackoff { at, until, since });
+            }
+        });
+        let wait = Wait::Backoff {
+            until,
+            needs_new_attempt: true,
+        };
+        Box::pin(self.wait_in(key, wait, self.unless_ended(pending()))).await
     }
 
     /// Adds the fields that identify this attempt to a request.

@@ -10,3 +10,4 @@ pub mod outcomes;
 pub mod signing;
 pub mod state;
 pub mod stop_reason;
+pub mod warnings;

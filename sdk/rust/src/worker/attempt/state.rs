@@ -13,6 +13,7 @@ use serde_json::Value;
 use super::children::{ChildTask, ChildTracker};
 use super::event_queues::EventInboxes;
 use super::outcomes::{Outcomes, WaitOutcome};
+use super::warnings::ReportedWarnings;
 use crate::amount::Amount;
 use crate::client::transport::responses::parse_response;
 use crate::error::{Error, Result};
@@ -54,6 +55,14 @@ pub struct AttemptState {
     pub turn_states: HashMap<String, Value>,
     /// An error that fails the task even if the handler catches it.
     pub fault: Option<Error>,
+    pub warnings: ReportedWarnings,
+    /// Whether a warning about an effect fails the task. This is true on a strict worker, and once
+    /// the handler has reached a step that has an undo.
+    pub is_strict: bool,
+    /// True if an older library began this task, and accepted the `key` option for its children.
+    pub tolerates_child_keys: bool,
+    /// The results of steps that have an undo, by record key, until the server has stored them.
+    pub unstored_results: HashMap<String, Value>,
     /// Whether a budget is used up, according to the response to the last usage report.
     pub is_spent: bool,
     /// The task's total charge, once this attempt has charged something.
@@ -105,6 +114,10 @@ impl AttemptState {
             message_ids: HashSet::new(),
             turn_states: HashMap::new(),
             fault: None,
+            warnings: ReportedWarnings::default(),
+            is_strict: false,
+            tolerates_child_keys: false,
+            unstored_results: HashMap::new(),
             is_spent: false,
             charged: None,
             last_inherited_order: 0,
@@ -121,8 +134,10 @@ impl AttemptState {
     pub fn restore(&mut self, records: Vec<Record>, checkpoint: &Value, attempt: u64) {
         self.is_replay |= !records.is_empty();
         let behind_ms = self.replay.behind_ms;
+        let task_ids = std::mem::take(&mut self.replay.task_ids);
         self.replay = Replay::new(records, checkpoint, attempt, now_ms);
         self.replay.behind_ms = behind_ms;
+        self.replay.task_ids = task_ids;
         let all = self.replay.records.all();
         self.events.restore(all);
         self.question_ids.extend(

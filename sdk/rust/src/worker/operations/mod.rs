@@ -3,6 +3,7 @@
 
 pub mod children;
 pub mod events;
+pub mod going_on;
 pub mod handover;
 pub mod messages;
 pub mod operation;
@@ -12,4 +13,5 @@ pub mod race_order;
 pub mod steps;
 pub mod timers;
 pub mod turn_states;
+pub mod undo;
 pub mod usage;

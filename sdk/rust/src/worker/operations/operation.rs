@@ -15,13 +15,15 @@ use futures_util::FutureExt;
 use serde_json::Value;
 use tokio::time::timeout;
 
+use super::going_on::before_operation;
 use super::race_order::{RaceAction, await_race_order};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::worker::attempt::handle::{ABANDONED, Attempt, CURRENT_SCOPE};
 use crate::worker::attempt::outcomes::Inbox;
 use crate::worker::attempt::state::AttemptState;
+use crate::worker::attempt::warnings::Warning;
 use crate::worker::replay::engine::Replay;
-use crate::worker::replay::records::{Record, RecordStatus};
+use crate::worker::replay::records::{ROOT, Record, RecordStatus};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
 /// The longest time that an operation waits for parallel branches before it ends anyway. The
@@ -60,6 +62,7 @@ impl Operation {
             // If the next operation begins right after this one, its position is also the same in
             // every replay.
             state.anchor();
+            state.replay.scope_mut(&key).is_held = true;
             let earlier = state.replay.records.get(&key).map(|record| record.status);
             Ok((earlier, key))
         });
@@ -74,7 +77,18 @@ impl Operation {
         // Let the other futures of a `join!` begin their operations first. Each operation then
         // knows that it runs in parallel before it writes output or ends.
         tokio::task::yield_now().await;
+        if operation.stays_held() {
+            Box::pin(before_operation(attempt, &operation.key)).await?;
+        }
         Ok(operation)
+    }
+
+    /// Releases a new operation, unless it must be checked before it acts.
+    fn stays_held(&self) -> bool {
+        let replay = &mut self.attempt.state.lock().replay;
+        let is_held = !replay.may_act_at_once(&self.key);
+        replay.scope_mut(&self.key).is_held = is_held;
+        is_held
     }
 
     pub fn is_finished(&self) -> bool {
@@ -95,19 +109,32 @@ impl Operation {
         self.attempt.state.lock().replay.value(&self.key)
     }
 
+    /// Returns the copy of the error that an earlier attempt recorded for the operation.
+    pub fn replay_error(&self) -> Error {
+        let thrown = self.read(|record| record.state.thrown.clone());
+        let error = serde_json::from_str(&thrown.unwrap_or_default()).unwrap_or_else(Error::from);
+        let replay = &mut self.attempt.state.lock().replay;
+        replay.replay_failure(&self.key, &error);
+        error
+    }
+
     /// Calls `write`, which changes records and returns their keys. Then sends those records with a
     /// `step` marker, and waits until the server has stored them. The marker makes all earlier
     /// output final.
     pub async fn commit(&self, write: impl FnOnce(&mut AttemptState) -> Vec<String>) -> Result {
         let Self { attempt, key, .. } = self;
         let mut write = Some(write);
+        let mut permanent_failure = None;
         let try_commit = |state: &mut AttemptState| {
             let mut number = None;
             if state.replay.may_commit(key)
                 && let Some(write) = write.take()
             {
                 let written = write(state);
+                let partial_name = state.replay.partial_output_name();
                 number = Some(state.replay.commit(key, &written));
+                // The commit may have made the partial output of a parallel branch final.
+                permanent_failure = partial_name.filter(|_| !state.replay.has_partial_output(ROOT));
             }
 
             if number.is_none() {
@@ -122,8 +149,12 @@ impl Operation {
             state.wake_next();
             number
         };
-        self.stored(attempt.until_woken(key, try_commit).await?)
-            .await
+
+        let number = attempt.until_woken(key, try_commit).await?;
+        if let Some(name) = permanent_failure {
+            attempt.warn(&Warning::output_not_taken_back(&name))?;
+        }
+        self.stored(number).await
     }
 
     /// Stores the operation's record with the status `Waiting`. `fill` sets the other fields of the
@@ -167,11 +198,7 @@ impl Operation {
             })
             .flatten()
         {
-            (attempt.log)(&format!(
-                "task {}: step '{name}' streamed too much text to store, so this retry cannot stream that \
-                 text again. The step's return value is not affected",
-                attempt.id()
-            ));
+            attempt.warn(&Warning::output_not_replayed(&name))?;
         }
 
         if attempt.change(|state| state.replay.restore_output(&self.key))? {
@@ -192,13 +219,7 @@ impl Operation {
 
     /// Returns once the commit with this number is stored.
     pub async fn stored(&self, number: u64) -> Result {
-        self.attempt
-            .change(|state| state.committing.push_back((number, self.key.clone())));
-        self.attempt
-            .until_woken(&self.key, |state| {
-                (state.replay.outbox.stored_commits >= number).then_some(())
-            })
-            .await
+        self.attempt.until_stored(&self.key, number).await
     }
 
     /// Marks the operation as waiting until the future `end` resolves. The task may be suspended

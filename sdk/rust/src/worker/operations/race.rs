@@ -11,6 +11,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use super::going_on::{before_failing, before_return};
 use super::handover::pause_if_draining;
 use super::operation::Operation;
 use super::race_order::{RaceAction, await_race_order};
@@ -160,6 +161,13 @@ async fn first_of<T: Serialize>(
         let work = attempt.run_in(&branch.key, work);
         Box::pin(async move {
             let outcome = work.await;
+            if let Err(error) = &outcome {
+                before_failing(attempt, &branch.key, error)?;
+            }
+            if outcome.is_ok() {
+                before_return(attempt, &branch.key).await?;
+            }
+
             // This branch has finished, but it may not be the winner. If the task resumed late,
             // another branch's result may have arrived earlier. So wait until it is certain that no
             // other branch came first.
@@ -193,7 +201,7 @@ async fn record_end(race: &Operation, outcome: &Result<(String, Value)>) -> Resu
     attempt.check_running()?;
     if race.is_finished() {
         if let Err(error) = outcome {
-            attempt.state.lock().replay.track_failure(key, error);
+            attempt.state.lock().replay.replay_failure(key, error);
         }
         return Ok(());
     }

@@ -19,10 +19,12 @@ use tokio::time::error::Elapsed;
 use tokio::time::timeout;
 
 use super::children::background::continue_children_in;
+use super::going_on::{before_failing, before_next_try, before_return};
 use super::handover::pause_if_draining;
 use super::operation::Operation;
 use super::race_order::{RaceAction, await_race_order};
 use super::timers::{extend_deadline, extend_inherited_deadline, wait_until};
+use super::undo::register_undo;
 use super::usage::check_budget;
 use crate::client::transport::api::random_key;
 use crate::error::{Error, Result};
@@ -54,10 +56,14 @@ pub struct Step {
     retries: Option<u32>,
     backoff: Duration,
     timeout: Option<Duration>,
+    /// The capability that undoes the step.
+    undo: Option<String>,
     /// A hash of the step's arguments. It is set only for steps that the library itself creates,
     /// because the library cannot see the arguments of a user's closure.
     digest: Option<String>,
     match_by: MatchBy,
+    /// The target of the child that the step starts, if the child is identified by its input.
+    child_target: Option<String>,
     is_exempt_from_budget: bool,
     runs_user_code: bool,
 }
@@ -72,8 +78,10 @@ impl Step {
             retries: None,
             backoff: Duration::from_secs(1),
             timeout: None,
+            undo: None,
             digest: None,
             match_by: MatchBy::Step,
+            child_target: None,
             is_exempt_from_budget: false,
             runs_user_code: false,
         }
@@ -121,6 +129,28 @@ impl Step {
         }
     }
 
+    /// Names the capability that undoes this step. The handler of that capability reads
+    /// [`Task::undoing`](crate::worker::Task::undoing).
+    ///
+    /// If the task fails, is cancelled or passes its deadline, Muster runs the undos in reverse
+    /// order. That includes the undo of a step that failed or was interrupted. A handler is
+    /// [strict](crate::Worker::strict) from the first step that has an undo.
+    ///
+    /// ```no_run
+    /// # use muster_agents::worker::{Step, Task};
+    /// # async fn charge(key: &str) -> muster_agents::Result { Ok(()) }
+    /// # async fn order(task: Task) -> muster_agents::Result {
+    /// let step = Step::new("charge").undo("refund");
+    /// task.step_with(step, || async { charge(&task.idempotency_key().await?).await }).await
+    /// # }
+    /// ```
+    pub fn undo(self, capability: &str) -> Self {
+        Self {
+            undo: Some(capability.to_owned()),
+            ..self
+        }
+    }
+
     pub(crate) fn with_digest(self, digest: String) -> Self {
         Self {
             digest: Some(digest),
@@ -143,6 +173,22 @@ impl Step {
             match_by: MatchBy::Effect,
             ..self.with_digest(digest)
         }
+    }
+
+    pub(crate) fn with_child_target(self, child_target: Option<String>) -> Self {
+        Self {
+            child_target,
+            ..self
+        }
+    }
+
+    /// Returns whether the caller's scope has a record of such a step.
+    pub(crate) fn has_record(&self, attempt: &Attempt) -> bool {
+        attempt.scope().is_ok_and(|scope| {
+            let stem = format!("{scope}/{}", self.identity().name);
+            let state = attempt.state.lock();
+            state.replay.records.with_stem(&stem).next().is_some()
+        })
     }
 
     /// Lets the step begin even if the task's budget is used up. The library uses this for steps
@@ -179,6 +225,7 @@ impl Step {
             } else {
                 self.match_by
             },
+            child_target: self.child_target.clone(),
             ..OperationIdentity::new(
                 RecordKind::Step,
                 name_of(&self.name),
@@ -212,6 +259,10 @@ impl Step {
         T: Serialize + DeserializeOwned,
         F: Future<Output = Result<T>>,
     {
+        if self.undo.is_some() {
+            attempt.state.lock().is_strict = true;
+        }
+
         let operation = Operation::begin(attempt, self.identity()).await?;
         let outcome = async {
             if operation.is_finished() {
@@ -226,6 +277,7 @@ impl Step {
             }
 
             let mut needs_new_attempt = false;
+            let mut unregistered_undo = self.undo.as_deref();
             loop {
                 back_off(&operation, until, needs_new_attempt).await?;
                 if !self.is_exempt_from_budget {
@@ -239,17 +291,35 @@ impl Step {
                     pause_if_draining(&operation).await?;
                 }
 
+                if let Some(capability) = unregistered_undo.take() {
+                    let key = idempotency_key_of(attempt, &operation.key).await?;
+                    Box::pin(register_undo(&operation, &self.name, capability, &key)).await?;
+                }
+
+                // The step counts as running before the check. An attempt that ends without running
+                // steps can therefore never begin one later.
+                let running = self.runs_user_code.then(|| attempt.step_code.token());
+                attempt.check_running()?;
                 let Some(work) = next_try() else {
                     needs_new_attempt = true;
                     continue;
                 };
 
-                match self.try_once(&operation, work).await {
+                let outcome = self.try_once(&operation, work).await;
+                self.keep_for_undo(&operation, &outcome);
+                drop(running);
+
+                match outcome {
                     Ok(value) => {
                         // Do not record the result if the attempt was stopped. The function may
                         // have returned early with only a partial result.
                         attempt.check_running()?;
-                        return complete(&operation, value).await;
+                        before_return(attempt, &operation.key).await?;
+                        let value = complete(&operation, value).await?;
+                        if self.undo.is_some() && attempt.check_running().is_ok() {
+                            attempt.state.lock().unstored_results.remove(&operation.key);
+                        }
+                        return Ok(value);
                     }
                     Err(error) => {
                         let next_try = self.retry_or_fail(&operation, error).await?;
@@ -261,6 +331,17 @@ impl Step {
         };
         let outcome = outcome.await;
         from_json(&self.name, operation.end(outcome).await?)
+    }
+
+    /// Keeps the result of a step that has an undo. If the task ends before the step's record is
+    /// stored, the worker can then still pass the result to the undo.
+    fn keep_for_undo(&self, operation: &Operation, outcome: &Result<Value>) {
+        if self.undo.is_some()
+            && let Ok(value) = outcome
+        {
+            let results = &mut operation.attempt.state.lock().unstored_results;
+            results.insert(operation.key.clone(), value.clone());
+        }
     }
 
     async fn try_once<T: Serialize>(
@@ -302,6 +383,7 @@ impl Step {
     async fn retry_or_fail(&self, operation: &Operation, error: Error) -> Result<NextTry> {
         let Operation { attempt, key, .. } = operation;
         attempt.check_running()?;
+        before_failing(attempt, key, &error)?;
         let failures = attempt.state.lock().replay.scope(key).failures;
         let Some(delay_ms) = self.delay_ms(&error, failures) else {
             attempt.state.lock().replay.record_failure(
@@ -312,11 +394,14 @@ impl Step {
             return Err(error);
         };
 
+        let blame = attempt.state.lock().replay.prepare_retry(&error, key);
+        before_next_try(attempt, &blame, &error)?;
+
         let until = attempt.now_ms().saturating_add(delay_ms);
         // Output that the failed try has already streamed must be discarded before the next try.
         // The only way to discard output is to start a new attempt of the task.
         let needs_new_attempt = attempt.change(|state| {
-            let needs_new_attempt = state.replay.restart(key, &error);
+            let needs_new_attempt = state.replay.restart(key);
             state.replay.scope_mut(key).failures += u32::from(!error.is_retry_later());
             let at = state
                 .replay
@@ -425,20 +510,12 @@ pub(crate) async fn replay_outcome(operation: &Operation) -> Result<Value> {
         return operation.value();
     }
 
-    let thrown = operation.read(|record| record.state.thrown.clone());
-    let error = serde_json::from_str(&thrown.unwrap_or_default())?;
-    operation
-        .attempt
-        .state
-        .lock()
-        .replay
-        .track_failure(&operation.key, &error);
-    Err(error)
+    Err(operation.replay_error())
 }
 
 pub(crate) async fn complete(operation: &Operation, value: Value) -> Result<Value> {
     // Warn about recorded operations inside this one that the replay skipped.
-    operation.attempt.report_left_behind(&operation.key);
+    operation.attempt.report_left_behind(&operation.key)?;
     operation
         .commit_end(None, |record| record.complete(value))
         .await?;
@@ -472,15 +549,18 @@ pub(crate) async fn idempotency_key(attempt: &Attempt) -> Result<String> {
             "task.idempotency_key() can only be called inside a step",
         ));
     }
+    idempotency_key_of(attempt, &scope).await
+}
 
+async fn idempotency_key_of(attempt: &Attempt, scope: &str) -> Result<String> {
     let key = attempt.change(|state| {
         let key = state
             .replay
-            .scope_mut(&scope)
+            .scope_mut(scope)
             .idempotency_key
             .get_or_insert_with(random_key)
             .clone();
-        state.replay.record(&scope, RecordStatus::Running);
+        state.replay.record(scope, RecordStatus::Running);
         key
     });
     attempt.unless_ended(attempt.flush()).await?;

@@ -23,26 +23,29 @@
 //! Parallel steps buffer their output until they end. Their records store the *order* in which they
 //! ended, and every replay ends them in the same order.
 //!
-//! This file begins and ends operations. [`output`] handles their output, and [`recording`] writes
-//! their records.
+//! This file begins and ends operations. [`output`] handles their output, [`recording`] writes
+//! their records, and [`going_on`] tracks what a scope does after a failure.
 //!
 //! In the code, `ROOT` is the key of the handler's own scope.
 
+mod going_on;
 mod output;
 mod recording;
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use serde_json::Value;
 
+pub use self::going_on::GoingOn;
+use self::going_on::PartialOutput;
 use super::checkpoint::{Checkpoint, import_entries};
-use super::failures::Failures;
+use super::failures::{Blame, Failures};
 use super::logs::Logs;
 use super::matching::RecordMatcher;
-use super::outbox::{Outbox, append_parts};
+use super::outbox::{Outbox, Part, append_parts};
 use super::race_clocks::RaceOperations;
-use super::records::{ROOT, Record, RecordKind, RecordStatus, Records, STARTED_KEY_PREFIX};
-use super::scope::{MatchBy, OperationIdentity, Scope, Wait};
+use super::records::{ROOT, Record, RecordKind, RecordStatus, Records};
+use super::scope::{CaughtFailure, MatchBy, OperationIdentity, Scope, Wait};
 use crate::error::{Error, Result};
 use crate::json::view;
 
@@ -56,6 +59,13 @@ pub struct Replay {
     /// The keys of the operations that are doing work themselves. An operation is not in this set
     /// while it waits, or while other operations run inside it.
     pub working: HashSet<String>,
+    /// The ids of the tasks that this task retries, oldest first, followed by the task's own id.
+    pub task_ids: Vec<String>,
+    /// A counter that increases whenever the replay reaches or leaves a recorded operation.
+    pub progress: u64,
+    /// The number of the last commit that stores a caught failure. No operation may act before that
+    /// commit is stored.
+    pub failure_commit: u64,
     clock: fn() -> u64,
     attempt: u64,
     failures: Failures,
@@ -75,6 +85,7 @@ pub struct Replay {
     has_failed: bool,
     /// The keys of the records whose output has been sent, but is not final yet.
     unfinished_records: BTreeSet<String>,
+    partial_outputs: Vec<PartialOutput>,
 }
 
 impl Replay {
@@ -96,6 +107,9 @@ impl Replay {
             records,
             races: RaceOperations::default(),
             behind_ms: 0,
+            task_ids: Vec::new(),
+            progress: 0,
+            failure_commit: 0,
             clock: now,
             working: HashSet::new(),
             attempt,
@@ -107,6 +121,7 @@ impl Replay {
             writer: ROOT.into(),
             has_failed: false,
             unfinished_records: BTreeSet::new(),
+            partial_outputs: Vec::new(),
         }
     }
 
@@ -162,12 +177,15 @@ impl Replay {
             .join(parent, identity.kind, &key, &self.records, now);
         let is_mark = self.records.marks.get(parent) == Some(&key);
         self.working.remove(parent);
+        let label_with_count = self.count_on_path(parent, &identity);
+        self.reach_in(parent, &key);
         let parent = self.scope_mut(parent);
         parent.is_replaying &= !is_mark;
         parent.open += 1;
 
         let scope = Scope {
             identity,
+            label_with_count,
             path: parent.path.iter().chain([&key]).cloned().collect(),
             is_replaying: self.records.marks.contains_key(&key),
             tries: 1,
@@ -248,10 +266,12 @@ impl Replay {
 
     pub fn leave(&mut self, key: &str) {
         self.stop_writing(key);
+        self.excuse_owing_failures(key);
         let Some(scope) = self.operations.remove(key) else {
             return;
         };
 
+        self.progress += u64::from(scope.is_restored);
         self.working.remove(key);
         self.failures.record_end(key);
         if self.races.get(key).is_some() {
@@ -275,6 +295,12 @@ impl Replay {
         if let Some(matcher) = parent.matchers.get_mut(&scope.identity.name) {
             matcher.end();
         }
+        if scope.is_new_failure {
+            parent.caught_failures.push(CaughtFailure {
+                key: key.to_owned(),
+                has_permanent_text: scope.final_parts.iter().any(Part::is_text),
+            });
+        }
 
         if parent_key != ROOT {
             append_parts(&mut parent.final_parts, scope.final_parts);
@@ -285,16 +311,17 @@ impl Replay {
         }
     }
 
-    /// Prepares a failed step for its next try. Returns whether the stream contains output of the
-    /// failed try.
-    pub fn restart(&mut self, key: &str, error: &Error) -> bool {
-        let has_unfinished = !self.scope(key).unfinished.is_empty();
-        self.prepare_retry(error, key);
+    /// Resets a failed step for its next try, after [`Self::prepare_retry`]. Returns whether the
+    /// stream contains output of the failed try.
+    pub fn restart(&mut self, key: &str) -> bool {
+        let has_unfinished = !self.scope(key).unfinished.is_empty() || self.has_partial_output(key);
         self.has_failed |= has_unfinished;
         self.stop_writing(key);
         let is_replaying = self.records.marks.contains_key(key);
         let scope = self.scope_mut(key);
         scope.matchers.clear();
+        scope.recorded_path = None;
+        scope.caught_failures.clear();
         scope.final_parts = Vec::new();
         scope.unfinished = Vec::new();
         scope.buffered = Vec::new();
@@ -304,38 +331,12 @@ impl Replay {
         has_unfinished
     }
 
-    /// Prepares the scope `outer` for another try after it failed with `cause`. Returns the keys of
-    /// the failed operations inside it that will run again.
-    pub fn prepare_retry(&mut self, cause: &Error, outer: &str) -> Vec<String> {
+    /// Prepares the scope `outer` for another try after it failed with `cause`.
+    pub fn prepare_retry(&mut self, cause: &Error, outer: &str) -> Blame {
+        self.excuse_owing_failures(outer);
         let is_replaying = self.scope(outer).is_replaying;
         self.failures
             .prepare_retry(&mut self.records, cause, outer, is_replaying)
-    }
-
-    /// Finds the operations directly inside the scope `key` that an earlier attempt ran but this
-    /// replay skipped. Sets `left_behind` on their records, and returns their names.
-    pub fn leave_behind(&mut self, key: &str) -> Vec<String> {
-        let is_reportable = |record: &&Record| {
-            record.kind != RecordKind::Message
-                && (record.status.is_finished() || record.status == RecordStatus::Waiting)
-        };
-        let left = self
-            .records
-            .inside(key)
-            .filter(is_reportable)
-            .filter(|record| !record.key.starts_with(STARTED_KEY_PREFIX))
-            .filter(|record| !record.left_behind && !self.reached.contains(&record.key));
-
-        let left: BTreeMap<_, _> = left
-            .map(|record| (record.key.clone(), record.name.clone()))
-            .collect();
-        for key in left.keys() {
-            self.records.change(key).left_behind = true;
-        }
-
-        left.into_iter()
-            .map(|(key, name)| if name.is_empty() { key } else { name })
-            .collect()
     }
 
     /// Fails if a replay may have lost output. Call this when a scope ends.
@@ -388,19 +389,14 @@ impl Replay {
         )))
     }
 
-    fn matcher(
-        &mut self,
-        parent: &str,
-        OperationIdentity {
-            name, former_name, ..
-        }: &OperationIdentity,
-    ) -> &mut RecordMatcher {
+    fn matcher(&mut self, parent: &str, identity: &OperationIdentity) -> &mut RecordMatcher {
+        let name = &identity.name;
         let records = &self.records;
+        let task_ids = &self.task_ids;
         let scope = self.operations.get_mut(parent).unwrap_or(&mut self.root);
         scope.matchers.entry(name.clone()).or_insert_with(|| {
-            let mut stems = [name]
-                .into_iter()
-                .chain(former_name)
+            let mut stems = std::iter::once(name.clone())
+                .chain(earlier_names(identity, task_ids))
                 .map(|name| format!("{parent}/{name}"));
             let stem = stems
                 .find(|stem| records.with_stem(stem).next().is_some())
@@ -411,18 +407,17 @@ impl Replay {
     }
 
     fn restore(&mut self, key: &str) {
-        self.reach(key);
         let (Some(record), Some(scope)) = (self.records.get(key), self.operations.get_mut(key))
         else {
             return;
         };
 
-        let Record { status, kind, .. } = *record;
+        let status = record.status;
         // True if the replay reuses the record's outcome or resumes its wait. Otherwise the
         // operation runs again as a new try.
         let continues = status.is_finished()
             || status == RecordStatus::Waiting
-            || (status, kind) == (RecordStatus::Failed, RecordKind::Call);
+            || (status == RecordStatus::Failed && !record.is_repeatable());
         scope.is_restored = true;
         scope.is_recorded = continues;
         scope.tries = record.tries + u32::from(!continues);
@@ -448,6 +443,20 @@ impl Replay {
             self.set_order(key, record.order);
         }
     }
+}
+
+/// Returns the other names under which an operation may have been recorded. A retry has a new task
+/// id, so a step that is named after the id has a new name too.
+fn earlier_names(identity: &OperationIdentity, task_ids: &[String]) -> Vec<String> {
+    let mut names = Vec::from_iter(identity.former_name.clone());
+    if let Some((own_id, earlier_ids)) = task_ids.split_last()
+        && identity.kind == RecordKind::Step
+        && identity.name.contains(own_id.as_str())
+    {
+        let renamed = |earlier_id: &String| identity.name.replace(own_id.as_str(), earlier_id);
+        names.extend(earlier_ids.iter().rev().map(renamed));
+    }
+    names
 }
 
 #[cfg(test)]

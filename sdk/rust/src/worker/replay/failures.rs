@@ -23,6 +23,26 @@ struct Failure {
     ended_at: Option<usize>,
 }
 
+/// Says why a try has failed.
+pub struct Blame {
+    /// The keys of the failed operations, starting with those that led to the try's error.
+    pub failed: Vec<String>,
+    /// The keys of the steps and calls that completed after those failures. They may be cleanup
+    /// code that has undone earlier work.
+    pub later: Vec<String>,
+}
+
+impl Blame {
+    /// Flags the records of the later operations. The server then rejects a plain retry.
+    pub fn flag_cleanups(&self, records: &mut Records) {
+        for key in &self.later {
+            if records.get(key).is_some_and(|record| !record.cleanup) {
+                records.change(key).cleanup = true;
+            }
+        }
+    }
+}
+
 #[derive(Default)]
 pub struct Failures {
     failures: Vec<Failure>,
@@ -34,6 +54,8 @@ pub struct Failures {
     begin_indexes: HashMap<String, usize>,
     /// For each scope, the number of operations that had begun when it last wrote output.
     last_writes: HashMap<String, usize>,
+    /// The keys of the failures that are never blamed. See [`Self::excuse`].
+    excused: HashSet<String>,
 }
 
 fn is_inside(key: &str, outer: &str) -> bool {
@@ -41,8 +63,8 @@ fn is_inside(key: &str, outer: &str) -> bool {
         .is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// Returns a name that is the same for every iteration of an operation in a loop. `flag_cleanup`
-/// uses this name to tell loops from cleanup code: if an operation has the same name as one that
+/// Returns a name that is the same for every iteration of an operation in a loop.
+/// `completed_after` uses this name to tell loops from cleanup code: if an operation has the same name as one that
 /// failed before it, it is probably just the next iteration.
 fn repetition_name(record: &Record) -> String {
     if record.kind == RecordKind::Call {
@@ -50,6 +72,30 @@ fn repetition_name(record: &Record) -> String {
     } else {
         key_stem(&record.key).to_owned()
     }
+}
+
+/// Stores the marks of these scopes in the handler's own record. A mark is normally stored in the
+/// record of the operation that set it. That is not possible if the mark was moved back, or if that
+/// operation has failed.
+pub fn store_marks(records: &mut Records, mut scopes: BTreeSet<String>) {
+    if records.all().is_empty() {
+        return;
+    }
+
+    let own = records.change(ROOT);
+    own.kind = RecordKind::Handler;
+    if let Some(marks) = own.marks.take() {
+        scopes.extend(marks.scopes.into_keys());
+    }
+
+    // Omit the marks of completed steps, which never run again. Otherwise the handler's record
+    // would grow with every retry.
+    scopes.retain(|key| {
+        records
+            .get(key)
+            .is_none_or(|record| record.status != RecordStatus::Completed)
+    });
+    records.set_marks(ROOT, &Vec::from_iter(scopes));
 }
 
 impl Failures {
@@ -68,7 +114,14 @@ impl Failures {
         }
     }
 
+    /// Notes that an earlier attempt went on after this failure, further than the replay has come.
+    /// The failure has been handled, so its operation must not run again.
+    pub fn excuse(&mut self, key: &str) {
+        self.excused.insert(key.to_owned());
+    }
+
     pub fn add(&mut self, key: &str, parent: &str, error: &Error) {
+        self.excused.remove(key);
         self.unfinished.insert(key.to_owned(), self.failures.len());
         self.failures.push(Failure {
             key: key.to_owned(),
@@ -80,25 +133,25 @@ impl Failures {
 
     /// Prepares the next try of the scope `outer` (the handler or a step), which failed with
     /// `cause`. Steps that failed inside the scope will run again, unless the scope handled their
-    /// errors. The code after those steps may then take another path. Returns the keys of the steps
-    /// that will run again. The steps that raised `cause` come first.
+    /// errors. The code after those steps may then take another path.
     pub fn prepare_retry(
         &mut self,
         records: &mut Records,
         cause: &Error,
         outer: &str,
         is_replaying: bool,
-    ) -> Vec<String> {
+    ) -> Blame {
         let blamed = self.take_blamed(cause, outer);
         let mut moved = BTreeSet::from([outer.to_owned()]);
         for Failure { key, parent, .. } in &blamed {
             let record = records.change(key);
             record.status = RecordStatus::Failed;
+            record.state.next = None;
 
             // A failed step runs again, so the output from that step on must be written again. A
-            // failed call is different. The next try finds the same failed child, so the call's
-            // output stays valid.
-            if record.kind != RecordKind::Call {
+            // failed child is different. The next try finds the same child, so the call's output
+            // stays valid.
+            if record.is_repeatable() {
                 self.move_mark_back(
                     records,
                     parent,
@@ -108,8 +161,12 @@ impl Failures {
             }
         }
 
+        let blame = Blame {
+            later: self.completed_after(records, &blamed),
+            failed: blamed.into_iter().map(|failure| failure.key).collect(),
+        };
         if outer == ROOT {
-            self.flag_cleanup(records, &blamed);
+            blame.flag_cleanups(records);
         }
 
         // A replay discards the scope's output until it reaches the scope's mark. The mark may be
@@ -122,30 +179,8 @@ impl Failures {
             records.marks.remove(outer);
         }
 
-        // The marks that were just moved back must be saved. A mark is normally saved in the record
-        // of the operation that set it. These marks belong to no operation, so save them in the
-        // handler's own record.
-        if !records.all().is_empty() {
-            let own = records.change(ROOT);
-            own.kind = RecordKind::Handler;
-            moved.extend(
-                own.marks
-                    .take()
-                    .into_iter()
-                    .flat_map(|marks| marks.scopes.into_keys()),
-            );
-
-            // Omit the marks of completed steps, which never run again. Otherwise the handler's
-            // record would grow with every retry.
-            moved.retain(|key| {
-                records
-                    .get(key)
-                    .is_none_or(|record| record.status != RecordStatus::Completed)
-            });
-            records.set_marks(ROOT, &Vec::from_iter(moved));
-        }
-
-        blamed.into_iter().map(|failure| failure.key).collect()
+        store_marks(records, moved);
+        blame
     }
 
     /// Removes all failures inside `outer`, and returns those that caused `outer` to fail.
@@ -153,6 +188,7 @@ impl Failures {
         let inside: Vec<_> = self
             .failures
             .extract_if(.., |failure| is_inside(&failure.key, outer))
+            .filter(|failure| !self.excused.contains(&failure.key))
             .collect();
         let unfinished = self
             .failures
@@ -167,16 +203,18 @@ impl Failures {
         // the last step with this error counts as the cause, together with the steps inside it.
         let last = inside
             .iter()
-            .rfind(|failure| failure.error == *cause)
+            .rfind(|failure| cause.stems_from(&failure.error))
             .map(|failure| failure.key.clone());
         let is_cause = |Failure { key, error, .. }: &Failure| {
-            error == cause
+            cause.stems_from(error)
                 && last
                     .as_ref()
                     .is_some_and(|last| key == last || is_inside(key, last))
         };
 
         let (mut blamed, others): (Vec<_>, Vec<_>) = inside.into_iter().partition(is_cause);
+        // The first failure is reported as the task's failed step, so wrapped errors come later.
+        blamed.sort_by_key(|failure| failure.error != *cause);
         // Also treat a failure as a possible cause if no operation began after it. Nothing shows
         // that the handler recovered from such a failure.
         blamed.extend(
@@ -187,9 +225,8 @@ impl Failures {
         blamed
     }
 
-    /// Flags the steps and calls that completed after one of the `blamed` failures. They may be
-    /// cleanup code that has undone earlier work.
-    fn flag_cleanup(&self, records: &mut Records, blamed: &[Failure]) {
+    /// Returns the keys of the steps and calls that completed after one of the `blamed` failures.
+    fn completed_after(&self, records: &Records, blamed: &[Failure]) -> Vec<String> {
         let peers: HashSet<_> = blamed
             .iter()
             .filter_map(|failure| records.get(&failure.key))
@@ -209,6 +246,7 @@ impl Failures {
                 .or_insert(at);
         }
 
+        let mut later = Vec::new();
         for (index, key) in self.begun.iter().enumerate() {
             let Some(record) = records.get(key) else {
                 continue;
@@ -219,14 +257,12 @@ impl Failures {
             let is_later = first_failures
                 .get(&record.parent)
                 .is_some_and(|first| index >= *first);
-            if has_effect
-                && is_later
-                && !record.cleanup
-                && !peers.contains(&repetition_name(record))
-            {
-                records.change(key).cleanup = true;
+            if has_effect && is_later && !peers.contains(&repetition_name(record)) {
+                later.push(key.clone());
             }
         }
+
+        later
     }
 
     fn move_mark_back(&self, records: &mut Records, scope: &str, index: usize) {

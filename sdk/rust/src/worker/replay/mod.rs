@@ -12,6 +12,7 @@ pub mod logs;
 pub mod matching;
 pub mod outbox;
 pub mod race_clocks;
+pub mod recorded_path;
 pub mod records;
 pub mod scope;
 pub mod testimony;

@@ -73,6 +73,10 @@ impl Part {
             .map_or_else(|| self.fields.to_string().len(), String::len)
     }
 
+    pub fn is_text(&self) -> bool {
+        PartView::new(&self.fields).kind == "text"
+    }
+
     /// Appends the text of `next` to this part, if a client would display the two as one part
     /// anyway. Returns whether the text was appended.
     fn join(&mut self, next: &Self) -> bool {
@@ -115,6 +119,7 @@ struct Commit {
     is_step: bool,
     records: Vec<Value>,
     logs: Vec<Value>,
+    warnings: Vec<Value>,
     /// The task's total charge, including the charges among these records.
     charged: Option<Amount>,
     bytes: usize,
@@ -218,6 +223,15 @@ impl Outbox {
         }
     }
 
+    /// Queues a warning, and returns the number of the commit that stores it.
+    pub fn add_warning(&mut self, warning: Value) -> u64 {
+        let number = self.add_commit(false, Vec::new(), Vec::new());
+        if let Some(UnsentItem::Commit(commit)) = self.unsent.back_mut() {
+            commit.warnings.push(warning);
+        }
+        number
+    }
+
     /// Removes the next item from the queue. Returns the worker action and the request body for
     /// sending that item.
     pub fn take(&mut self) -> Option<(&'static str, Value)> {
@@ -232,6 +246,7 @@ impl Outbox {
                 is_step,
                 records,
                 logs,
+                warnings,
                 charged,
                 number,
                 ..
@@ -240,6 +255,9 @@ impl Outbox {
                 let mut fields = Value::from_iter([("records", records)]);
                 if !logs.is_empty() {
                     fields["logs"] = logs.into();
+                }
+                if !warnings.is_empty() {
+                    fields["warnings"] = warnings.into();
                 }
                 if let Some(total) = charged {
                     fields["charged"] = json!(total);

@@ -20,11 +20,13 @@ pub const ROOT: &str = "";
 /// The ids of children created by `Task::start` are stored in records with this key prefix. These
 /// records belong to no operation, so the prefix cannot clash with an operation's key.
 pub const STARTED_KEY_PREFIX: &str = "/started:";
+/// The suffix of the id of a step that starts a child.
+pub const START_ID_SUFFIX: &str = ":$start";
 /// The library writes this language name into every record that it creates. Writing it into just
 /// one record would not be enough, because retrying the task might delete that record.
 pub const LANGUAGE: &str = "Rust";
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RecordKind {
     #[default]
@@ -98,6 +100,12 @@ pub struct RecordState {
     /// The step's error as JSON text, from which a replay recreates the error.
     #[serde(skip_serializing_if = "is_default")]
     pub thrown: String,
+    /// For a failed step or race, what the enclosing scope did first after it had caught the error.
+    #[serde(skip_serializing_if = "is_default")]
+    pub next: Option<String>,
+    /// For a call, the request for which the server created no child.
+    #[serde(skip_serializing_if = "is_default")]
+    pub rejected: Option<RejectedRequest>,
     /// For a failed step, how many of the parts at the start of `output` are already permanently in
     /// the stream.
     #[serde(rename = "final", skip_serializing_if = "is_default")]
@@ -136,6 +144,21 @@ pub struct RecordState {
     /// The text of a finished child. Only records from a legacy checkpoint have it.
     #[serde(skip_serializing_if = "is_default")]
     pub text: Option<String>,
+}
+
+/// Describes a request for child tasks that the server rejected.
+#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RejectedRequest {
+    /// The idempotency key that the call must use if it asks again.
+    #[serde(skip_serializing_if = "is_default")]
+    pub key: Option<String>,
+    /// The number of the record whose earlier child the requested child would have continued.
+    #[serde(skip_serializing_if = "is_default")]
+    pub record: Option<u32>,
+    /// For a map, the indexes of the inputs that got no child.
+    #[serde(skip_serializing_if = "is_default")]
+    pub indexes: Vec<usize>,
 }
 
 /// Tells a replay how much output the stream already has, so that the replay does not send it
@@ -228,6 +251,21 @@ pub fn checked_depth(what: &str, value: Value) -> Result<Value> {
 }
 
 impl Record {
+    /// Returns whether the operation runs again after a failure. A failed child does not, because
+    /// the call would only find the same child.
+    pub fn is_repeatable(&self) -> bool {
+        self.kind != RecordKind::Call || self.state.rejected.is_some()
+    }
+
+    /// Returns the name by which a message refers to the operation.
+    pub fn display_name(&self) -> &str {
+        if self.name.is_empty() {
+            &self.key
+        } else {
+            &self.name
+        }
+    }
+
     pub fn complete(&mut self, result: Value) {
         self.status = RecordStatus::Completed;
         self.state.as_text = is_deeper_than(&result, DEPTH_MAX);
@@ -262,6 +300,9 @@ pub struct Records {
     /// The keys of the records that an older library wrote. Such a record can be recognised only by
     /// its missing `language`, so this library must not add a language when it updates one.
     pub legacy_keys: HashSet<String>,
+    /// The lowest number without a stored record, if a record with a higher number exists. A retry
+    /// leaves such a gap where it has dropped a record.
+    pub first_gap: Option<u32>,
     all: Vec<Record>,
     /// This map and the following collections contain indexes into `all`.
     by_key: HashMap<String, usize>,
@@ -308,6 +349,8 @@ impl Records {
             records.add(record, parent);
         }
 
+        records.first_gap =
+            (1..records.last_number).find(|number| !keys.contains_key(&Some(*number)));
         records
     }
 

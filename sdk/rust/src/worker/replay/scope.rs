@@ -9,6 +9,7 @@ use std::collections::HashMap;
 
 use super::matching::RecordMatcher;
 use super::outbox::Part;
+use super::recorded_path::RecordedPath;
 use super::records::{ROOT, RecordKind};
 
 /// What an operation waits for.
@@ -75,6 +76,8 @@ pub struct OperationIdentity {
     pub label: String,
     pub digest: Option<String>,
     pub match_by: MatchBy,
+    /// The target of a child that has no id, so that a replay finds the child by its input.
+    pub child_target: Option<String>,
 }
 
 impl OperationIdentity {
@@ -87,6 +90,19 @@ impl OperationIdentity {
             ..Self::default()
         }
     }
+
+    /// Returns whether the operation is a map's wait for more results. Such a wait has no record,
+    /// unless the server rejects a child.
+    pub fn is_pull(&self) -> bool {
+        self.name.starts_with("map:")
+    }
+}
+
+/// An operation that has failed in this attempt, and whose error the enclosing scope has received.
+pub struct CaughtFailure {
+    pub key: String,
+    /// Whether the operation wrote text that no later attempt can discard.
+    pub has_permanent_text: bool,
 }
 
 /// The usage reports that were made in one try of a scope.
@@ -137,6 +153,18 @@ pub struct Scope {
     pub stored_end: Option<u64>,
 
     pub reports: UsageReports,
+
+    /// The records that this try of the scope should reach. It is set on first use.
+    pub recorded_path: Option<Box<RecordedPath>>,
+    /// Identifies this operation in the `state.next` field of a failed operation before it.
+    pub label_with_count: String,
+    /// True while the operation may not act yet. It must get no record meanwhile, because a retry
+    /// would then no longer check it as a new operation.
+    pub is_held: bool,
+    /// Whether the operation has failed in this attempt.
+    pub is_new_failure: bool,
+    /// The operations directly inside this scope that have failed since the scope last went on.
+    pub caught_failures: Vec<CaughtFailure>,
 
     pub tries: u32,
     pub started_ms: u64,

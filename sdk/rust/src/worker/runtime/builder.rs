@@ -31,6 +31,7 @@ pub struct Worker {
     pub(crate) probe_port: Option<u16>,
     pub(crate) signing_key: Option<String>,
     pub(crate) drain_timeout: Duration,
+    pub(crate) is_strict: bool,
     pub(crate) log: Log,
     /// When this token is cancelled, the worker returns its running tasks to the queue without
     /// waiting for their handlers.
@@ -61,6 +62,7 @@ impl Worker {
             probe_port: None,
             signing_key: None,
             drain_timeout: Duration::from_secs(25),
+            is_strict: false,
             log: Arc::new(|line| drop(writeln!(std::io::stderr(), "{line}"))),
             release: CancellationToken::new(),
         }
@@ -159,6 +161,17 @@ impl Worker {
             },
             handler,
         )
+    }
+
+    /// Makes the worker stop instead of warn when an effect may be repeated, skipped or unpaid.
+    ///
+    /// The task then fails before the effect, with the error type `strict_stop`. Without this
+    /// option, the task continues, and Muster stores a warning with the task.
+    pub fn strict(self) -> Self {
+        Self {
+            is_strict: true,
+            ..self
+        }
     }
 
     /// Sets the Ed25519 seed for signing offers. The seed has 32 bytes, encoded as base64 or hex.

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
+use http::Method;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -19,6 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use super::middleware::{self, Invocation, InvocationKind};
 use super::options::HandlerOptions;
 use super::process::{UNWIND_WITHIN, WorkerProcess};
+use super::stop_reports::{report_stopped, report_stopping};
 use super::supervisor::Supervisor;
 use crate::client::transport::api::Backoff;
 use crate::client::transport::channel::Channel;
@@ -38,6 +41,10 @@ use crate::worker::task::handle::{Handler, Task};
 const UPGRADE_POLL: Duration = Duration::from_secs(2);
 /// During shutdown, a worker with no tasks left waits at most this long for the server's reply.
 const IDLE_EXIT_WITHIN: Duration = Duration::from_secs(1);
+/// A worker that exits without a connection waits at most this long to release its unread tasks.
+const RELEASE_UNREAD_WITHIN: Duration = Duration::from_secs(1);
+/// Returns the tasks that the server assigned to a connection, but that the worker never received.
+const RELEASE_PATH: &str = "/api/v1/work/release";
 
 /// The payload of `work.ready`, with which a worker offers its slots.
 #[derive(Serialize)]
@@ -64,6 +71,10 @@ struct SlotOffer<'a> {
 struct RecordVersions<'a> {
     version: Option<u32>,
     continues: &'a [u32],
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    strict: bool,
+    /// Promises the reports of the `stop_reports` module.
+    reports_stops: bool,
 }
 
 /// The server's reply to `work.ready`.
@@ -80,6 +91,9 @@ struct ReadyReply {
     /// The reason why each of those tasks was lost, by task id.
     #[serde(deserialize_with = "or_default")]
     reasons: HashMap<String, String>,
+    /// The server's id for this connection. An older server does not send one.
+    #[serde(deserialize_with = "or_default")]
+    connection: Option<String>,
 }
 
 /// The payload of `task.revoked`, `task.answered` or `task.event`.
@@ -127,6 +141,8 @@ pub struct Consumer {
     /// releases its permit.
     pub free_slots: Semaphore,
     pub attempts: watch::Sender<Vec<Arc<Attempt>>>,
+    /// The server's id for the latest connection.
+    pub connection_id: Mutex<Option<String>>,
 }
 
 impl Consumer {
@@ -223,6 +239,25 @@ impl Consumer {
         }
     }
 
+    /// Call this when the worker exits. If the connection is down, the server may have assigned
+    /// tasks that never arrived. This returns such tasks to the queue without using a try.
+    pub async fn release_unread(&self) {
+        if *self.channel.is_ready.borrow() {
+            return;
+        }
+        let Some(connection_id) = self.connection_id.lock().clone() else {
+            return;
+        };
+
+        let mut attempts = self.attempts.borrow().clone();
+        attempts.retain(|attempt| attempt.begun.is_cancelled());
+        let request = release_request(&connection_id, &attempts);
+        let api = &self.channel.api;
+        // If the request fails, the server releases the tasks after their claims have expired.
+        let releasing = api.request_once(Method::POST, RELEASE_PATH, &request);
+        let _ = timeout(RELEASE_UNREAD_WITHIN, releasing).await;
+    }
+
     /// Returns whether this worker cannot take another task now.
     pub fn needs_slot(&self) -> bool {
         !self.process.takes_tasks() || self.attempts.borrow().len() >= self.slots
@@ -248,6 +283,8 @@ impl Consumer {
             offer.records = Some(RecordVersions {
                 version: options.version,
                 continues: &options.continues,
+                strict: self.process.is_strict,
+                reports_stops: true,
             });
         }
 
@@ -332,6 +369,14 @@ impl Consumer {
             .push_once("work.ready", &self.offer(Some(holding.collect())))
             .await?;
         let reply: ReadyReply = into_record(reply);
+
+        // The server may have assigned tasks to the previous connection that never arrived.
+        let previous_id = std::mem::replace(&mut *self.connection_id.lock(), reply.connection);
+        if let Some(previous_id) = previous_id {
+            let request = release_request(&previous_id, &self.attempts.borrow());
+            let api = self.channel.api.clone();
+            tokio::spawn(async move { drop(api.post(RELEASE_PATH, &request).await) });
+        }
 
         for attempt in attempts {
             // Notifications may have been missed while the worker was disconnected.
@@ -434,6 +479,7 @@ impl Consumer {
             log: self.process.log.clone(),
             drain: self.process.drain.clone(),
             step_wrapper: middleware::step_wrapper(&self.process.middleware),
+            is_strict: self.process.is_strict,
         };
         let attempt = Arc::new(Attempt::new(services, task, task_json, options));
 
@@ -448,29 +494,53 @@ impl Consumer {
             .handlers
             .spawn(self.clone().run_handler(attempt.clone(), saved, result));
 
-        let consumer = self.clone();
-        tokio::spawn(async move {
-            let supervisor = Supervisor {
-                attempt: &attempt,
-                process: &consumer.process,
-                handler_timeout: consumer.options.timeout,
-                needs_slot: &|| consumer.needs_slot(),
-            };
-            if let Some(Err(error)) = attempt
-                .lost
-                .run_until_cancelled(Box::pin(supervisor.run(handler)))
-                .await
-            {
+        tokio::spawn(self.clone().supervise(attempt, handler));
+    }
+
+    /// Supervises an attempt, and tells the server how the attempt ended and when its steps
+    /// stopped.
+    async fn supervise(
+        self: Arc<Self>,
+        attempt: Arc<Attempt>,
+        handler: oneshot::Receiver<Result<Value>>,
+    ) {
+        let supervisor = Supervisor {
+            attempt: &attempt,
+            process: &self.process,
+            handler_timeout: self.options.timeout,
+            needs_slot: &|| self.needs_slot(),
+        };
+        // A raw handler has no steps, so the server does not wait for its reports.
+        let reports_stops = !self.options.is_raw;
+
+        let mut is_stopping = false;
+        let running = Box::pin(supervisor.run(handler));
+        if let Some(ended) = attempt.lost.run_until_cancelled(running).await {
+            // The server must know about running steps before the task ends and a cleanup starts.
+            is_stopping = reports_stops && report_stopping(&attempt).await;
+            let finishing = Box::pin(supervisor.finish(ended));
+            if let Some(Err(error)) = attempt.lost.run_until_cancelled(finishing).await {
                 (attempt.log)(&format!(
                     "task {}: cannot tell the server that the attempt has ended: {error}",
                     attempt.id()
                 ));
+                // The server still assigns the task to this connection. Releasing the connection's
+                // unread tasks would include this task, although its handler has run.
+                *self.connection_id.lock() = None;
             }
+        }
 
-            consumer
-                .attempts
-                .send_modify(|attempts| attempts.retain(|other| !Arc::ptr_eq(other, &attempt)));
-        });
+        let owes_report = is_stopping || (reports_stops && attempt.lost.is_cancelled());
+        let _pending_report = owes_report.then(|| self.process.stop_reports.token());
+        self.attempts
+            .send_modify(|attempts| attempts.retain(|other| !Arc::ptr_eq(other, &attempt)));
+
+        if owes_report {
+            if !is_stopping {
+                report_stopping(&attempt).await;
+            }
+            report_stopped(&attempt).await;
+        }
     }
 
     /// Runs the handler on the program's runtime, and occupies a slot until the handler has exited.
@@ -526,6 +596,15 @@ impl Consumer {
         )
         .await
     }
+}
+
+/// Returns the request that releases all tasks of a connection, except those of `attempts`.
+fn release_request(connection_id: &str, attempts: &[Arc<Attempt>]) -> Value {
+    let holding: Vec<_> = attempts
+        .iter()
+        .map(|attempt| attempt.with_claim(json!({})))
+        .collect();
+    json!({ "connection": connection_id, "holding": holding })
 }
 
 async fn call_handler(consumer: Arc<Consumer>, task: Task, saved: SavedProgress) -> Result<Value> {

@@ -10,4 +10,5 @@ pub mod probe;
 pub mod process;
 pub mod registration;
 pub mod serving;
+pub mod stop_reports;
 pub mod supervisor;

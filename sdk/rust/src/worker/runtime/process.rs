@@ -27,6 +27,7 @@ const CHECK_EVERY: Duration = Duration::from_secs(1);
 pub struct WorkerProcess {
     pub name: String,
     pub middleware: Arc<[Middleware]>,
+    pub is_strict: bool,
     pub log: Log,
     /// The runtime of the program, on which handlers run.
     pub runtime: Handle,
@@ -36,6 +37,8 @@ pub struct WorkerProcess {
     /// Tracks each handler until it has exited, or until [`UNWIND_WITHIN`] has passed since it was
     /// stopped.
     pub handlers: TaskTracker,
+    /// Tracks the attempts that have yet to tell the server that their steps have stopped.
+    pub stop_reports: TaskTracker,
     pub unwinding: Mutex<Vec<Arc<Attempt>>>,
 }
 

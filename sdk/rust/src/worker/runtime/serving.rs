@@ -19,7 +19,7 @@ use super::builder::{Worker, with_advice};
 use super::consumer::Consumer;
 use super::environment;
 use super::probe::{self, Health};
-use super::process::WorkerProcess;
+use super::process::{UNWIND_WITHIN, WorkerProcess};
 use super::registration::{HandlerEntry, expand, register};
 use crate::client::transport::channel::Channel;
 use crate::error::{Error, Result};
@@ -63,11 +63,13 @@ impl Worker {
         let process = Arc::new(WorkerProcess {
             name: environment::worker_name(self.name.take())?,
             middleware: std::mem::take(&mut self.middleware).into(),
+            is_strict: self.is_strict,
             log: self.log.clone(),
             runtime: Handle::current(),
             is_blocked: watch::Sender::new(false),
             drain,
             handlers: TaskTracker::new(),
+            stop_reports: TaskTracker::new(),
             unwinding: Mutex::default(),
         });
 
@@ -160,6 +162,7 @@ impl Worker {
                     slots,
                     free_slots: Semaphore::new(slots),
                     attempts: watch::Sender::default(),
+                    connection_id: Mutex::default(),
                 }));
             }
         }
@@ -190,7 +193,13 @@ impl Worker {
             consumer.release_all();
         }
         process.handlers.close();
-        process.handlers.wait().await;
+        process.stop_reports.close();
+        // A report that is still missing after the time limit only delays the cleanups.
+        let _ = tokio::join!(
+            process.handlers.wait(),
+            timeout(UNWIND_WITHIN, process.stop_reports.wait()),
+            join_all(consumers.iter().map(|consumer| consumer.release_unread())),
+        );
         ended
     }
 

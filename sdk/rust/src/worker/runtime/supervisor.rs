@@ -25,6 +25,7 @@ use crate::worker::attempt::stop_reason::StopReason;
 use crate::worker::operations::children::creation::{
     create_children, retry_over_budget_children, watch_children,
 };
+use crate::worker::operations::going_on::{before_failing, before_next_try};
 use crate::worker::operations::race_order::UNPOLLED_MS_MAX;
 use crate::worker::operations::timers::extend_deadline;
 use crate::worker::operations::{handover, turn_states};
@@ -64,7 +65,7 @@ enum HandlerOutcome {
 }
 
 /// How the handler ended, and the key of the step that caused its failure, if any.
-struct HandlerEnd {
+pub struct HandlerEnd {
     outcome: HandlerOutcome,
     failed_step: Option<String>,
 }
@@ -78,7 +79,8 @@ pub struct Supervisor<'a> {
 }
 
 impl Supervisor<'_> {
-    pub async fn run(&self, handler: oneshot::Receiver<Result<Value>>) -> Result {
+    /// Returns once the attempt has ended. Pass the result to [`Self::finish`].
+    pub async fn run(&self, handler: oneshot::Receiver<Result<Value>>) -> Result<HandlerEnd> {
         let attempt = self.attempt;
         let ended = tokio::select! {
             outcome = self.outcome(handler) => outcome,
@@ -92,6 +94,11 @@ impl Supervisor<'_> {
         // If the server rejected a chunk of the handler's output, the handler may still be running,
         // so stop it. In all other cases, it has already ended.
         attempt.stop(StopReason::Lost);
+        ended
+    }
+
+    /// Completes, fails, parks or releases the task.
+    pub async fn finish(&self, ended: Result<HandlerEnd>) -> Result {
         match async { self.report(ended?).await }.await {
             Err(error) => self.fail(&error.into_fatal(), None).await,
             reported => reported,
@@ -109,6 +116,8 @@ impl Supervisor<'_> {
                 // `select!` checked the arm above.
                 _ if attempt.ended.is_cancelled() => HandlerOutcome::Stopped,
                 Ok(returned) => HandlerOutcome::Returned(returned),
+                // A handler that never began must not use up a try.
+                Err(_) if !attempt.begun.is_cancelled() => HandlerOutcome::Stopped,
                 Err(_) => HandlerOutcome::Returned(Err(Error::new("the handler did not finish, because its Tokio runtime has shut down"))),
             }),
             () = self.hand_over() => Ok(HandlerOutcome::Stopped),
@@ -118,51 +127,56 @@ impl Supervisor<'_> {
 
         attempt.ended.cancel();
         let outcome = attempt.state.lock().fault.take().map_or(outcome, Err);
-        let mut failed = Vec::new();
+        let end = outcome.and_then(|outcome| self.conclude(outcome));
+        attempt.flush().await;
+        end
+    }
+
+    /// Checks how the handler has ended, and updates the records for the next attempt.
+    fn conclude(&self, mut outcome: HandlerOutcome) -> Result<HandlerEnd> {
+        let attempt = self.attempt;
+        let mut failed_step = None;
         match &outcome {
-            // Warn about recorded operations that this replay skipped.
-            Ok(HandlerOutcome::Returned(Ok(_))) => attempt.report_left_behind(ROOT),
-            Ok(HandlerOutcome::Returned(Err(error))) => {
-                // Mark the steps that caused the error as failed, so that the next try runs them
-                // again.
-                failed = attempt.state.lock().replay.prepare_retry(error, ROOT);
-                if !error.is_fatal() {
-                    self.warn_of_rollback(failed.first().map(String::as_str));
+            HandlerOutcome::Returned(Ok(_)) => {
+                let going_on = attempt.state.lock().replay.go_on_with_return(ROOT)?;
+                attempt.report_permanent_failures(&going_on)?;
+                if going_on.needs_new_attempt {
+                    // The next attempt discards a failed operation's partial output, and returns
+                    // the result again.
+                    let release = json!({ "wake_at_first": true, "sleep_ms": 0 });
+                    outcome = HandlerOutcome::Waiting(release);
+                } else {
+                    // A replay that has lost output fails with that error, and not with a warning.
+                    attempt.state.lock().replay.check_output(ROOT)?;
+                    attempt.report_left_behind(ROOT)?;
                 }
             }
-            _ => {}
+            HandlerOutcome::Returned(Err(error)) => failed_step = self.prepare_retry(error)?,
+            HandlerOutcome::Waiting(_) | HandlerOutcome::Stopped => {}
         }
 
-        attempt.flush().await;
         Ok(HandlerEnd {
-            outcome: outcome?,
-            failed_step: failed.into_iter().next(),
+            outcome,
+            failed_step,
         })
     }
 
-    /// Warns if a step ran after the failure and may have undone earlier steps. This is only a
-    /// warning, because the library cannot tell a refund from a harmless notification.
-    fn warn_of_rollback(&self, failed: Option<&str>) {
-        let name = {
-            let records = &self.attempt.state.lock().replay.records;
-            if failed
-                .and_then(|key| records.get(key))
-                .is_some_and(|record| record.state.exhausted)
-            {
-                return;
-            }
+    /// Marks the steps that caused the handler's error as failed, so that the next try runs them
+    /// again. Returns the key of the first of those steps.
+    fn prepare_retry(&self, error: &Error) -> Result<Option<String>> {
+        let attempt = self.attempt;
+        before_failing(attempt, ROOT, error)?;
+        let (blame, is_exhausted) = attempt.change(|AttemptState { replay, .. }| {
+            let blame = replay.prepare_retry(error, ROOT);
+            let first = blame.failed.first().and_then(|key| replay.records.get(key));
+            let is_exhausted = first.is_some_and(|record| record.state.exhausted);
+            (blame, is_exhausted)
+        });
 
-            let Some(step) = records.all().iter().rfind(|record| record.cleanup) else {
-                return;
-            };
-            step.name.clone()
-        };
-
-        (self.attempt.log)(&format!(
-            "task {}: the step '{name}' ran after a failure. If it undid earlier steps, return Error::fatal \
-             after it, because another try does not repeat those steps.",
-            self.attempt.id()
-        ));
+        if error.is_retry_later() || !(error.is_fatal() || is_exhausted) {
+            before_next_try(attempt, &blame, error)?;
+        }
+        Ok(blame.failed.into_iter().next())
     }
 
     async fn time_out(&self) -> Error {
@@ -380,7 +394,6 @@ impl Supervisor<'_> {
 
     async fn complete(&self, output: Value) -> Result {
         let attempt = self.attempt;
-        attempt.state.lock().replay.check_output(ROOT)?;
         if attempt.has_earlier_output && attempt.state.lock().replay.outbox.sent_chunks == 0 {
             // An earlier attempt may have left unfinished output in the stream. Readers discard
             // that output only when this attempt sends its first chunk. The handler has written
@@ -400,7 +413,7 @@ impl Supervisor<'_> {
     async fn fail(&self, error: &Error, failed: Option<String>) -> Result {
         let attempt = self.attempt;
         (attempt.log)(&format!(
-            "task {} failed in attempt {}: {error}",
+            "task {} failed in attempt {}: {error:#}",
             attempt.id(),
             attempt.number
         ));

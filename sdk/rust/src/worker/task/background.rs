@@ -15,10 +15,11 @@ use crate::client::tasks::targets::{Target, resolve_provider};
 use crate::client::transport::api::{percent_encoded, task_path};
 use crate::error::{Error, Result};
 use crate::json::into_record;
-use crate::worker::operations::children::background::{ID_SUFFIX, StartResult, ensure_child};
-use crate::worker::operations::children::call::warn_about_custom_key;
+use crate::worker::operations::children::background::{StartResult, ensure_child};
+use crate::worker::operations::children::options::{ChildIdentity, check_child_options};
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
+use crate::worker::replay::records::START_ID_SUFFIX;
 
 const TITLE_CHARS_MAX: usize = 200;
 
@@ -36,7 +37,7 @@ pub struct ScheduledBy<'a> {
 #[must_use = "no child is created until this is awaited"]
 pub struct Start {
     task: Task,
-    target: String,
+    target: Target,
     id: Option<String>,
     submission: Submission,
 }
@@ -99,7 +100,7 @@ impl Task {
         let submission = Submission::new(self.0.api.clone(), input).to(&target);
         Start {
             task: self.clone(),
-            target: target.key(),
+            target,
             id: None,
             submission,
         }
@@ -197,7 +198,8 @@ impl Start {
         }
     }
 
-    /// Sets any field of the REST request, such as `deadline_ms`.
+    /// Sets any field of the REST request, such as `deadline_ms`. The field `key` is rejected,
+    /// because a replay never repeats a child.
     pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
         Self {
             submission: self.submission.field(name, value),
@@ -217,14 +219,21 @@ impl Start {
             task,
             target,
             id,
-            submission,
+            mut submission,
         } = self;
-        warn_about_custom_key(&task.0, &submission);
-
         let input = submission.input.clone()?;
+        let has_record = |child: &ChildIdentity| start_step(&target, child).has_record(&task.0);
+        let child = ChildIdentity { id, input }.into_recorded(&task.0, has_record);
+        check_child_options(
+            &task.0,
+            "start",
+            |field| submission.field_value(field),
+            || has_record(&child),
+        )?;
+
+        let step = start_step(&target, &child);
+        submission.input = Ok(child.input);
         let request = submission.reject_streaming()?.into_request()?;
-        let id = id.unwrap_or_else(|| digest(input));
-        let step = Step::new(&format!("start {target}")).id(format!("{id}{ID_SUFFIX}"));
         let started = run_as_step(&task, step, create(&task, request)).await?;
 
         // The step's result contains a child id, but do not return that id. If this task is a
@@ -233,6 +242,16 @@ impl Start {
         let started: StartResult = into_record(started);
         ensure_child(&task.0, &started.request).await
     }
+}
+
+fn start_step(target: &Target, child: &ChildIdentity) -> Step {
+    let id = match &child.id {
+        Some(id) => id.clone(),
+        None => digest(child.input.clone()),
+    };
+    Step::new(&format!("start {}", target.key()))
+        .id(format!("{id}{START_ID_SUFFIX}"))
+        .with_child_target(child.id.is_none().then(|| target.name.clone()))
 }
 
 async fn create(task: &Task, mut request: Value) -> Result<Value> {

@@ -95,7 +95,11 @@ impl Task {
         let scope = (self.0.clone(), self.0.scope()?);
         let abandoned = self.0.ended.child_token();
         let _on_drop = abandoned.clone().drop_guard();
-        let call = move || task.0.check_running().and_then(|()| function(task));
+        let running = self.0.step_code.token();
+        let call = move || {
+            let _running = running;
+            task.0.check_running().and_then(|()| function(task))
+        };
         let is_legacy = self.0.has_legacy_records();
         let call = move || LEGACY_LISTS.sync_scope(is_legacy, call);
         let in_step =

@@ -12,6 +12,8 @@ use crate::client::transport::responses::parse_id;
 use crate::error::{Error, Result};
 use crate::typed_values::as_task_input;
 use crate::worker::attempt::handle::Attempt;
+use crate::worker::attempt::warnings::Warning;
+use crate::worker::operations::children::options::ChildIdentity;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::{ROOT, checked_depth};
@@ -49,6 +51,22 @@ pub struct Outcome<'a> {
     /// The error of the original task, with `type` and `message`. It is null if there is no error,
     /// or if the task was deleted or erased.
     pub error: &'a Value,
+}
+
+/// The step that an undo task reverses. See [`Step::undo`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Undoing<'a> {
+    /// The name of the step.
+    pub step: &'a str,
+    /// The [idempotency key](Task::idempotency_key) of the step.
+    pub key: &'a str,
+    /// Whether the step is known to have finished. If it is false, the step may or may not have had
+    /// its effect, so the undo must cope with finding nothing.
+    pub finished: bool,
+    /// The result of the step, or `None` if the step did not finish. The result is null if the
+    /// original task was deleted or erased.
+    pub result: Option<&'a Value>,
 }
 
 impl Task {
@@ -93,6 +111,18 @@ impl Task {
             error: &outcome.error,
         })
     }
+
+    /// In the handler of an [undo](Step::undo), returns the step to undo.
+    #[must_use]
+    pub fn undoing(&self) -> Option<Undoing<'_>> {
+        let step = self.0.task.outcome.undoing.as_ref()?;
+        Some(Undoing {
+            step: &step.name,
+            key: &step.idempotency_key,
+            finished: step.is_finished,
+            result: step.result.as_ref(),
+        })
+    }
 }
 
 impl Defer {
@@ -127,8 +157,14 @@ impl Defer {
 
         // Include the input in the step's id. If a step that creates a resource runs twice, it
         // creates two resources. The two inputs then differ, so each resource gets its own cleanup.
-        let step = Step::new(&format!("defer {capability}")).id(digest(json!([input, when])));
-        let request = json!({ "capability": capability, "input": input, "when": when });
+        let step_for = |cleanup: &ChildIdentity| {
+            Step::new(&format!("defer {capability}")).id(digest(json!([cleanup.input, when])))
+        };
+        let cleanup = ChildIdentity { id: None, input }
+            .into_recorded(&task.0, |cleanup| step_for(cleanup).has_record(&task.0));
+        let step = step_for(&cleanup);
+
+        let request = json!({ "capability": capability, "input": cleanup.input, "when": when });
         let deferring = async { parse_id("a cleanup", send(&task.0, "/cleanups", request).await?) };
         let id: String = request_step(&task, step, deferring).await?;
         warn_if_withdrawn(&task.0, &capability, &id)?;
@@ -175,7 +211,7 @@ impl Cleanup {
     }
 }
 
-/// Logs a warning if this cleanup will not run because an earlier try of the same step withdrew it.
+/// Warns if this cleanup will not run because an earlier try of the same step withdrew it.
 ///
 /// The step may have acquired the resource again, and the resource would then leak. The library
 /// only warns, because the handler withdrew the cleanup on purpose.
@@ -191,12 +227,7 @@ fn warn_if_withdrawn(attempt: &Attempt, capability: &str, id: &str) -> Result {
         .get(&withdrawal)
         .is_some();
     if is_withdrawn && scope != ROOT {
-        (attempt.log)(&format!(
-            "task {}: the cleanup '{capability}' will not run, because this step already cancelled it with \
-             withdraw(). The step is now running again, but defer() cannot restore a cancelled cleanup. \
-             Move the defer() and withdraw() calls out of the step.",
-            attempt.id()
-        ));
+        attempt.warn(&Warning::cleanup_withdrawn(capability))?;
     }
 
     Ok(())

@@ -48,10 +48,18 @@ pub type Handler = Arc<dyn Fn(Task) -> BoxFuture<'static, Result<Value>> + Send 
 pub struct Task(pub(crate) Arc<Attempt>);
 
 impl Task {
-    /// The task's id.
+    /// The task's id. A retry is a new task with a new id, so consider [`Self::work_id`].
     #[must_use]
     pub fn id(&self) -> &str {
         self.0.id()
+    }
+
+    /// An id that stays the same when the task is retried. It is the id of the first task. Use it
+    /// as a reference in a child's input, or in another system.
+    #[must_use]
+    pub fn work_id(&self) -> &str {
+        let first_id = self.0.task.earlier_ids().first();
+        first_id.map_or(self.id(), String::as_str)
     }
 
     /// The input that the client submitted.
@@ -244,7 +252,7 @@ impl Task {
             .await
     }
 
-    /// Like [`Self::step`], with an id, a former name, retries or a timeout.
+    /// Like [`Self::step`], with an id, a former name, retries, a timeout or an undo.
     pub async fn step_with<T, F>(&self, step: Step, mut function: impl FnMut() -> F) -> Result<T>
     where
         T: Serialize + DeserializeOwned,

@@ -24,11 +24,8 @@ use crate::worker::attempt::children::ChildRequest;
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::operations::usage::pause_for_budget;
 use crate::worker::replay::records::{
-    ROOT, Record, RecordKind, RecordStatus, Records, STARTED_KEY_PREFIX, key_stem,
+    ROOT, Record, RecordKind, RecordStatus, Records, START_ID_SUFFIX, STARTED_KEY_PREFIX, key_stem,
 };
-
-/// The suffix of the id of a step that starts a child.
-pub const ID_SUFFIX: &str = ":$start";
 
 /// The recorded result of a step that starts a child.
 #[derive(Default, Serialize, Deserialize)]
@@ -147,7 +144,7 @@ fn requests_to_continue(attempt: &Attempt, key: &str) -> Result<Vec<Value>> {
 }
 
 fn add_requests(records: &Records, outer: &Record, requests: &mut Vec<Value>) -> Result {
-    if outer.status == RecordStatus::Completed && key_stem(&outer.key).ends_with(ID_SUFFIX) {
+    if outer.status == RecordStatus::Completed && key_stem(&outer.key).ends_with(START_ID_SUFFIX) {
         requests.push(into_record::<StartResult>(outer.value()?).request);
     }
 

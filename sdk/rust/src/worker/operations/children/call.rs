@@ -5,13 +5,15 @@
 //! waiting.
 
 use std::marker::PhantomData;
-use std::sync::{Arc, Once};
+use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::creation::fetch_child;
+use super::options::{ChildIdentity, check_child_options};
+use super::rejections::{caught_rejection, record_rejection};
 use super::relay::relay;
 use crate::client::tasks::submission::Submission;
 use crate::client::tasks::targets::{Target, resolve_provider};
@@ -22,7 +24,9 @@ use crate::worker::attempt::children::{ChildRequest, ChildTask, PendingChild};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::operations::operation::{Listener, Operation};
 use crate::worker::replay::digests::digest;
-use crate::worker::replay::records::{Record, RecordKind, RecordStatus, checked_depth};
+use crate::worker::replay::records::{
+    Record, RecordKind, RecordStatus, RejectedRequest, checked_depth,
+};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
 /// A builder for a child task. Await it to get the child's result or error. If the child returns no
@@ -45,7 +49,8 @@ impl<Output> Call<Output> {
         }
     }
 
-    /// Sets any field of the REST request, such as `deadline_ms`.
+    /// Sets any field of the REST request, such as `deadline_ms`. The field `key` is rejected,
+    /// because a replay never repeats a child.
     pub fn field(self, name: &str, value: impl Into<Value>) -> Self {
         Self {
             submission: self.submission.field(name, value),
@@ -112,32 +117,57 @@ impl Call {
             attempt,
             target,
             id,
-            submission,
+            mut submission,
             ..
         } = self;
+        let parent = attempt.scope()?;
+        let recorded_digests = |name: &str| -> Vec<_> {
+            let stem = format!("{parent}/call:{name}");
+            let state = attempt.state.lock();
+            let records = state.replay.records.with_stem(&stem);
+            records.map(|record| record.digest.clone()).collect()
+        };
+
         let input = submission.input.clone()?;
-        let input_digest = digest(json!([target.key(), input]));
-        let name = id
-            .clone()
-            .unwrap_or_else(|| format!("{}:{}", target.key(), digest(input)));
-        let identity = OperationIdentity::new(
-            RecordKind::Call,
-            format!("call:{name}"),
-            &id.unwrap_or(target.name),
-            Some(input_digest.clone()),
-        );
+        let child = ChildIdentity { id, input }.into_recorded(&attempt, |child| {
+            let (name, input_digest) = name_and_digest(&target, child);
+            recorded_digests(&name).contains(&Some(input_digest))
+        });
+        let (name, input_digest) = name_and_digest(&target, &child);
+        check_child_options(
+            &attempt,
+            "call",
+            |field| submission.field_value(field),
+            || !recorded_digests(&name).is_empty(),
+        )?;
+        submission.input = Ok(child.input);
+
+        let identity = OperationIdentity {
+            child_target: child.id.is_none().then(|| target.name.clone()),
+            ..OperationIdentity::new(
+                RecordKind::Call,
+                format!("call:{name}"),
+                child.id.as_ref().unwrap_or(&target.name),
+                Some(input_digest.clone()),
+            )
+        };
 
         let operation = Operation::begin(&attempt, identity).await?;
         operation
             .read(|record| check_input(record, &input_digest, &name))
             .transpose()
             .map_err(|error| attempt.fail_with(error))?;
-        // `earlier` is the status that an earlier attempt recorded. If the child had already ended,
-        // only restore the output that the call wrote.
-        if operation.earlier.is_some_and(is_over) {
+        if caught_rejection(&operation).is_some() {
+            let rejection = operation.replay_error();
+            return operation.end(Err(rejection)).await;
+        }
+
+        // If the child had already ended in an earlier attempt, only restore the output that the
+        // call wrote.
+        if operation.read(has_outcome) == Some(true) {
             operation.replay_output().await?;
-        } else {
-            run_child(&operation, submission).await?;
+        } else if let Err(error) = run_child(&operation, submission).await {
+            return operation.end(Err(error)).await;
         }
 
         let outcome = operation.read(recorded_outcome).unwrap_or(Ok(Value::Null));
@@ -163,6 +193,51 @@ impl<Output: DeserializeOwned + 'static> IntoFuture for Call<Output> {
     }
 }
 
+/// Returns the name of a call in its record's key, and the digest of its target and input.
+fn name_and_digest(target: &Target, child: &ChildIdentity) -> (String, String) {
+    let name = match &child.id {
+        Some(id) => id.clone(),
+        None => format!("{}:{}", target.key(), digest(child.input.clone())),
+    };
+    (name, digest(json!([target.key(), child.input])))
+}
+
+/// Asks the server for the call's child, and records a rejection.
+async fn create_child(
+    operation: &Operation,
+    listener: &Listener,
+    submission: Submission,
+) -> Result<ChildTask> {
+    let Operation { attempt, key, .. } = operation;
+    let task = child_request(submission)?;
+    let mut request =
+        build_creation_request(task, key, attempt.state.lock().replay.records.get(key));
+    let rejected = RejectedRequest {
+        key: request.task["key"].as_str().map(str::to_owned),
+        record: request.record,
+        ..RejectedRequest::default()
+    };
+
+    let creating = async {
+        resolve_provider(&attempt.api, &mut request.task).await?;
+        attempt.change(|state| {
+            state.children.queue.push_back(PendingChild {
+                request,
+                listener: key.clone(),
+                index: 0,
+            });
+        });
+
+        let created = listener.until(|inbox| inbox.created.pop());
+        operation
+            .wait(Wait::Children(key.clone()), created)
+            .await?
+            .child
+    };
+    let created = creating.await;
+    created.map_err(|error| record_rejection(operation, error, rejected))
+}
+
 async fn run_child(operation: &Operation, submission: Submission) -> Result {
     let Operation {
         attempt,
@@ -177,22 +252,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
     let id = match recorded_child {
         Some(id) if *earlier == Some(RecordStatus::Waiting) => id,
         _ => {
-            warn_about_custom_key(attempt, &submission);
-            let mut task = child_request(submission)?;
-            resolve_provider(&attempt.api, &mut task).await?;
-            attempt.change(|state| {
-                let request = build_creation_request(task, key, state.replay.records.get(key));
-                state.children.queue.push_back(PendingChild {
-                    request,
-                    listener: key.clone(),
-                    index: 0,
-                });
-            });
-
-            let created = operation
-                .wait(wait(), listener.until(|inbox| inbox.created.pop()))
-                .await?;
-            let child = created.child?;
+            let child = create_child(operation, &listener, submission).await?;
             operation
                 .commit_wait(Some(child.part()), |record| {
                     record.child = Some(child.id.clone())
@@ -265,6 +325,18 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         .await_outcome_order(&format!("child:{id}"))
         .await?;
     let end = ChildEnd::read(attempt, child, None).await?;
+    if is_streamed && end.outcome.is_err() {
+        let replay = &mut attempt.state.lock().replay;
+        let scope = replay.scope_mut(key);
+        // The output of a failed child must not become final, so that the handler can replace it.
+        scope.is_new_failure = true;
+        scope.buffered.clear();
+        if !scope.unfinished.is_empty() {
+            replay.record_failed_stream(key, end.part.clone().into(), |record| end.fill(record));
+            return Ok(());
+        }
+    }
+
     operation
         .commit_end(Some(end.part.clone()), |record| end.fill(record))
         .await
@@ -340,9 +412,10 @@ pub(crate) fn recorded_outcome(record: &Record) -> Result<Value> {
 }
 
 /// Returns whether a call's record has the child's final outcome. Unlike a failed step, a failed
-/// call is not run again.
-pub(crate) fn is_over(status: RecordStatus) -> bool {
-    status.is_finished() || status == RecordStatus::Failed
+/// child is not run again.
+pub(crate) fn has_outcome(record: &Record) -> bool {
+    let has_ended = record.status.is_finished() || record.status == RecordStatus::Failed;
+    has_ended && record.state.rejected.is_none()
 }
 
 pub(crate) fn check_input(record: &Record, input_digest: &str, name: &str) -> Result {
@@ -361,19 +434,6 @@ pub(crate) fn check_input(record: &Record, input_digest: &str, name: &str) -> Re
 
 pub(crate) fn child_request(submission: Submission) -> Result<Value> {
     checked_depth("a child's input and options", submission.into_request()?)
-}
-
-/// Warns once if the caller set the `key` option. The library replaces that key, because a replay
-/// finds the child by a generated key.
-pub(crate) fn warn_about_custom_key(attempt: &Attempt, submission: &Submission) {
-    static WARNING: Once = Once::new();
-    if submission.has_custom_key() {
-        WARNING.call_once(|| {
-            (attempt.log)(
-                "The `key` option has no effect on a child task, so it does not prevent duplicates.",
-            )
-        });
-    }
 }
 
 /// Builds the request that creates a call's child. The request has an idempotency key, so it is
@@ -398,11 +458,45 @@ pub(crate) fn build_creation_request(
         if record.status == RecordStatus::Pending || (is_withdrawn && record.attempt > 0) {
             continued_record = Some(record.number);
         }
+        // The rejection has replaced the status from which the earlier request was built.
+        if let Some(rejected) = &record.state.rejected {
+            idempotency_key = rejected.key.clone().unwrap_or(idempotency_key);
+            continued_record = continued_record.or(rejected.record);
+        }
     }
 
     task["key"] = idempotency_key.into();
     ChildRequest {
         task,
         record: continued_record,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rejected_call_asks_again_with_the_same_request() {
+        let mut record = Record {
+            number: 7,
+            kind: RecordKind::Call,
+            status: RecordStatus::Failed,
+            ..Record::default()
+        };
+        assert!(has_outcome(&record));
+
+        record.state.rejected = Some(RejectedRequest {
+            key: Some("key-2".into()),
+            ..RejectedRequest::default()
+        });
+        assert!(!has_outcome(&record));
+        let request = build_creation_request(json!({}), "/call:pay#1", Some(&record));
+        assert_eq!(request.task["key"], "key-2");
+        assert_eq!(request.record, None);
+
+        record.status = RecordStatus::Pending;
+        let request = build_creation_request(json!({}), "/call:pay#1", Some(&record));
+        assert_eq!(request.record, Some(7));
     }
 }

@@ -7,26 +7,28 @@
 //! A replay repeats the recorded pulls, so the handler sees the results in the same order as
 //! before.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use serde_json::{Value, json};
 
 use super::call::{
-    ChildEnd, build_creation_request, check_input, child_request, is_over, recorded_outcome,
-    warn_about_custom_key,
+    ChildEnd, build_creation_request, check_input, child_request, has_outcome, recorded_outcome,
 };
+use super::options::{ChildIdentity, check_child_options};
+use super::rejections::{caught_rejection, record_rejection};
 use crate::client::tasks::submission::Submission;
 use crate::client::tasks::targets::{Target, TaskRequestView, agent_id, is_did, is_id};
 use crate::error::{Error, Result};
-use crate::json::view;
+use crate::json::{items, view};
 use crate::worker::attempt::children::{ChildTask, PendingChild};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::outcomes::{CreatedChild, Outcomes};
 use crate::worker::attempt::state::AttemptState;
+use crate::worker::operations::going_on::check_new_record;
 use crate::worker::operations::operation::{Listener, Operation};
 use crate::worker::replay::digests::digest;
-use crate::worker::replay::records::{RecordKind, RecordStatus};
+use crate::worker::replay::records::{RecordKind, RecordStatus, RejectedRequest};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
 /// The server's default limit on the open children of one task.
@@ -87,13 +89,16 @@ impl Map {
         }
     }
 
-    /// Sets any field of each child's request, such as `deadline_ms`.
+    /// Sets any field of each child's request, such as `deadline_ms`. The field `key` is rejected,
+    /// because a replay never repeats a child.
     pub fn field(mut self, name: &str, value: impl Into<Value>) -> Self {
         self.fields.push((name.to_owned(), value.into()));
         self
     }
 
     /// Waits for the next child to end. Returns `None` after all children have ended.
+    ///
+    /// If the server rejects children, this returns the error, and their inputs get no result.
     pub async fn next(&mut self) -> Result<Option<MapResult>> {
         let mapping = match self.mapping.take() {
             Some(mapping) => mapping,
@@ -116,31 +121,36 @@ impl Map {
             ));
         }
 
-        let inputs = self
-            .inputs
-            .as_ref()
-            .map_err(|error| error.clone().into_fatal())?;
-        let digests: Vec<_> = inputs
-            .iter()
-            .map(|input| digest(json!([target.key(), input])))
-            .collect();
-
-        let name = id
-            .clone()
-            .unwrap_or_else(|| format!("{}:{}", target.key(), digest(json!(digests))));
+        let inputs = self.inputs.clone().map_err(Error::into_fatal)?;
         let parent = attempt.scope()?;
+        let first_digests = |name: &str| -> Vec<_> {
+            let records = &attempt.state.lock().replay.records;
+            let first_items = (1..)
+                .map_while(|number| records.get(&format!("{parent}/map:{name}#{number}/call:0#1")));
+            first_items.map(|record| record.digest.clone()).collect()
+        };
+
+        let children = ChildIdentity {
+            id: id.clone(),
+            input: inputs.into(),
+        };
+        let children = children.into_recorded(attempt, |children| {
+            let (name, digests) = name_and_digests(target, children);
+            first_digests(&name).contains(&digests.into_iter().next())
+        });
+        let (name, digests) = name_and_digests(target, &children);
+        let ChildIdentity { id, input } = &children;
+
+        let field = |name: &str| {
+            let found = self.fields.iter().rfind(|(field, _)| field == name);
+            found.map_or(&Value::Null, |(_, value)| value)
+        };
+        check_child_options(attempt, "map", field, || !first_digests(&name).is_empty())?;
         let key = attempt
             .state
             .lock()
             .replay
             .next_key(&parent, format!("map:{name}"));
-
-        let field = |name: &str| {
-            self.fields
-                .iter()
-                .rfind(|(field, _)| field == name)
-                .map(|(_, value)| value)
-        };
 
         // Two maps to the same agent may differ only in their capability or agreement. A second
         // digest, `variant`, lets a replay tell them apart.
@@ -149,9 +159,7 @@ impl Map {
         let mut capability = None;
         if has_variant {
             variant = Some(digest(json!([field("capability"), field("agreement_id")])));
-            capability = field("capability")
-                .and_then(Value::as_str)
-                .map(normalized_capability);
+            capability = field("capability").as_str().map(normalized_capability);
         }
 
         let mut mapping = RunningMap {
@@ -160,6 +168,8 @@ impl Map {
             listener: Listener::new(attempt, &key),
             attempt: attempt.clone(),
             label: id.as_ref().unwrap_or(&target.name).clone(),
+            child_target: id.is_none().then(|| target.name.clone()),
+            is_new: true,
             limit: self.limit,
             parent,
             progress: MapProgress {
@@ -169,7 +179,7 @@ impl Map {
             digests,
         };
 
-        for (index, input) in inputs.iter().enumerate() {
+        for (index, input) in items(input).iter().enumerate() {
             let has_child = mapping
                 .restore(index)
                 .map_err(|error| attempt.fail_with(error))?;
@@ -181,13 +191,32 @@ impl Map {
             for (name, value) in &self.fields {
                 submission = submission.field(name, value.clone());
             }
-            warn_about_custom_key(attempt, &submission);
             let request = child_request(submission.reject_streaming()?)?;
             mapping.progress.not_started.push_back((index, request));
         }
 
         Ok(mapping)
     }
+}
+
+/// Returns the name of a map in its records' keys, and the digest of each input.
+fn name_and_digests(target: &Target, children: &ChildIdentity) -> (String, Vec<String>) {
+    let digests: Vec<_> = items(&children.input)
+        .iter()
+        .map(|input| digest(json!([target.key(), input])))
+        .collect();
+    let name = match &children.id {
+        Some(id) => id.clone(),
+        None => format!("{}:{}", target.key(), digest(json!(digests))),
+    };
+    (name, digests)
+}
+
+/// The inputs for which the server has created no child, and the first of the errors.
+#[derive(Default)]
+struct Refusal {
+    error: Option<Error>,
+    indexes: Vec<usize>,
 }
 
 /// The stage that each input has reached. Inputs are identified by their index.
@@ -218,6 +247,10 @@ struct RunningMap {
     listener: Listener,
     parent: String,
     label: String,
+    /// The map's target, if a replay identifies the map by its inputs.
+    child_target: Option<String>,
+    /// True if no input has a record, until the map has been checked against the recorded path.
+    is_new: bool,
     limit: usize,
     digests: Vec<String>,
     /// A hash of the `capability` and `agreement_id` fields, if the map targets a specific agent.
@@ -252,16 +285,17 @@ impl RunningMap {
         let AttemptState {
             replay, outcomes, ..
         } = &mut *self.attempt.state.lock();
-        let Some(record) = replay.reach(&key) else {
+        let Some(record) = replay.reach_in(&self.parent, &key) else {
             return Ok(false);
         };
 
+        self.is_new = false;
         check_input(record, &self.digests[index], &self.label)?;
         if record.state.variant.is_some() && record.state.variant != self.variant {
             return Err(self.swapped());
         }
 
-        if is_over(record.status) {
+        if has_outcome(record) {
             self.progress
                 .recorded
                 .entry(record.state.pull)
@@ -283,14 +317,12 @@ impl RunningMap {
     async fn next(&mut self) -> Result<Option<MapResult>> {
         while self.progress.ready.is_empty() && self.progress.remaining_count > 0 {
             let name = format!("{}/pull", &self.listener.key[self.parent.len() + 1..]);
-            let identity = OperationIdentity::new(RecordKind::Call, name, "", None);
-            let pull = Operation::begin_in(&self.attempt, &self.parent, identity).await?;
-
-            let pulled = if self.progress.recorded.is_empty() {
-                self.run(&pull).await
-            } else {
-                self.replay(&pull).await
+            let identity = OperationIdentity {
+                child_target: self.child_target.clone(),
+                ..OperationIdentity::new(RecordKind::Call, name, &self.label, None)
             };
+            let pull = Operation::begin_in(&self.attempt, &self.parent, identity).await?;
+            let pulled = self.pull(&pull).await;
             pull.end(pulled).await?;
         }
 
@@ -308,6 +340,52 @@ impl RunningMap {
             .get(&self.key_of(index))
             .map(recorded_outcome);
         Ok(output.map(|output| MapResult { index, output }))
+    }
+
+    async fn pull(&mut self, pull: &Operation) -> Result {
+        // A pull has a record only if the server rejected children that the pull asked for.
+        if let Some(rejected) = caught_rejection(pull) {
+            self.is_new = false;
+            self.give_up(&rejected.indexes);
+            return Err(pull.replay_error());
+        }
+
+        if pull.earlier.is_some() {
+            let replay = &mut self.attempt.state.lock().replay;
+            let record = replay.records.change(&pull.key);
+            record.status = RecordStatus::Withdrawn;
+            record.order = None;
+        } else if self.is_new {
+            let name = format!("{}[0]", self.label);
+            check_new_record(&self.attempt, &pull.key, &self.key_of(0), &name).await?;
+        }
+        self.is_new = false;
+
+        if self.progress.recorded.is_empty() {
+            self.run(pull).await
+        } else {
+            self.replay(pull).await
+        }
+    }
+
+    /// Records that these inputs get no child, and returns the error for the handler.
+    fn reject(&mut self, pull: &Operation, error: Error, indexes: Vec<usize>) -> Error {
+        self.give_up(&indexes);
+        let request = RejectedRequest {
+            indexes,
+            ..RejectedRequest::default()
+        };
+        record_rejection(pull, error, request)
+    }
+
+    /// Stops waiting for the results of these inputs.
+    fn give_up(&mut self, indexes: &[usize]) {
+        let indexes: HashSet<_> = indexes.iter().collect();
+        let progress = &mut self.progress;
+        progress
+            .not_started
+            .retain(|(index, _)| !indexes.contains(index));
+        progress.remaining_count = progress.remaining_count.saturating_sub(indexes.len());
     }
 
     /// Replays one wait for results (a pull) that an earlier attempt finished. The handler gets the
@@ -367,7 +445,12 @@ impl RunningMap {
             .scope_mut(&pull.key)
             .is_restored = !self.progress.open.is_empty();
 
-        self.resolve_provider().await?;
+        if let Err(error) = self.resolve_provider().await {
+            let not_started = self.progress.not_started.iter();
+            let indexes = not_started.map(|(index, _)| *index).collect();
+            return Err(self.reject(pull, error, indexes));
+        }
+
         while self.progress.ended.is_empty() {
             self.create_more();
             // Resolves when the inbox has anything in it. The value is true if a child was created.
@@ -378,11 +461,12 @@ impl RunningMap {
                 .wait(Wait::Children(self.listener.key.clone()), activity)
                 .await?;
             if has_created {
-                let mut refusal = None;
+                let mut refusal = Refusal::default();
                 pull.commit(|state| self.record_created(state, pull, &mut refusal))
                     .await?;
-                if let Some(error) = refusal {
-                    return Err(error);
+                if let Some(error) = refusal.error {
+                    self.progress.unfinished -= refusal.indexes.len();
+                    return Err(self.reject(pull, error, refusal.indexes));
                 }
             }
 
@@ -428,13 +512,13 @@ impl RunningMap {
         }
     }
 
-    /// Records the newly created children, and returns the keys of their records. The first error
-    /// is stored in `refusal`.
+    /// Records the newly created children, and returns the keys of their records. The other inputs
+    /// are added to `refusal`.
     fn record_created(
         &mut self,
         state: &mut AttemptState,
         pull: &Operation,
-        refusal: &mut Option<Error>,
+        refusal: &mut Refusal,
     ) -> Vec<String> {
         let inbox = state.outcomes.inboxes.get_mut(&self.listener.key);
         let mut written = Vec::new();
@@ -442,7 +526,8 @@ impl RunningMap {
             .map(|inbox| std::mem::take(&mut inbox.created))
             .unwrap_or_default()
         {
-            let Ok(child) = child.map_err(|error| refusal.get_or_insert(error)) else {
+            let Ok(child) = child.map_err(|error| refusal.error.get_or_insert(error)) else {
+                refusal.indexes.push(index);
                 continue;
             };
 
@@ -454,7 +539,8 @@ impl RunningMap {
                 .as_ref()
                 .is_some_and(|own| *own != normalized_capability(&child.capability))
             {
-                *refusal = Some(self.swapped());
+                refusal.error = Some(self.swapped());
+                refusal.indexes.push(index);
                 continue;
             }
 

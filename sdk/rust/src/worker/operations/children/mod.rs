@@ -4,6 +4,8 @@ pub mod background;
 pub mod call;
 pub mod creation;
 pub mod map;
+pub mod options;
+pub mod rejections;
 pub mod relay;
 pub mod relayed_parts;
 pub mod text_digest;

@@ -47,6 +47,8 @@ struct Relay<'a> {
     silence: Duration,
     is_running: bool,
     has_outcome: bool,
+    /// True once all output of a failed child has been copied.
+    has_failed: bool,
 }
 
 /// Copies the child's output to the parent. Returns when all output has been copied and the child's
@@ -74,9 +76,12 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
         silence: FIRST_SILENCE,
         is_running: true,
         has_outcome: false,
+        has_failed: false,
     };
 
     let Err(error) = relay.run().await else {
+        let has_failed = listener.until(|inbox| Some(inbox.ended.front()?.status != "completed"));
+        relay.has_failed = has_failed.await?;
         return Ok(());
     };
 
@@ -95,12 +100,13 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
 impl Drop for Relay<'_> {
     /// Saves how much output has been copied. The handler may drop the call early, for example
     /// after a timeout. The copied output then stays in the stream, so a replay must know not to
-    /// copy it again.
+    /// copy it again. The output of a failed child stays unfinished, so that it can be discarded.
     fn drop(&mut self) {
         let Operation { attempt, key, .. } = self.operation;
         attempt.change(|state| {
             let replay = &mut state.replay;
             if attempt.check_running().is_ok()
+                && !self.has_failed
                 && !replay.scope(key).unfinished.is_empty()
                 && replay.may_commit(key)
             {

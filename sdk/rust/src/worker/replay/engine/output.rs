@@ -187,6 +187,7 @@ impl Replay {
         }
 
         self.has_failed = false;
+        self.partial_outputs.clear();
         self.writer = ROOT.into();
         self.send(true)
     }

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 
 use super::Replay;
 use crate::error::{Error, Result};
+use crate::worker::replay::failures::store_marks;
 use crate::worker::replay::outbox::{Part, append_parts};
 use crate::worker::replay::records::{ROOT, Record, RecordKind, RecordState, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, Scope};
@@ -136,7 +137,7 @@ impl Replay {
     /// Records that an operation has failed. If the handler catches the error and continues, a
     /// replay must get the same error.
     pub fn record_failure(&mut self, key: &str, error: &Error, is_exhausted: bool) {
-        self.scope_mut(key).buffered.clear();
+        self.drop_unfinished_output(key);
         self.finish(key, |record| {
             record.status = RecordStatus::Caught;
             record.error = error.to_report(None);
@@ -144,29 +145,48 @@ impl Replay {
             record.state.exhausted = is_exhausted;
         });
 
-        let scope = self.operations.get(key).unwrap_or(&self.root);
-        let record = self.records.change(key);
-        if !record.output.is_empty() {
-            // Store the output as two groups: first the parts that are already permanent in the
-            // stream, then the rest. Do not merge text across the two groups, so that a replay can
-            // skip the first group and write only the second.
-            record.output = [&scope.final_parts[..], &scope.unfinished].concat();
-        }
+        let scope = self.scope_mut(key);
+        // A replay times out in the same way even if the record of an event wait is lost.
+        let is_event = scope.identity.kind == RecordKind::Event;
+        scope.is_new_failure = !is_event;
+        let final_parts = scope.final_parts.len();
 
-        record.state.final_parts = scope.final_parts.len();
+        let record = self.records.change(key);
+        record.state.final_parts = final_parts;
         // A record's `marks` tell a replay which output is already permanent. An event wait sets
         // its marks when the wait begins, so they are still correct after the wait has failed. Keep
         // them.
-        let marks = record.marks.take();
-        if marks.is_some() && scope.identity.kind == RecordKind::Event {
-            record.marks = marks;
-        } else if scope.unfinished.is_empty() {
+        if !is_event || record.marks.is_none() {
             self.records.set_marks(key, &[]);
-        } else {
-            self.unfinished_records.insert(key.to_owned());
         }
 
         self.track_failure(key, error);
+    }
+
+    /// Records a call whose child has failed after streaming output that is not final yet. A commit
+    /// would make that output final. `task_part` says that the child has failed, and a replay
+    /// writes only that part again.
+    pub fn record_failed_stream(
+        &mut self,
+        key: &str,
+        task_part: Part,
+        outcome: impl FnOnce(&mut Record),
+    ) {
+        self.drop_unfinished_output(key);
+        self.outbox.add(task_part.clone());
+        self.finish(key, outcome);
+
+        let scope = self.scope(key);
+        let final_parts = scope.final_parts.len();
+        let enclosing = scope.path.iter().filter(|outer| *outer != key).cloned();
+        let enclosing = enclosing.collect();
+
+        let record = self.records.change(key);
+        record.output.push(task_part);
+        record.state.final_parts = final_parts;
+        record.marks = None;
+        self.unfinished_records.insert(key.to_owned());
+        store_marks(&mut self.records, enclosing);
     }
 
     /// Tracks the failure of an operation whose record already contains the error.
@@ -180,7 +200,8 @@ impl Replay {
     /// The steps whose functions are running.
     pub fn running_steps(&self) -> Vec<String> {
         let runs = |key: &&String| {
-            self.scope(key).identity.kind == RecordKind::Step && self.scope(key).order.is_none()
+            let scope = self.scope(key);
+            scope.identity.kind == RecordKind::Step && scope.order.is_none() && !scope.is_held
         };
         self.working.iter().filter(runs).cloned().collect()
     }

@@ -1,5 +1,7 @@
 //! Runs the replay test cases that all three libraries share.
 
+mod caught_failures;
+mod paths;
 mod properties;
 mod server;
 
@@ -100,7 +102,7 @@ fn act(server: &mut Server, replay: &mut Replay, action: &Value) -> Result {
         "fail" => replay.record_failure(key, &failure, false),
         "wait" => replay.set_wait(key, Some(Wait::Sleep(1))),
         "leave" => replay.leave(key),
-        "prepare_retry" => assert_eq!(json!(replay.prepare_retry(&failure, ROOT)), *first),
+        "prepare_retry" => assert_eq!(json!(replay.prepare_retry(&failure, ROOT).failed), *first),
         "leave_behind" => assert_eq!(json!(replay.leave_behind(key)), *second),
         "check_output" => replay.check_output(key)?,
         "check_waits" => replay.check_waits()?,

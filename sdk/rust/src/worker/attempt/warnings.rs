@@ -1,0 +1,189 @@
+//! The warnings that a worker stores with a task. All three libraries use the same codes and
+//! sentences.
+//!
+//! The server drops a warning that repeats an earlier one. A message must therefore be the same in
+//! every replay, so it names steps and targets, but no ids, times or inputs.
+
+use std::collections::HashMap;
+use std::fmt;
+
+use serde::Serialize;
+use serde_json::json;
+
+use crate::error::Error;
+
+const NAMES_MAX: usize = 10;
+/// The server stores no more warnings with one code.
+const PER_CODE_MAX: usize = 3;
+
+#[derive(Serialize)]
+pub struct Warning {
+    code: &'static str,
+    message: String,
+    remedy: &'static str,
+    /// Whether an effect may be repeated, skipped or unpaid. A strict attempt then fails the task.
+    #[serde(skip)]
+    pub stops: bool,
+    #[serde(skip)]
+    cause: Option<StepFailure>,
+}
+
+/// The failure that a strict attempt would otherwise have reported.
+struct StepFailure {
+    step: String,
+    error: Error,
+}
+
+impl Warning {
+    fn new(code: &'static str, message: String, remedy: &'static str) -> Self {
+        Self {
+            code,
+            message,
+            remedy,
+            stops: false,
+            cause: None,
+        }
+    }
+
+    fn stopping(self) -> Self {
+        Self {
+            stops: true,
+            ..self
+        }
+    }
+
+    pub fn child_input_changed(target: &str) -> Self {
+        let message = format!(
+            "The handler calls '{target}' with a new input while an earlier child of that target is \
+             unmatched, so the work may be done and paid for twice."
+        );
+        let remedy = "Compute values that change, such as the time, in a step, or give the call an `id`. To \
+             repeat the call on purpose, retry the task with `from`.";
+        Self::new("child_input_changed", message, remedy).stopping()
+    }
+
+    /// The step `name` ran after `failed_step` had failed, and the try then ended with `error`.
+    pub fn step_after_failure(name: &str, failed_step: &str, error: &Error) -> Self {
+        let message = format!(
+            "The step '{name}' ran after a failure and may have undone earlier steps, which another try \
+             would not repeat."
+        );
+        let remedy = "If the step undoes work, use `undo` or return Error::fatal after it. If it only \
+             notifies, move it into a cleanup with `defer`.";
+        Self {
+            cause: Some(StepFailure {
+                step: failed_step.to_owned(),
+                error: error.clone(),
+            }),
+            ..Self::new("step_after_failure", message, remedy).stopping()
+        }
+    }
+
+    pub fn step_not_replayed(names: &[String], stops: bool) -> Self {
+        let listed = names[..names.len().min(NAMES_MAX)].join("', '");
+        let message = format!(
+            "The replay did not reach the recorded operations '{listed}', so their work may be repeated or \
+             missing."
+        );
+        let remedy = "If you renamed a step, set `formerly` to its former name. For other changes, give the \
+             handler a new `version`, or retry the task with `from`.";
+        Self {
+            stops,
+            ..Self::new("step_not_replayed", message, remedy)
+        }
+    }
+
+    pub fn cleanup_withdrawn(capability: &str) -> Self {
+        let message = format!(
+            "The cleanup '{capability}' will not run, because an earlier try of this step withdrew it."
+        );
+        let remedy = "Move the defer() and withdraw() calls out of the step.";
+        Self::new("cleanup_withdrawn", message, remedy).stopping()
+    }
+
+    pub fn output_not_replayed(name: &str) -> Self {
+        let message = format!(
+            "The step '{name}' streamed too much output to store, so this retry reuses its result but \
+             cannot stream the output again."
+        );
+        let remedy = "Read the output from the earlier task, or return it in the step's result.";
+        Self::new("output_not_replayed", message, remedy)
+    }
+
+    pub fn output_not_taken_back(name: &str) -> Self {
+        let message = format!(
+            "The failed operation '{name}' wrote output that was already permanent, so readers still see \
+             that output."
+        );
+        let remedy =
+            "Catch the failure inside the step or the child, or call the child without `stream`.";
+        Self::new("output_not_taken_back", message, remedy)
+    }
+
+    pub fn option_ignored(name: &str, reason: &str) -> Self {
+        let message = format!("The option `{name}` has no effect, because {reason}.");
+        Self::new("option_ignored", message, "Remove it.")
+    }
+
+    /// Returns the error with which a strict attempt fails the task.
+    pub fn to_error(&self) -> Error {
+        let mut message = format!("{} {}", self.message, self.remedy);
+        let mut details = json!({ "warning": self.code });
+        if let Some(StepFailure { step, error }) = &self.cause {
+            message += &format!(" The failure was: {error:#}");
+            details["step"] = step.as_str().into();
+            details["cause"] = error.to_report(None);
+        }
+        Error::strict_stop(message, details)
+    }
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} {} [{}]", self.message, self.remedy, self.code)
+    }
+}
+
+/// The messages that an attempt has reported, by code.
+#[derive(Default)]
+pub struct ReportedWarnings(HashMap<&'static str, Vec<String>>);
+
+impl ReportedWarnings {
+    /// Returns false if the server would drop the warning.
+    pub fn add(&mut self, warning: &Warning) -> bool {
+        let messages = self.0.entry(warning.code).or_default();
+        let is_new = messages.len() < PER_CODE_MAX && !messages.contains(&warning.message);
+        if is_new {
+            messages.push(warning.message.clone());
+        }
+        is_new
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_attempt_reports_each_warning_once_and_three_of_a_code() {
+        let mut reported = ReportedWarnings::default();
+        let added = ["a", "a", "b", "c", "d"]
+            .map(|target| reported.add(&Warning::child_input_changed(target)));
+        assert_eq!(added, [true, false, true, true, false]);
+        assert!(reported.add(&Warning::cleanup_withdrawn("a")));
+    }
+
+    #[test]
+    fn a_strict_stop_names_its_warning_and_the_failure_behind_it() {
+        let failure = Error::new("no truck").with_code("carrier_down");
+        let stop = Warning::step_after_failure("refund", "ship", &failure).to_error();
+        assert!(stop.is_fatal());
+
+        let report = stop.to_report(None);
+        assert_eq!(report["type"], "strict_stop");
+        assert!(stop.to_string().ends_with("The failure was: no truck"));
+        assert_eq!(report["details"]["warning"], "step_after_failure");
+        assert_eq!(report["details"]["step"], "ship");
+        assert_eq!(report["details"]["cause"]["type"], "carrier_down");
+    }
+}

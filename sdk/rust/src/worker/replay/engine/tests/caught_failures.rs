@@ -1,0 +1,177 @@
+//! Tests what a handler may do after it has caught a failure, in the same attempt and in a replay.
+
+use serde_json::{Value, json};
+
+use super::server::{Server, identity_of};
+use crate::error::Error;
+use crate::worker::replay::engine::{GoingOn, Replay};
+use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
+use crate::worker::replay::scope::OperationIdentity;
+
+fn declined() -> Error {
+    Error::new("declined")
+}
+
+fn begin(replay: &mut Replay, name: &str) -> String {
+    replay.enter(ROOT, identity_of(name), true).unwrap()
+}
+
+fn write(replay: &mut Replay, key: &str, text: &str) {
+    let part = json!({ "type": "text", "text": text });
+    replay.write(key, part.into()).unwrap();
+}
+
+fn complete(replay: &mut Replay, key: &str) {
+    replay.finish(key, |record| record.complete(Value::Null));
+    replay.commit(key, &[key.to_owned()]);
+    replay.leave(key);
+}
+
+fn next_attempt(server: &mut Server, mut replay: Replay) -> Replay {
+    replay.save_all();
+    server.drain(&mut replay.outbox);
+    server.claim()
+}
+
+/// Runs a charge that writes `text` and fails, or replays that charge.
+fn fail_charge(replay: &mut Replay, text: Option<&str>) {
+    let charge = begin(replay, "step:charge");
+    if replay.records.get(&charge).is_some() {
+        replay.restore_output(&charge).unwrap();
+        replay.replay_failure(&charge, &declined());
+    } else {
+        if let Some(text) = text {
+            write(replay, &charge, text);
+        }
+        replay.record_failure(&charge, &declined(), false);
+    }
+    replay.leave(&charge);
+}
+
+/// Returns the replay of a handler that was killed in its fallback, just after the failed charge.
+fn replay_after_fallback() -> Replay {
+    let mut server = Server::default();
+    let mut replay = server.claim();
+    fail_charge(&mut replay, None);
+    let invoice = begin(&mut replay, "step:invoice");
+    assert!(!replay.may_act_at_once(&invoice));
+    assert_eq!(replay.go_on_with_operation(&invoice), GoingOn::default());
+    assert!(!replay.may_act_at_once(&invoice));
+
+    server.drain(&mut replay.outbox);
+    assert!(replay.may_act_at_once(&invoice));
+    let mut replay = server.claim();
+    let charge = replay.records.get("/step:charge#1").unwrap();
+    assert_eq!(charge.status, RecordStatus::Caught);
+    fail_charge(&mut replay, None);
+    replay
+}
+
+#[test]
+fn a_replay_that_skips_the_fallback_diverges_and_names_the_step() {
+    let mut replay = replay_after_fallback();
+    let passed_on = replay.check_failure(ROOT, &declined()).unwrap_err();
+    assert_eq!(passed_on.code(), Some("replay_diverged"));
+    assert!(passed_on.to_string().contains("the step 'charge' failed"));
+    assert_eq!(replay.go_on_with_return(ROOT), Err(passed_on));
+
+    begin(&mut replay, "step:invoice");
+    assert_eq!(replay.check_failure(ROOT, &declined()), Ok(()));
+}
+
+#[test]
+fn an_unrelated_error_does_not_reopen_a_handled_failure() {
+    let mut replay = replay_after_fallback();
+    let blame = replay.prepare_retry(&Error::new("the database is down"), ROOT);
+    assert!(blame.failed.is_empty());
+}
+
+#[test]
+fn the_partial_output_of_a_caught_step_is_taken_back() {
+    let mut server = Server::default();
+    let mut replay = server.claim();
+    write(&mut replay, ROOT, "Hi. ");
+    fail_charge(&mut replay, Some("Charg"));
+    assert!(replay.go_on_with_write(ROOT).needs_new_attempt);
+
+    let mut replay = next_attempt(&mut server, replay);
+    write(&mut replay, ROOT, "Hi. ");
+    fail_charge(&mut replay, None);
+    assert_eq!(replay.go_on_with_write(ROOT), GoingOn::default());
+    write(&mut replay, ROOT, "Sorry.");
+    assert_eq!(replay.go_on_with_return(ROOT), Ok(GoingOn::default()));
+
+    server.drain(&mut replay.outbox);
+    assert_eq!(server.text, "Hi. Sorry.");
+}
+
+#[test]
+fn permanent_text_of_a_caught_step_is_reported() {
+    let mut replay = Server::default().claim();
+    let outer = begin(&mut replay, "step:draft");
+    let inner = replay.enter(&outer, identity_of("step:a"), true).unwrap();
+    write(&mut replay, &inner, "A");
+    complete(&mut replay, &inner);
+    replay.record_failure(&outer, &declined(), false);
+    replay.leave(&outer);
+
+    let going_on = replay.go_on_with_return(ROOT).unwrap();
+    assert_eq!(going_on.permanent_failures, ["draft"]);
+    assert!(!going_on.needs_new_attempt);
+}
+
+#[test]
+fn a_failed_childs_text_is_taken_back_but_not_the_text_before_it() {
+    let identity = || OperationIdentity::new(RecordKind::Call, "call:a".into(), "a", None);
+    let task_part = json!({ "type": "task", "status": "failed" });
+    let mut server = Server::default();
+    let mut replay = server.claim();
+    write(&mut replay, ROOT, "Hi. ");
+    let call = replay.enter(ROOT, identity(), true).unwrap();
+    replay.record(&call, RecordStatus::Waiting);
+    replay.commit(&call, std::slice::from_ref(&call));
+    write(&mut replay, &call, "Half an ans");
+    replay.record_failed_stream(&call, task_part.clone().into(), |record| {
+        record.status = RecordStatus::Caught;
+    });
+    replay.leave(&call);
+    assert!(replay.go_on_with_return(ROOT).unwrap().needs_new_attempt);
+
+    let mut replay = next_attempt(&mut server, replay);
+    write(&mut replay, ROOT, "Hi. ");
+    replay.enter(ROOT, identity(), true).unwrap();
+    replay.restore_output(&call).unwrap();
+    replay.leave(&call);
+    write(&mut replay, ROOT, "Sorry.");
+
+    let requests = server.drain(&mut replay.outbox);
+    assert_eq!(requests[0]["part"], task_part);
+    assert_eq!(server.text, "Hi. Sorry.");
+}
+
+#[test]
+fn a_step_that_is_named_after_the_task_finds_its_record_in_a_retry() {
+    let mut server = Server::default();
+    let mut replay = server.claim();
+    let key = begin(&mut replay, "step:pay t1");
+    complete(&mut replay, &key);
+    server.drain(&mut replay.outbox);
+
+    let mut replay = server.retried().claim();
+    replay.task_ids = vec!["t1".into(), "t2".into()];
+    assert_eq!(begin(&mut replay, "step:pay t2"), key);
+}
+
+#[test]
+fn a_skipped_step_is_reported_before_its_record_is_flagged() {
+    let mut server = Server::default();
+    let mut replay = server.claim();
+    let key = begin(&mut replay, "step:pay");
+    complete(&mut replay, &key);
+
+    let mut replay = next_attempt(&mut server, replay);
+    let skipped = replay.skipped_operations(ROOT).unwrap();
+    assert_eq!(skipped.expected_names, ["pay"]);
+    assert!(skipped.has_effects);
+    assert!(!replay.records.has_pending());
+}

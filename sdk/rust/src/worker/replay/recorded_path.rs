@@ -1,0 +1,264 @@
+//! Detects that a replay has left the path which earlier attempts recorded. This module does no
+//! I/O.
+//!
+//! A *scope* is the handler or a step. Its *path* consists of the records of the operations directly
+//! inside it. A replay that begins a new operation while such a record is still unreached may be
+//! about to repeat work.
+//!
+//! A replay returns a *copy* of a failed step's error. If an earlier attempt caught that error, the
+//! scope *owes* whatever that attempt did next, and must do the same before anything new. In Rust,
+//! the copy has everything that the original had, so a scope never owes more than that.
+
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
+
+use super::records::{
+    Record, RecordKind, RecordStatus, Records, START_ID_SUFFIX, STARTED_KEY_PREFIX, key_stem,
+};
+use crate::error::Error;
+
+/// The values of `state.next` for a scope that went on without beginning an operation.
+pub const NEXT_WRITE: &str = "write";
+pub const NEXT_RETURN: &str = "return";
+const DIGEST_CHARS: usize = 24;
+
+/// The copy of a recorded error, after which the scope owes something.
+pub struct ErrorCopy {
+    pub key: String,
+    error: Error,
+    /// The record's `state.next`.
+    owed: String,
+    /// The error with which the task fails if the scope does something else.
+    pub divergence: Error,
+}
+
+/// The recorded children of one target that are identified by their input.
+#[derive(Default)]
+struct ChildrenOfTarget {
+    unmatched: HashSet<u32>,
+    /// The record numbers in ascending order, down to the highest one that has been reached.
+    not_passed: VecDeque<u32>,
+}
+
+/// The records that existed when one try of a scope began, and how far the try has followed them.
+/// Records are identified by their numbers.
+#[derive(Default)]
+pub struct RecordedPath {
+    /// Whether a recorded operation began before the previous one had ended.
+    pub has_overlapped: bool,
+    /// The offset in a record's key at which the operation's own name starts.
+    name_start: usize,
+    names: HashSet<(RecordKind, String)>,
+    /// The records that a replay of unchanged code is certain to reach.
+    expected: HashSet<u32>,
+    /// The names of the expected, completed steps and calls that the try has yet to reach.
+    unreached_effects: BTreeMap<u32, String>,
+    /// The key of this map is the part of a child's record key before the digest of its input.
+    children: HashMap<String, ChildrenOfTarget>,
+    /// How many operations with each label have begun.
+    begun: HashMap<String, u32>,
+    copies: Vec<ErrorCopy>,
+}
+
+impl RecordedPath {
+    pub fn new(records: &Records, scope: &str) -> Self {
+        let mut path = Self {
+            name_start: scope.len() + 1,
+            ..Self::default()
+        };
+        let is_on_path = |record: &&Record| {
+            record.kind != RecordKind::Message
+                && !record.left_behind
+                && !record.key.starts_with(STARTED_KEY_PREFIX)
+        };
+
+        // An operation that runs again may end differently. Whatever began before its new outcome
+        // belongs to an earlier try, for example to code that handled the failure.
+        let mut horizon = 0;
+        let mut previous_order = 0;
+        for record in records.inside(scope).filter(is_on_path) {
+            let follows_gap =
+                record.attempt == 0 && records.first_gap.is_some_and(|gap| record.number > gap);
+            let is_current = record.began >= horizon && !follows_gap && !record.cleanup;
+            path.add(record, is_current);
+
+            let order = record.order.unwrap_or(u32::MAX);
+            path.has_overlapped |= record.began < previous_order;
+            previous_order = order;
+            if matches!(record.status, RecordStatus::Failed | RecordStatus::Pending) {
+                horizon = u32::MAX;
+            } else if record.tries > 1 {
+                horizon = horizon.max(order);
+            }
+        }
+
+        path
+    }
+
+    fn add(&mut self, record: &Record, is_current: bool) {
+        self.names.insert((record.kind, record.name.clone()));
+        if is_current && (record.status.is_finished() || record.status == RecordStatus::Waiting) {
+            self.expected.insert(record.number);
+        }
+
+        let is_effect = record.status == RecordStatus::Completed
+            && matches!(record.kind, RecordKind::Step | RecordKind::Call);
+        if is_current && is_effect {
+            self.unreached_effects
+                .insert(record.number, record.name.clone());
+        }
+
+        if let Some(prefix) = child_prefix(&record.key, self.name_start)
+            && has_child(record)
+        {
+            let children = self.children.entry(prefix.to_owned()).or_default();
+            children.unmatched.insert(record.number);
+            children.not_passed.push_back(record.number);
+        }
+    }
+
+    /// Returns true if the scope had no records, so that no operation can contradict them.
+    pub fn is_empty(&self) -> bool {
+        self.names.is_empty()
+    }
+
+    /// Counts an operation, and returns the value of `state.next` that identifies the operation.
+    pub fn begin(&mut self, label: &str) -> String {
+        let count = self.begun.entry(label.to_owned()).or_default();
+        *count += 1;
+        let identity = format!("{label}#{count}");
+        self.go_on(&identity);
+        identity
+    }
+
+    /// Notes that the scope does what this value of `state.next` describes.
+    pub fn go_on(&mut self, next: &str) {
+        self.copies.retain(|copy| copy.owed != next);
+    }
+
+    pub fn reach(&mut self, record: &Record) {
+        self.unreached_effects.remove(&record.number);
+        let prefix = child_prefix(&record.key, self.name_start);
+        let Some(children) = prefix.and_then(|prefix| self.children.get_mut(prefix)) else {
+            return;
+        };
+
+        children.unmatched.remove(&record.number);
+        // This child may have replaced an earlier one whose input has changed, which was reported
+        // at that time.
+        while let Some(number) = children
+            .not_passed
+            .pop_front_if(|number| *number <= record.number)
+        {
+            self.unreached_effects.remove(&number);
+        }
+    }
+
+    /// Notes that the scope receives the copy of a record's error.
+    pub fn return_copy(&mut self, record: &Record, error: &Error) {
+        if let Some(next) = &record.state.next
+            && self.is_expected(record)
+            && !self.has_begun(next)
+        {
+            self.copies.push(ErrorCopy {
+                key: record.key.clone(),
+                error: error.clone(),
+                owed: next.clone(),
+                divergence: divergence(record),
+            });
+        }
+    }
+
+    /// A parallel branch may begin an operation before the scope receives the copy.
+    fn has_begun(&self, next: &str) -> bool {
+        let Some((label, count)) = next.rsplit_once('#') else {
+            return false;
+        };
+        let begun = self.begun.get(label).copied().unwrap_or(0);
+        count.parse::<u32>().is_ok_and(|count| begun >= count)
+    }
+
+    /// Returns the copies after which the scope still owes something, oldest first.
+    pub fn owing_copies(&self) -> &[ErrorCopy] {
+        &self.copies
+    }
+
+    /// Returns the copy that made the scope fail with `error` where an earlier attempt went on.
+    pub fn copy_that_caused(&self, error: &Error) -> Option<&ErrorCopy> {
+        self.copies
+            .iter()
+            .rfind(|copy| error.stems_from(&copy.error))
+    }
+
+    /// Returns whether an unreached child has the same target as the new child with this key.
+    pub fn has_unmatched_child_like(&self, key: &str) -> bool {
+        child_prefix(key, self.name_start)
+            .and_then(|prefix| self.children.get(prefix))
+            .is_some_and(|children| !children.unmatched.is_empty())
+    }
+
+    /// Stops expecting the earlier children of a target whose new input has been reported.
+    pub fn excuse_children_like(&mut self, key: &str) {
+        let prefix = child_prefix(key, self.name_start);
+        if let Some(children) = prefix.and_then(|prefix| self.children.remove(prefix)) {
+            for number in children.unmatched {
+                self.unreached_effects.remove(&number);
+            }
+        }
+    }
+
+    pub fn is_expected(&self, record: &Record) -> bool {
+        self.expected.contains(&record.number)
+    }
+
+    pub fn has_name(&self, kind: RecordKind, name: &str) -> bool {
+        self.names.contains(&(kind, name.to_owned()))
+    }
+
+    pub fn has_skipped_effects(&self) -> bool {
+        !self.unreached_effects.is_empty()
+    }
+
+    /// Returns the names of the completed steps and calls that the try has yet to reach.
+    pub fn skipped_effects(&self) -> Vec<String> {
+        self.unreached_effects.values().cloned().collect()
+    }
+}
+
+/// Returns whether the record of a call, or of a step that starts a child, may stand for a child.
+fn has_child(record: &Record) -> bool {
+    let has_failed = matches!(record.status, RecordStatus::Caught | RecordStatus::Failed);
+    record.status != RecordStatus::Withdrawn
+        && record.state.rejected.is_none()
+        && !(record.kind == RecordKind::Step && has_failed)
+}
+
+/// If a key identifies a child by its input, returns the part of the name before the input's digest.
+fn child_prefix(key: &str, name_start: usize) -> Option<&str> {
+    let name = key.get(name_start..)?;
+    let (with_digest, separator) = if name.starts_with("call:") {
+        (key_stem(name), ':')
+    } else if name.starts_with("map:") {
+        (key_stem(name.rsplit_once("/call:")?.0), ':')
+    } else if name.starts_with("step:start ") {
+        (key_stem(name).strip_suffix(START_ID_SUFFIX)?, '@')
+    } else {
+        return None;
+    };
+
+    let (prefix, digest) = with_digest.rsplit_once(separator)?;
+    let is_digest =
+        digest.len() == DIGEST_CHARS && digest.bytes().all(|byte| byte.is_ascii_hexdigit());
+    // Without a target before it, the digest is an id that the handler chose.
+    (is_digest && prefix.contains(':')).then_some(prefix)
+}
+
+fn divergence(record: &Record) -> Error {
+    let error_type = record.error["type"].as_str().unwrap_or("an error");
+    Error::diverged(format!(
+        "the step '{}' failed with {error_type} in an earlier attempt, and the handler took another path \
+         after the copy of that error. A replay must handle the error in the same way: catch the error \
+         inside the step, and return what the handler needs. To run the step again, retry the task with \
+         `from` set to {}",
+        record.name, record.number
+    ))
+}
