@@ -64,7 +64,7 @@ describe("answers and their schemas", () => {
 
   test("a child's question is checked on the root task", async () => {
     const { answer, received } = await asking({ schema: BOOLEAN }, { isChild: true });
-    assert.equal((await answer("maybe")).status, 400);
+    assert.equal((await answer("maybe")).status, 422);
     await answer("no");
     assert.equal(await received(), false);
   });
