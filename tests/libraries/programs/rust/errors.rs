@@ -62,6 +62,10 @@ pub async fn catch_if(task: &Task, instruction: &Value) -> Result<Value> {
     }
 }
 
+#[allow(
+    clippy::disallowed_methods,
+    reason = "The input must differ in each run, as it does in a handler that reads the clock."
+)]
 fn reference_of(task: &Task, name: &str) -> Value {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
     match name {
