@@ -6,6 +6,7 @@ import functools
 import json
 import logging
 import os
+import select
 import sys
 import time
 from collections.abc import Awaitable, Callable
@@ -199,7 +200,8 @@ def work_until_open(task: "muster_agents.Task", op: str, gate: str) -> str:
     value = os.urandom(8).hex()
     report(task, "effect", op, key=key, value=value)
     while not is_open(gate):
-        time.sleep(0.02)
+        # `time.sleep` fails under the libfaketime of generated scenarios.
+        select.select([], [], [], 0.02)
     report(task, "landed", op, key=key, value=value)
     return value
 
