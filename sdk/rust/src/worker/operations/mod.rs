@@ -10,6 +10,7 @@ pub mod operation;
 pub mod question;
 pub mod race;
 pub mod race_order;
+pub mod rejections;
 pub mod steps;
 pub mod timers;
 pub mod turn_states;

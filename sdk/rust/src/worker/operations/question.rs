@@ -14,13 +14,16 @@ use serde_json::{Value, json};
 
 use super::operation::{Listener, Operation};
 use super::race_order::{RaceAction, await_race_order};
+use super::rejections::{caught_rejection, record_rejection};
 use crate::error::{Error, Result};
 use crate::json::{as_text, into_record, view};
 use crate::time::{milliseconds, parse_timestamp_ms};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::replay::digests::digest;
-use crate::worker::replay::records::{Record, RecordKind, RecordStatus, checked_depth};
+use crate::worker::replay::records::{
+    Record, RecordKind, RecordStatus, RejectedRequest, checked_depth,
+};
 use crate::worker::replay::scope::{OperationIdentity, Wait};
 
 /// The maximum length of a question's id before a suffix is added. The server allows 128 characters
@@ -156,13 +159,7 @@ impl<T: DeserializeOwned> Question<T> {
             return Err(self.attempt.fail_with(error));
         }
 
-        if operation.is_finished() {
-            operation.replay_output().await?;
-        } else {
-            self.ask(&operation, &name).await?;
-        }
-
-        let answer = operation.value();
+        let answer = self.answer(&operation, &name).await;
         let answer = operation.end(answer).await?;
         if let Some(error) = answer.get("error") {
             return Err(Error::fatal(about(&format!(
@@ -176,6 +173,20 @@ impl<T: DeserializeOwned> Question<T> {
         // saved record.
         T::deserialize(&into_record::<QuestionAnswer>(answer).value)
             .map_err(|error| Error::fatal(about(&format!("got an unfit answer: {error}"))))
+    }
+
+    /// Returns the recorded outcome, or else asks the question and waits for the answer.
+    async fn answer(&mut self, operation: &Operation, name: &str) -> Result<Value> {
+        if operation.is_finished() {
+            operation.replay_output().await?;
+        } else {
+            self.ask(operation, name).await?;
+        }
+
+        match caught_rejection(operation) {
+            Some(_) => Err(operation.replay_error()),
+            None => operation.value(),
+        }
     }
 
     async fn ask(&mut self, operation: &Operation, name: &str) -> Result {
@@ -312,7 +323,10 @@ impl<T: DeserializeOwned> Question<T> {
                     operation.save().await?;
                     attempt.refresh().await?;
                 }
-                Err(error) => return Err(error.into_fatal()),
+                Err(error) => {
+                    let request = RejectedRequest::default();
+                    return Err(record_rejection(operation, error.into_fatal(), request));
+                }
             }
         }
 

@@ -10,10 +10,11 @@ use serde_json::json;
 
 use super::operation::Operation;
 use super::race_order::{RaceAction, await_race_order, timer_start};
+use super::rejections::{caught_rejection, record_rejection};
 use crate::error::{Error, Result};
 use crate::time::milliseconds;
 use crate::worker::attempt::handle::Attempt;
-use crate::worker::replay::records::{RecordKind, RecordStatus};
+use crate::worker::replay::records::{RecordKind, RecordStatus, RejectedRequest};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, Wait};
 
 /// If a sleep lasts at most this long, the task's deadline is not extended. Extending the deadline
@@ -83,6 +84,10 @@ pub(crate) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
         ..OperationIdentity::new(RecordKind::Sleep, "sleep".into(), "", Some(ms.to_string()))
     };
     let operation = Operation::begin(attempt, identity).await?;
+    if caught_rejection(&operation).is_some() {
+        let rejection = operation.replay_error();
+        return operation.end(Err(rejection)).await;
+    }
     if operation.is_finished() {
         return operation.end(Ok(())).await;
     }
@@ -97,9 +102,11 @@ pub(crate) async fn sleep(attempt: &Arc<Attempt>, duration: Duration) -> Result 
             // Do not reword this error message. A handler may catch the error and pass its text to
             // a step or a child task. After an upgrade, a replay with different text would not
             // match the saved record.
-            return Err(Error::fatal(format!(
+            let error = Error::fatal(format!(
                 "a sleep of {ms} ms would end after the deadline that the task's caller has set"
-            )));
+            ));
+            let rejection = record_rejection(&operation, error, RejectedRequest::default());
+            return operation.end(Err(rejection)).await;
         }
 
         operation

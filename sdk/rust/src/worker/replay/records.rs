@@ -103,7 +103,7 @@ pub struct RecordState {
     /// For a failed step or race, what the enclosing scope did first after it had caught the error.
     #[serde(skip_serializing_if = "is_default")]
     pub next: Option<String>,
-    /// For a call, the request for which the server created no child.
+    /// Set if the operation was rejected, such as a call for which the server created no child.
     #[serde(skip_serializing_if = "is_default")]
     pub rejected: Option<RejectedRequest>,
     /// For a failed step, how many of the parts at the start of `output` are already permanently in
@@ -146,7 +146,7 @@ pub struct RecordState {
     pub text: Option<String>,
 }
 
-/// Describes a request for child tasks that the server rejected.
+/// Describes a rejected request. Only calls and maps fill in any fields.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RejectedRequest {

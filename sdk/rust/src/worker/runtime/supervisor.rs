@@ -428,7 +428,9 @@ impl Supervisor<'_> {
                 .map(|record| (record.name.clone(), record.state.exhausted))
         });
         let (name, is_exhausted) = step.unzip();
-        let name = name.as_deref().or(error.known_details().refused_step);
+        // A rejected sleep has no name.
+        let name = name.as_deref().filter(|name| !name.is_empty());
+        let name = name.or(error.known_details().refused_step);
         let failure = json!({
             "error": error.to_report(name),
             "retry": !error.is_fatal(),

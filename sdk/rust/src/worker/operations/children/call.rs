@@ -13,7 +13,6 @@ use serde_json::{Value, json};
 
 use super::creation::fetch_child;
 use super::options::{ChildIdentity, check_child_options};
-use super::rejections::{caught_rejection, record_rejection};
 use super::relay::relay;
 use crate::client::tasks::submission::Submission;
 use crate::client::tasks::targets::{Target, resolve_provider};
@@ -23,6 +22,7 @@ use crate::typed_values::decode_output;
 use crate::worker::attempt::children::{ChildRequest, ChildTask, PendingChild};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::operations::operation::{Listener, Operation};
+use crate::worker::operations::rejections::{caught_rejection, record_rejection};
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::{
     Record, RecordKind, RecordStatus, RejectedRequest, checked_depth,
@@ -209,7 +209,8 @@ async fn create_child(
     submission: Submission,
 ) -> Result<ChildTask> {
     let Operation { attempt, key, .. } = operation;
-    let task = child_request(submission)?;
+    let task = child_request(submission)
+        .map_err(|error| record_rejection(operation, error, RejectedRequest::default()))?;
     let mut request =
         build_creation_request(task, key, attempt.state.lock().replay.records.get(key));
     let rejected = RejectedRequest {

@@ -16,7 +16,6 @@ use super::call::{
     ChildEnd, build_creation_request, check_input, child_request, has_outcome, recorded_outcome,
 };
 use super::options::{ChildIdentity, check_child_options};
-use super::rejections::{caught_rejection, record_rejection};
 use crate::client::tasks::submission::Submission;
 use crate::client::tasks::targets::{Target, TaskRequestView, agent_id, is_did, is_id};
 use crate::error::{Error, Result};
@@ -27,6 +26,7 @@ use crate::worker::attempt::outcomes::{CreatedChild, Outcomes};
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::operations::going_on::check_new_record;
 use crate::worker::operations::operation::{Listener, Operation};
+use crate::worker::operations::rejections::{caught_rejection, record_rejection};
 use crate::worker::replay::digests::digest;
 use crate::worker::replay::records::{RecordKind, RecordStatus, RejectedRequest};
 use crate::worker::replay::scope::{OperationIdentity, Wait};

@@ -5,7 +5,6 @@ pub mod call;
 pub mod creation;
 pub mod map;
 pub mod options;
-pub mod rejections;
 pub mod relay;
 pub mod relayed_parts;
 pub mod text_digest;

@@ -147,16 +147,19 @@ impl Replay {
 
         let scope = self.scope_mut(key);
         // A replay times out in the same way even if the record of an event wait is lost.
-        let is_event = scope.identity.kind == RecordKind::Event;
-        scope.is_new_failure = !is_event;
+        let kind = scope.identity.kind;
+        scope.is_new_failure = kind != RecordKind::Event;
         let final_parts = scope.final_parts.len();
 
         let record = self.records.change(key);
         record.state.final_parts = final_parts;
-        // A record's `marks` tell a replay which output is already permanent. An event wait sets
-        // its marks when the wait begins, so they are still correct after the wait has failed. Keep
-        // them.
-        if !is_event || record.marks.is_none() {
+        // A record's `marks` tell a replay which output is already permanent. A wait sets its marks
+        // when the wait begins, so they are still correct after the wait has failed. Keep them.
+        let is_wait = !matches!(
+            kind,
+            RecordKind::Step | RecordKind::Branch | RecordKind::Race
+        );
+        if !is_wait || record.marks.is_none() {
             self.records.set_marks(key, &[]);
         }
 

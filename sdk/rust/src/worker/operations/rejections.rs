@@ -1,9 +1,9 @@
-//! Records that the server created no child for a call or a map. The cause may pass, for example
-//! when the buyer's balance grows. A replay must still get the same error, because the handler may
-//! have hired another agent instead.
+//! Records that an operation was rejected before it could do its work, such as a call that the buyer
+//! cannot afford. The cause may pass. A replay must still get the same error, because the handler
+//! may have done something else instead.
 
+use super::operation::Operation;
 use crate::error::Error;
-use crate::worker::operations::operation::Operation;
 use crate::worker::replay::records::{RecordStatus, RejectedRequest};
 
 /// Records the rejection as the operation's failure, and returns the error for the handler.
