@@ -84,6 +84,9 @@ class StoredTask:
             raise NotFound("no such route", "route_not_found")
         return [self._create(child["task"]) for child in body["children"]] if route == "children" else {}
 
+    async def post_needing_upgrade(self, path, body):
+        await self.request("POST", path, body)
+
     def _create(self, request):
         if request["capability"] in self.rejected_targets:
             return {"refusal": {"reason": "insufficient_funds", "message": "too dear"}}
@@ -164,7 +167,7 @@ class CaughtErrors(HandlerTest):
                     await self.step(task, "charge")
                 except Declined as error:
                     await self.step(task, "log")
-                    if getattr(error.gateway, "is_final", False):
+                    if isinstance(error.gateway, Gateway):
                         await self.step(task, "invoice")
                     elif other_branch == "raise":
                         raise
@@ -182,6 +185,21 @@ class CaughtErrors(HandlerTest):
                 self.assertEqual(
                     (self.effects, self.task.record("charge")["status"]), (["log", "invoice"], "caught")
                 )
+
+    async def test_a_value_that_the_copy_lacks_cannot_change_the_result(self):
+        self.failures = {"charge": Declined(Gateway())}
+
+        async def order(task):
+            try:
+                await self.step(task, "charge")
+            except Declined as error:
+                await self.step(task, "invoice")
+                await self.pause(task)
+                return getattr(error.gateway, "is_final", False)
+
+        self.assertEqual(await self.endings(order, 2), ["release", "replay_diverged"])
+        self.assertIn("a copy of Declined", self.task.ending["error"]["message"])
+        self.assertEqual(self.task.record("charge")["status"], "caught")
 
     async def test_a_failure_is_stored_before_the_fallback_has_its_effect(self):
         self.failures = {"charge": Declined()}

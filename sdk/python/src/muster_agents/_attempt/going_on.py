@@ -17,6 +17,7 @@ from .._replay.failures import Blame
 from .._replay.recorded_path import NEXT_RETURN, NEXT_WRITE, RecordedPath
 from .._replay.records import state_of
 from .._replay.scope import Scope, Wait
+from .._replay.thrown import OmittedValueUsed
 from .._shared import warnings
 from .._shared.errors import ReplayDiverged, StrictStop, describe_error
 
@@ -70,7 +71,7 @@ async def before_step_returns(attempt: "Attempt", scope: Scope) -> None:
 def divergence_behind(scope: Scope, error: BaseException) -> ReplayDiverged | None:
     """Returns the task's error if the copy of an error has made the scope raise where an earlier attempt went on."""
     if not scope.recorded_path or not (copy := scope.recorded_path.copy_that_caused(error)):
-        return None
+        return error if isinstance(error, OmittedValueUsed) else None
     divergence = copy.divergence()
     divergence.__cause__ = error
     return divergence

@@ -49,6 +49,9 @@ class ReadOnlyApi(Api):
         # into code that has no records.
         return [] if query.get("steering") else await super().request(method, path, **query)
 
+    async def post_needing_upgrade(self, path: str, body: Mapping[str, object]) -> None:
+        await self.request("POST", path, body)
+
 
 @dataclass
 class _NoTransport:

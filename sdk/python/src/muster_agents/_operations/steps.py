@@ -180,7 +180,8 @@ class StepRun:
                     await await_turn_for_step(self.attempt, scope)
                 if self.is_blocked_by_drain:
                     await block_if_draining(self.attempt, scope)
-                if unregistered_undo is not None:
+                # A dry run passes an added step with a mock result, so the step needs no undo.
+                if unregistered_undo is not None and not self.attempt.is_check:
                     self.attempt.replay.record(scope, {"status": "running"})
                     key = await _stored_key(self.attempt, scope)
                     await register_undo(self.attempt, scope, key, resolve(unregistered_undo)[0])

@@ -46,7 +46,7 @@ async def register_undo(attempt: Attempt, scope: Scope, key: str, capability: st
     body = {"attempt": attempt.number, "step": scope.key, "key": key, "capability": capability}
     try:
         with attempt.end_if_claim_lost():
-            await attempt.api.request("POST", f"{path_of('tasks', attempt.task['id'])}/undos", body)
+            await attempt.api.post_needing_upgrade(f"{path_of('tasks', attempt.task['id'])}/undos", body)
     except MusterError as error:
         name = scope.operation.label
         if error.code in ("route_not_found", "method_not_allowed"):

@@ -100,8 +100,11 @@ class RecordedPath:
         # The records that the try must still reach, by key.
         self._expected = {record["key"]: record for record in _expected_records(records, first_gap)}
         self._initially_expected = set(self._expected)
-        self._copies: list[RaisedCopy] = []
+        # The copies that the try has raised, by the key of their record.
+        self._copies: dict[str, RaisedCopy] = {}
+        self._copies_by_next: defaultdict[str | None, list[RaisedCopy]] = defaultdict(list)
         self._begun: Counter[str] = Counter()
+        self._begun_count = 0
 
         # Children are grouped by the part of their keys before the digest of the input.
         self._unmatched_children: defaultdict[str, set[str]] = defaultdict(set)
@@ -116,6 +119,7 @@ class RecordedPath:
     def begin(self, label: str) -> str:
         """Counts an operation, and returns the value of `state.next` that identifies the operation."""
         self._begun[label] += 1
+        self._begun_count += 1
         return f"{label}#{self._begun[label]}"
 
     def reach(self, record: Record) -> None:
@@ -129,18 +133,19 @@ class RecordedPath:
 
     def go_on(self, how: str) -> None:
         """Notes that the scope writes output or returns."""
-        for copy in self._copies:
-            if copy.owed_next == how:
-                copy.owed_next = None
+        for copy in self._copies_by_next.pop(how, ()):
+            copy.owed_next = None
 
     def raise_copy(self, record: Record, error: BaseException, is_exact: bool) -> None:
         if record["key"] in self._initially_expected:
             state = state_of(record)
             owes_all = not is_exact and not state.get("path_varies")
-            self._copies.append(RaisedCopy(record, error, owes_all, state.get("next"), self._begun.total()))
+            copy = RaisedCopy(record, error, owes_all, state.get("next"), self._begun_count)
+            self._copies[record["key"]] = copy
+            self._copies_by_next[copy.owed_next].append(copy)
 
     def is_exact_copy(self, error: BaseException) -> bool:
-        return not any(copy.error is error and copy.owes_all for copy in self._copies)
+        return not any(copy.error is error and copy.owes_all for copy in self._copies.values())
 
     def excuse_children_like(self, key: str) -> None:
         """Stops expecting the earlier children of a target whose new input has been reported."""
@@ -161,18 +166,18 @@ class RecordedPath:
 
         Records with this kind and name do not count, because a loop may run its items in another order.
         """
-        self._copies = [copy for copy in self._copies if self._owes(copy)]
-        return next((copy for copy in reversed(self._copies) if self._owes(copy, kind, name)), None)
+        self._copies = {key: copy for key, copy in self._copies.items() if self._owes(copy)}
+        return next((copy for copy in reversed(self._copies.values()) if self._owes(copy, kind, name)), None)
 
     def is_owing_after(self, key: str) -> bool:
-        return any(copy.record["key"] == key and self._owes(copy) for copy in self._copies)
+        return key in self._copies and self._owes(self._copies[key])
 
     def copy_that_caused(self, error: BaseException) -> RaisedCopy | None:
         """Returns the copy that made the scope raise `error` where an earlier attempt went on."""
-        for copy in reversed(self._copies):
+        for copy in reversed(self._copies.values()):
             is_raised_again = copy.error is error or copy.error is error.__cause__
             # For example, the handler has read a field that the copy lacks.
-            is_reaction = copy.owes_all and copy.operations_begun == self._begun.total()
+            is_reaction = copy.owes_all and copy.operations_begun == self._begun_count
             if (is_raised_again or is_reaction) and self._owes(copy):
                 return copy
         return None

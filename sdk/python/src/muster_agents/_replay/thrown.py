@@ -18,10 +18,10 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from types import BuiltinFunctionType, MemberDescriptorType, SimpleNamespace
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple, NoReturn, cast
 
 from .._shared.encoding import SCALARS
-from .._shared.errors import Fatal, make_fatal, printable
+from .._shared.errors import Fatal, ReplayDiverged, make_fatal, printable
 from .._shared.values import Object
 from . import http_copies
 from .http_copies import is_secret_name
@@ -45,11 +45,37 @@ class Copy(NamedTuple):
     is_exact: bool
 
 
+class OmittedValueUsed(ReplayDiverged):
+    """The handler depends on a value that the copy of an exception lacks."""
+
+
 class Omitted:
-    """Stands in the copy of an exception for a value that was not stored."""
+    """Stands in the copy of an exception for a value that was not stored.
+
+    Testing the value fails the task, because the test might have chosen another branch for the real value.
+    """
+
+    def __init__(self, error_name: str) -> None:
+        self._error_name = error_name
 
     def __repr__(self) -> str:
         return "<not stored>"
+
+    def _fail(self, *_: object) -> NoReturn:
+        raise OmittedValueUsed(
+            f"a replay raised a copy of {self._error_name}, and the handler used a value that the copy lacks, "
+            "such as a credential or a connection. Catch the error inside the step, and return what the "
+            "handler needs"
+        )
+
+    def __getattr__(self, name: str) -> NoReturn:
+        # Libraries probe for special attributes when they print or copy a value.
+        if name.startswith("_"):
+            raise AttributeError(name)
+        self._fail()
+
+    __bool__ = __eq__ = __contains__ = __getitem__ = _fail
+    __hash__ = object.__hash__
 
 
 def _class_path(cls: type) -> list[str]:
@@ -276,8 +302,9 @@ def _classes_in_reach(value: object, depth: int = 0) -> Iterator[type]:
 
 
 class _Reader:
-    def __init__(self, nearby: Iterable[object]) -> None:
+    def __init__(self, error_name: str, nearby: Iterable[object]) -> None:
         self.is_exact = True
+        self._error_name = error_name
         self._nearby_classes = [cls for value in nearby for cls in _classes_in_reach(value)]
         self._readers: Mapping[str, Callable[[Object], Any]] = {
             "result": self._read_scalar,
@@ -302,7 +329,7 @@ class _Reader:
         except Exception:
             # The value was left out, or its class has changed since.
             self.is_exact = False
-            return Omitted()
+            return Omitted(self._error_name)
 
     def _find(self, path: list[str]) -> Any:
         nearby = (cls for cls in self._nearby_classes if _class_path(cls) == path)
@@ -437,7 +464,11 @@ def store_error(error: Exception) -> str:
     message = printable(error)
     writer = _Writer()
     copy = writer.write(error)
-    if "args" in copy and not writer.is_exact and printable(_Reader([type(error)]).read(copy)) != message:
+    if (
+        "args" in copy
+        and not writer.is_exact
+        and printable(_Reader(type(error).__name__, [type(error)]).read(copy)) != message
+    ):
         # The message was built from an argument that is not stored.
         copy["args"] = [message]
 
@@ -457,8 +488,11 @@ def restore_error(thrown: str, nearby: Iterable[object] = ()) -> Copy:
     through them.
     """
     stored = json.loads(thrown)
-    reader = _Reader(nearby)
-    error = reader.read(stored.get("copy"))
+    if "copy" not in stored:
+        return Copy(_restore_released_form(stored), is_exact=False)
+
+    reader = _Reader(stored["classes"][0][1], nearby)
+    error = reader.read(stored["copy"])
     if not isinstance(error, Exception):
         return Copy(_restore_released_form(stored), is_exact=False)
     if not reader.is_exact and not error.args and not _is_validation_error(type(error)):

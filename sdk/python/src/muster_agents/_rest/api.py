@@ -126,6 +126,10 @@ class Api:
         envelope = await self._envelope(method, path, body, query)
         return envelope.get("data", envelope)
 
+    async def post_needing_upgrade(self, path: str, body: Mapping[str, object]) -> None:
+        """Sends a request that needs a new feature. Unlike `request`, this does not wait for an upgrade."""
+        await self._send("POST", path, encode(body), {}, {}, final_code="upgrade_pending")
+
     async def upload(self, path: str, content: UploadContent, media_type: str, **query: Any) -> FileMetadata:
         """Uploads a file. A retry is safe, because the server treats a repeated upload as the same file."""
         headers = {"content-type": media_type, "content-length": str(content.size)}
@@ -221,7 +225,9 @@ class Api:
         body: bytes | UploadContent | None,
         query: Object,
         headers: dict[str, str],
+        final_code: str | None = None,
     ) -> Object:
+        """An error with `final_code` is raised at once, although it is temporary."""
         http, concurrency = self._pool()
         retry_state = _RetryState(await self.key.current())
         while True:
@@ -240,6 +246,8 @@ class Api:
                 self._retry_seconds = OUTAGE_SECONDS
                 return envelope
             except (httpx.RequestError, Unauthorized, Unavailable) as error:
+                if isinstance(error, Unavailable) and error.code == final_code:
+                    raise
                 await self._recover(error, retry_state)
 
     async def _recover(self, error: httpx.RequestError | MusterError, retry_state: _RetryState) -> None:
