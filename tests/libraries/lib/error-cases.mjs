@@ -144,7 +144,7 @@ export const ERROR_PROCESS_CASES = {
       const outcome = await task.result().catch((error) => error);
       if (outcome.code === "replay_diverged") {
         assert.match(outcome.message, /step 'charge' failed with/);
-        assert.ok(["opaque", "local"].includes(shape), `${shape} can be restored`);
+        assert.equal(shape, "opaque", "the other shapes can be restored");
       } else {
         assert.equal(outcome, "invoiced", shape);
       }

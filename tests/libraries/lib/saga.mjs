@@ -204,7 +204,7 @@ class Business {
   #workers = {};
 
   static async open(t, language) {
-    const server = await Server.start(SHORT_GRACE);
+    const server = await Server.start({ set: [...SHORT_GRACE.set, "drills.enabled=true"] });
     const project = await Project.open(t, server, language);
     t.after(() => server.end());
     const business = Object.assign(new Business(), { server, project, shop: await Shop.open(t) });
@@ -269,12 +269,9 @@ export function runSaga(language) {
     const business = await Business.open(t, language);
     const waves = product({ isKilled: [false, true], hasDeadline: [false, true] });
     for (const [rotation, wave] of waves.entries()) {
-      const title = `${wave.isKilled ? "with" : "without"} kills, ${wave.hasDeadline ? "with" : "without"} a deadline`;
-      await t.test(title, async () => {
-        const plans = plansFor(wave, rotation);
-        for (let first = 0; first < plans.length; first += WAVE_SIZE)
-          assert.deepEqual(await business.runWave(wave, plans.slice(first, first + WAVE_SIZE)), []);
-      });
+      const plans = plansFor(wave, rotation);
+      for (let first = 0; first < plans.length; first += WAVE_SIZE)
+        assert.deepEqual(await business.runWave(wave, plans.slice(first, first + WAVE_SIZE)), []);
     }
   });
 }

@@ -42,9 +42,11 @@ export const STEP_CASES = {
     const expected = [[0, 1, 2, 3, 4, 5, 6, 7, 8, 9], true];
     assert.deepEqual(await run((_, script) => ["stepOf", "mail", script]), expected);
     assert.deepEqual(await run((n, script) => ["stepWith", { name: "mail", id: `${n}` }, script]), expected);
-    const { code, message } = await run((_, script) => ["closure", "mail", script]);
-    assert.equal(code, "replay_diverged");
-    assert.match(message, /'mail'.*give each step an id/);
+    const outcome = await run((_, script) => ["closure", "mail", script]);
+    // Only Python can compare the values that closures have captured.
+    if (project.language === "python") return assert.deepEqual(outcome, expected);
+    assert.equal(outcome.code, "replay_diverged");
+    assert.match(outcome.message, /'mail'.*give each step an id/);
   },
 
   async "sleeps that follow each other keep their places whatever their durations"(projects) {
