@@ -139,6 +139,11 @@ test("G17: a step that has begun is undone once after an unsuccessful ending, wi
   assert.equal(undoing("other", "b"), "G17 an undo got a wrong key");
   assert.equal(undoing("k", "a"), "G17 an undo got a wrong result");
   assert.match(undoing("k", null), /^G17 an undo did not get the result/);
+
+  const landing = (language) =>
+    undoing("k", null, [...CHARGED.slice(0, -1), line("landed", "A", "step2", "b", { language })]);
+  assert.equal(landing("rust"), "");
+  assert.match(landing("python"), /^G17 an undo did not get the result/);
 });
 
 test("G17: undos run in reverse order, also if one of them fails for good", () => {

@@ -27,7 +27,9 @@ export function* undoArguments(history) {
     const { key, result } = report.value;
     if (effects.some((effect) => effect.key !== key)) yield violation("G17 an undo got a wrong key", report, op);
 
-    const [landed] = linesOf(history, "landed", of, op).filter((line) => !wasCutOff(history, line, report));
+    // Rust drops the future of a cancelled step, so the value of the step's thread never becomes the step's result.
+    const isReported = (line) => line.language !== "rust" && !wasCutOff(history, line, report);
+    const landed = linesOf(history, "landed", of, op).find(isReported);
     const finished = linesOf(history, "returned", of, op)[0] ?? landed;
     if (result !== null && result !== effects.at(-1).value)
       yield violation("G17 an undo got a wrong result", report, op);
