@@ -465,7 +465,7 @@ export class Replay {
       // The `marks` of a wait say how much of the earlier output the wait has made permanent. Without them, a replay
       // would stream that output again. But they also say that all of the record's own parts are in the stream, which
       // is not true of `lastPart`. In that case, the handler's record takes them over.
-      const isWait = scope.operation.kind === "event" || scope.operation.kind === "call";
+      const isWait = !["step", "branch", "race"].includes(scope.operation.kind ?? "step");
       const marks = lastPart ? undefined : ((isWait ? earlierMarks : undefined) ?? this.records.marksOf([]));
       this.records.put(scope.key, { output: parts, marks, state: { ...state, final: final.length } });
       if (lastPart) {
