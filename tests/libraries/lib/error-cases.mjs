@@ -2,9 +2,9 @@
 
 import assert from "node:assert/strict";
 import { randomUUID } from "node:crypto";
-import { until } from "../../harness/server.mjs";
+import { Server, until } from "../../harness/server.mjs";
 import { BEGAN, begin, ONE_SLOT, openGate, step } from "./long-running.mjs";
-import { answer, failureOf, questionOf, textOf, warningsOf } from "./project.mjs";
+import { answer, failureOf, Project, questionOf, textOf, warningsOf } from "./project.mjs";
 
 const WAIT = ["receive", "go"];
 const APPROVE = ["approve", "Pay?", "pay"];
@@ -166,7 +166,11 @@ export const ERROR_PROCESS_CASES = {
   },
 
   async "a task that a blocked worker was given and never began loses no try"(projects) {
-    const project = await projects.fresh();
+    const { t, language } = await projects.fresh();
+    // The table's node has too short a grace period for a blocked worker to return the task.
+    const server = await Server.start();
+    const project = await Project.open(t, server, language);
+    t.after(() => server.end());
     await project.worker();
     await begin(project, [["first", [BEGAN, ["blockUntil", "loop"]], []]]);
     const task = await project.submit([["note", "paid"]], { tries_max: 1 });

@@ -62,7 +62,9 @@ export const WARNING_CASES = {
       ["first", [["retry", 0]]],
     ]);
     await task.result();
-    assert.deepEqual([await warningsOf(task), (await project.children(task)).length], [["child_input_changed"], 2]);
+    // A library may go on to report that the replay never reached the first child.
+    const [firstWarning] = await warningsOf(task);
+    assert.deepEqual([firstWarning, (await project.children(task)).length], ["child_input_changed", 2]);
   },
 
   async "a strict worker stops before it buys a child again, and the handler cannot catch that"(projects) {
