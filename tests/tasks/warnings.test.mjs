@@ -1,6 +1,8 @@
 // The warnings of a task, as a worker without a library reports them, and the reason why a queued task has no worker.
 
 import assert from "node:assert/strict";
+import { spawn } from "node:child_process";
+import { once } from "node:events";
 import { describe, test } from "node:test";
 import { cookieOf } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
@@ -8,7 +10,7 @@ import { onCluster } from "../harness/cluster.mjs";
 import { Chat, act } from "../harness/conversations.mjs";
 import { credit } from "../harness/money.mjs";
 import { Fleet, onQueues } from "../harness/queues.mjs";
-import { until } from "../harness/server.mjs";
+import { binary, until } from "../harness/server.mjs";
 import { commit, record } from "../harness/step-records.mjs";
 
 const warning = (code, message = "Something happened.") => ({ code, message, remedy: "Do this." });
@@ -142,6 +144,21 @@ describe("why a task has no worker", () => {
     await fleet.reaches(first, "in_progress");
   });
 
+  test("run prints the reason once, and keeps waiting", async () => {
+    const fleet = await world.fleet();
+    const env = { MUSTER_URL: world.server.url, MUSTER_CLIENT_KEY: fleet.client.key };
+    const command = spawn(binary(), ["run", fleet.capability, "x"], { env });
+    world.open.push(() => command.kill());
+    const closed = once(command, "close");
+    let stderr = "";
+    command.stderr.on("data", (data) => (stderr += data));
+
+    await until("the reason", () => stderr.includes("[no_worker]"));
+    await fleet.worker({ does: (claim, worker) => act(worker, "complete", claim) });
+    assert.deepEqual(await closed, [0, null]);
+    assert.equal(stderr.match(/No worker for/g).length, 1);
+  });
+
   test("an allowlist, a handler's price and an absent provider are named", async () => {
     const fleet = await world.fleet();
     await credit(world.server, fleet.client, "10");
@@ -169,7 +186,7 @@ describe("why a task has no worker, on a cluster", () => {
     const old = await fleet.worker({ at: world.two, records: { version: 1 } });
     const task = await fleet.give();
     const claim = await old.next();
-    await commit(old, claim, record(1, "first"));
+    await commit(old, claim, [record(1, "first")]);
     await old.push("work.ready", { slots: 1, records: { version: 2 }, holding: [] });
     await explains(fleet, task, "no_worker_version");
 
