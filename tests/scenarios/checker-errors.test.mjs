@@ -87,6 +87,12 @@ test("G13 and G16: a new date makes a new child only with a warning, and never o
   assert.equal(buying(warned(open, "child_input_changed"), STRICT), "G16 a strict worker bought a child again");
 });
 
+test("G13: a replay may stop short of its earlier output only after a warning about a new input", () => {
+  const diverged = { ...A, error: { type: "replay_diverged", message: "the replay did not reach /sleep#1" } };
+  assert.equal(verdict(calling("date"), [settled(warned(diverged, "child_input_changed"))]), "");
+  assert.match(verdict(calling("date"), [settled(diverged)]), /^G5 a task failed without a cause/);
+});
+
 test("G15 and G16: a step before a raise gives another try only with a warning, and never in a strict run", () => {
   for (const kind of ["rethrow", "finally"]) {
     const trying = (ended, setup, before = []) =>

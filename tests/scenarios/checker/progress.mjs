@@ -1,7 +1,7 @@
 // G5 and G10: work ends, and fails only for a reason that the scenario has given it.
 
-import { DAY_MS, DEFAULT_DEADLINE_DAYS, hasUsedAgreement, isOpen, PLANNED } from "../lib/scenario.mjs";
-import { isAfterCopy, violation } from "./history.mjs";
+import { DAY_MS, DEFAULT_DEADLINE_DAYS, hasChangedInput, hasUsedAgreement, isOpen, PLANNED } from "../lib/scenario.mjs";
+import { hasWarning, isAfterCopy, violation } from "./history.mjs";
 
 function badValueBefore(history, entry, task) {
   const line = history
@@ -84,6 +84,11 @@ export function* failures(history) {
     }
     // The checks in warnings.mjs and caught-errors.mjs decide whether these stops have a cause.
     if (type === "strict_stop" || isAfterCopy(task)) continue;
+    // A replay that has to wait for a child with a new input cannot catch up with the earlier attempt's output.
+    const hasBoughtAgain = history
+      .lineage(task.id)
+      .some((id) => hasWarning(history.tasks.get(id), "child_input_changed"));
+    if (hasBoughtAgain && hasChangedInput(task)) continue;
     const isPassedOn = (child) => child.parent_task_id === task.id && ["failed", "cancelled"].includes(child.status);
     const hasLostItsTries = type === "tries_exhausted" && history.all("killed").length > 0;
     const namesAnotherRetry = task.retry_of && /\bfrom\b/.test(message);

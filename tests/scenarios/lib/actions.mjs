@@ -293,7 +293,7 @@ function cannotFinishInOneRun(run, task) {
   return (hasExpired || hasSpentBudget) && hasStartedOver && wasCleanedUp;
 }
 
-/** A strict worker stops a handler with the date in a child's input after every skip, also in a new start. */
+/** A handler with the date in a child's input can be stopped after every skip, also in a new start. */
 function cannotKeepItsInput(run, task) {
   const stopped = run.log.flatMap(({ tasks = [] }) => tasks).filter(hasChangedInput);
   return hasChangedInput(task) && stopped.some(({ id, handler }) => handler === ROOT && id !== task.id);

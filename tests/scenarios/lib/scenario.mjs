@@ -81,7 +81,7 @@ export const isOpen = ({ status }) => status === "pending" || status === "in_pro
 export const isTurn = (task) => Boolean(task.conversation_id) && !task.parent_task_id;
 export const isChat = ({ entry }) => entry !== undefined && entry !== "schedule";
 export const isOverPaidBudget = ({ error }) => /a price of .* would exceed the budget/.test(error?.message);
-export const hasChangedInput = ({ error }) => /with a new input/.test(error?.message);
+export const hasChangedInput = ({ error }) => /with a new input|the replay did not reach/.test(error?.message);
 export const hasUsedAgreement = ({ error }) => /agreement_used/i.test(JSON.stringify(error));
 
 /** The open negotiations and votes whose handler has no open task. */
