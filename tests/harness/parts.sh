@@ -26,7 +26,7 @@ files_of() {
       lines postgres:tests/streams/{streams,replay,crashes,packed}.test.mjs pooled:tests/streams/{parts,packed}.test.mjs
       lines postgres:tests/store/{damage,damage-outside-tasks,erasure,retention,quotas,restore}.test.mjs
       lines postgres:tests/{files/{transfers,holders},conversations/{lists,states}}.test.mjs
-      lines postgres:tests/{tasks/{cleanups,named-workers},operations/{rollback,failing-store}}.test.mjs
+      lines postgres:tests/{tasks/{cleanups,undos,retries,named-workers},operations/{rollback,failing-store}}.test.mjs
       lines postgres:tests/compat/{releases,copy}.test.mjs
       lines postgres:tests/{console/{admin-api,tasks},rest/null-characters,hosted/durable,money/{recovery,invitations}}.test.mjs
       lines tests/{store/{postgres-providers,round-trips},queues/query-plans,tasks/statement-count}.test.mjs
@@ -68,7 +68,7 @@ files_of() {
       lines tests/chaos/*.test.mjs | not_in failover
       lines tests/libraries/lost-commits.test.mjs tests/hosted/{partition,failures}.test.mjs tests/cluster/rolling-restart.test.mjs
       lines tests/libraries/{outages,kills,network,older-values,{fleet,long-running}-{python,typescript,rust}}.test.mjs tests/streams/crashes.test.mjs
-      lines tests/scenarios/*.test.mjs
+      lines tests/scenarios/*.test.mjs tests/libraries/saga-{python,typescript,rust}.test.mjs
       ;;
   esac
 }
