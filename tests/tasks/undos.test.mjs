@@ -8,6 +8,7 @@ import { until } from "../harness/server.mjs";
 import { record } from "../harness/step-records.mjs";
 import { UNDO, sagaOf } from "../harness/undos.mjs";
 
+const DAY_MS = 86_400_000;
 const namesOf = (claim) => (claim.records?.records ?? []).map(({ name }) => name);
 
 describe("undos and ordered cleanups", () => {
@@ -125,6 +126,16 @@ describe("undos and ordered cleanups", () => {
     assert.deepEqual(namesOf(await saga.worker.next()), ["quote"]);
   });
 
+  test("a step stays undone after the agent that registered its undo is erased", async () => {
+    const saga = await newSaga();
+    const order = await failedOrder(saga);
+    await saga.undo();
+    await saga.undo();
+    await saga.fleet.node.ok("DELETE", `/api/v1/agents/${saga.agent.id}`, { token: saga.fleet.owner.token });
+    await world.server.advanceClock(1_000, { purge: true });
+    assert.match((await saga.retry(order, { from: "ship" })).text, /'charge' was undone.*`from` to 2/);
+  });
+
   test("an undo waits for its cancelled step, and receives the late result", async () => {
     const saga = await newSaga();
     const claim = await saga.claimed();
@@ -231,5 +242,21 @@ describe("undos and ordered cleanups", () => {
       cleanups.map(({ task_status }) => task_status),
       [undefined, "failed"],
     );
+  });
+});
+
+describe("undos and retention", () => {
+  const world = onQueues([`conversations.retention_ms=${DAY_MS}`]);
+
+  test("an idle conversation is kept while an undo of its turn is open", async () => {
+    const saga = await sagaOf(await world.fleet());
+    await new Chat(saga.fleet).send("order");
+    const claim = await saga.worker.next();
+    await saga.run(claim, 1, "charge");
+    await saga.fail(saga.worker, claim);
+    await act(saga.undoer, "release", await saga.undoer.next(), { sleep_ms: 1.5 * DAY_MS });
+    await world.server.advanceClock(1.2 * DAY_MS, { purge: true });
+    await world.advance(0.3 * DAY_MS);
+    assert.equal((await saga.undo()).result, "charge");
   });
 });

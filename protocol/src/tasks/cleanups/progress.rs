@@ -85,7 +85,12 @@ pub fn check_only_undos_submitted(cleanups: &[StoredCleanup]) -> Result<(), Refu
 pub fn progress_of(cleanups: &[StoredCleanup], needs_undos: bool) -> CleanupProgress {
     let mut progress = CleanupProgress::Ended;
     for cleanup in cleanups {
+        let must_complete = needs_undos && cleanup.undone_step.is_some();
         let Some((task_id, status)) = cleanup.newest_task else {
+            // Once the undo's task is deleted, nothing shows whether the undo has completed.
+            if must_complete && cleanup.is_submitted() {
+                return CleanupProgress::UndoFailed(undo_failure_message(cleanups, cleanup));
+            }
             continue;
         };
 
@@ -95,8 +100,8 @@ pub fn progress_of(cleanups: &[StoredCleanup], needs_undos: bool) -> CleanupProg
                 task_id,
                 capability: cleanup.view.capability.clone(),
             });
-        } else if needs_undos && cleanup.undone_step.is_some() && status != TaskStatus::Completed {
-            return CleanupProgress::UndoFailed(undo_failure_message(cleanups, cleanup, task_id));
+        } else if must_complete && status != TaskStatus::Completed {
+            return CleanupProgress::UndoFailed(undo_failure_message(cleanups, cleanup));
         }
     }
 
@@ -105,11 +110,7 @@ pub fn progress_of(cleanups: &[StoredCleanup], needs_undos: bool) -> CleanupProg
 
 /// Explains why a retry cannot start. With its old key the step might be skipped although it was
 /// reversed, and with a new key its effect might happen twice. Only a person can tell which.
-fn undo_failure_message(
-    cleanups: &[StoredCleanup],
-    undo: &StoredCleanup,
-    undo_task: TaskId,
-) -> String {
+fn undo_failure_message(cleanups: &[StoredCleanup], undo: &StoredCleanup) -> String {
     let original = undo.registered_in;
     let step = undo.view.undoes.as_deref().unwrap_or_default();
     let earliest_number = cleanups
@@ -118,6 +119,12 @@ fn undo_failure_message(
         .find_map(|cleanup| cleanup.undone_step)
         .unwrap_or(0);
 
+    let Some((undo_task, _)) = undo.newest_task else {
+        return format!(
+            "the undo of the step '{step}' has been deleted and may not have completed, so a retry could repeat \
+             the step's effect. To run the step again, retry the task {original} with `from` set to {earliest_number}"
+        );
+    };
     format!(
         "the undo of the step '{step}' did not complete, so a retry could repeat the step's effect. Retry the \
          undo's task {undo_task} first. To run the step again regardless, retry the task {original} with `from` \

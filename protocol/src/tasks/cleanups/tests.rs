@@ -57,6 +57,17 @@ fn an_undo_that_did_not_complete_stops_only_a_retry_without_from() {
 }
 
 #[test]
+fn an_undo_whose_task_was_deleted_stops_only_a_retry_without_from() {
+    let mut cleanups = [submitted("a", Some(4), TaskStatus::Failed)];
+    cleanups[0].newest_task = None;
+    let CleanupProgress::UndoFailed(message) = progress_of(&cleanups, true) else {
+        panic!("the undo may not have completed");
+    };
+    assert!(message.ends_with("`from` set to 4"), "{message}");
+    assert_eq!(progress_of(&cleanups, false), CleanupProgress::Ended);
+}
+
+#[test]
 fn only_a_cleanup_that_is_no_undo_requires_from() {
     let cleanups = [
         submitted("a", Some(3), TaskStatus::Completed),

@@ -26,6 +26,13 @@ const CHUNKS_MAX: usize = 2_000;
 /// this limit on its own is still erased.
 const DOCUMENT_KIB_MAX: usize = 8_192;
 
+/// The condition that a task of a row of `conversations` has an open cleanup. A cleanup is a task
+/// that runs after another task has ended, and reads that task's results.
+const HAS_OPEN_CLEANUP: &str = "EXISTS (SELECT 1 FROM cleanups WHERE cleanups.task = ANY(ARRAY(
+        SELECT turns.task FROM turns WHERE turns.conversation = conversations.id
+        UNION ALL SELECT tasks.id FROM tasks WHERE tasks.conversation = conversations.id AND tasks.parent IS NOT NULL))
+    AND (SELECT c.ended_at IS NULL FROM tasks c WHERE c.id = cleanups.submitted))";
+
 /// Returns how many tasks one transaction erases. The limit is low for SQLite, where all other
 /// writes wait for the transaction.
 const fn tasks_max(dialect: Dialect) -> usize {
@@ -47,14 +54,17 @@ pub async fn list_deletable(
     idle_since: Timestamp,
     limit: usize,
 ) -> Result<Vec<ConversationId>, SqlFailure> {
-    let query = "SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = true ORDER BY id LIMIT ?2) AS marked UNION ALL
+    let query = format!(
+        "SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = true ORDER BY id LIMIT ?2) AS marked UNION ALL
         SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = false AND last_turn < ?1 AND open_turns = '[]'
             AND NOT EXISTS (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL AND ended_at IS NULL)
-            ORDER BY last_turn LIMIT ?2) AS idle";
+            AND NOT {HAS_OPEN_CLEANUP}
+            ORDER BY last_turn LIMIT ?2) AS idle"
+    );
     // The list is kept short, because every erasure transaction locks all of the listed
     // conversations.
     let limit = limit.min(8 * tasks_max(sql.dialect()));
-    sql.many(query, &values![first_id_at(idle_since), limit], |row| {
+    sql.many(&query, &values![first_id_at(idle_since), limit], |row| {
         row.take()
     })
     .await
@@ -78,12 +88,15 @@ pub async fn mark_idle_deleted(
     let mut found = select(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", &ids).await?;
 
     // Check again that the conversations are idle. Since they were listed, a new turn may have been
-    // added, or a child task may have been retried.
-    let query = "SELECT conversation FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL AND ended_at IS NULL";
-    let with_open_child: Vec<ConversationId> = sql.many(query, &ids, |row| row.take()).await?;
+    // added, or a child task may have been retried and may have left a cleanup.
+    let query = format!(
+        "SELECT conversation FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL AND ended_at IS NULL
+        UNION ALL SELECT id FROM conversations WHERE id = ANY(?1) AND {HAS_OPEN_CLEANUP}"
+    );
+    let with_open_task: Vec<ConversationId> = sql.many(&query, &ids, |row| row.take()).await?;
     found.retain(|conversation| {
         let is_idle = conversation.last_turn < first_id_at(idle_since)
-            && !with_open_child.contains(&conversation.id);
+            && !with_open_task.contains(&conversation.id);
         conversation.is_deleted || is_idle
     });
 
