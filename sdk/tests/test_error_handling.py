@@ -13,6 +13,7 @@ from server import over_the_wire
 from muster_agents import Fatal, InvalidRequest, MusterError, NotFound, Step, SyncTask, TaskFailed
 from muster_agents._attempt import going_on
 from muster_agents._attempt.attempt import Attempt
+from muster_agents._operations import waits
 from muster_agents._worker.handler import run_handler
 from muster_agents._worker.supervisor import supervise
 
@@ -390,7 +391,7 @@ class Children(HandlerTest):
             self.assertEqual(await self.endings(order, 2, is_strict=True), ["release", "strict_stop"])
             self.assertEqual((len(self.task.children), self.task.warnings), (1, ["child_input_changed"]))
             self.assertEqual(await self.task.attempt(order), "complete")
-            self.assertEqual((len(self.task.children), self.task.warnings[1]), (2, "child_input_changed"))
+            self.assertEqual((len(self.task.children), self.task.warnings), (2, ["child_input_changed"] * 2))
 
         await self.each_way(test)
 
@@ -437,6 +438,26 @@ class Children(HandlerTest):
         self.assertEqual(await self.task.attempt(answer), "release")
         self.assertEqual(self.task.text, "Half a sen")
         self.assertEqual((await self.task.attempt(answer), self.task.text), ("complete", "Whole."))
+
+
+class Rejections(HandlerTest):
+    async def falls_back_once(self, operation):
+        async def order(task):
+            try:
+                await operation(task)
+            except (Fatal, TypeError):
+                await self.step(task, "fallback")
+            await self.pause(task)
+
+        self.assertEqual(await self.endings(order, 2, is_strict=True), ["release", "complete"])
+        self.assertEqual((self.effects, self.task.warnings), (["fallback"], []))
+
+    async def test_a_sleep_beyond_the_deadline_is_rejected_again_in_a_replay(self):
+        with mock.patch.object(waits, "extend_deadline", side_effect=[False, True]):
+            await self.falls_back_once(lambda task: task.sleep(0.001))
+
+    async def test_a_call_that_the_library_rejects_is_rejected_again_in_a_replay(self):
+        await self.falls_back_once(lambda task: task.call("pay", [1], options={"fast": True}))
 
 
 class Closures(HandlerTest):
@@ -521,6 +542,26 @@ class Undos(HandlerTest):
                 await self.task.current.stop_reports.report()
                 result = {"step": "/step:charge#1", "result": "receipt", "state": {}}
                 self.assertEqual(self.task.requests[-1], ("stopped", {"attempt": 1, "results": [result]}))
+
+    async def test_a_cancellation_lets_an_async_step_finish_before_its_undo(self):
+        may_return = asyncio.Event()
+
+        async def charge():
+            self.task.current.end("cancelled", is_lost=True)
+            await may_return.wait()
+            return "receipt"
+
+        async def order(task):
+            await task.step(Step("charge", undo="refund"), charge)
+            self.effect("ship")
+
+        await self.task.attempt(order)
+        self.assertEqual([route for route, _ in self.task.requests], ["undos", "stopping"])
+        may_return.set()
+        await self.task.current.stop_reports.report()
+        result = {"step": "/step:charge#1", "result": "receipt", "state": {}}
+        self.assertEqual(self.task.requests[-1], ("stopped", {"attempt": 1, "results": [result]}))
+        self.assertEqual(self.effects, [])
 
     async def test_an_undo_reads_the_result_as_the_step_returned_it(self):
         result = {

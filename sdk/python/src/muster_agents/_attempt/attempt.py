@@ -496,7 +496,7 @@ class Attempt:
             return
 
         path = replay.recorded_path_of(scope)
-        if expected := [record for record in skipped if path.was_expected(record["key"])]:
+        if expected := [record for record in skipped if path.is_expected(record["key"])]:
             names = [record["name"] or record["key"] for record in expected]
             self.warn(warnings.step_not_replayed(names, stops=bool(path.skipped_effects())))
         # After a stop, the flags would let a retry pass the same check.

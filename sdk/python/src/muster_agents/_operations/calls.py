@@ -19,25 +19,16 @@ from typing import Any, Generic
 from .._attempt.attempt import Attempt
 from .._attempt.children import PendingChild, has_ended
 from .._messages.history import text_of
-from .._replay.records import Record, RecordChanges, RecordState, RejectedRequest, state_of
+from .._replay.records import Record, RecordChanges, RecordState, state_of
 from .._replay.results import decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
-from .._replay.thrown import restore_error, store_error
 from .._rest.api import path_of
 from .._rest.submissions import task_request
 from .._rest.targets import Callee, callee_of
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import Child, ChildRequest, TaskRequest
 from .._shared.encoding import checked_json
-from .._shared.errors import (
-    ChildFailed,
-    Fatal,
-    MusterError,
-    ReplayDiverged,
-    TaskFailed,
-    TypeMismatch,
-    describe_error,
-)
+from .._shared.errors import ChildFailed, Fatal, MusterError, ReplayDiverged, TaskFailed, TypeMismatch
 from .._shared.file_values import Files, identity_of
 from .._shared.marketplace import Target
 from .._shared.parts import Part
@@ -45,6 +36,7 @@ from .._shared.values import digest, encode
 from .._typed.task_type import Input, Output, TaskType, Typed, decode_output, encode_input
 from .child_options import as_recorded, check_child_options
 from .race_waits import await_turn_for_outcome
+from .rejections import raise_if_rejected, record_rejection
 from .relay import Relay
 
 # No more `map` results are added to a batch once it has exceeded this size. The batch's records must fit into
@@ -80,21 +72,6 @@ def _has_outcome(record: Record) -> bool:
     A failure is final too. If the parent were tried again, it would get the same failed child, not a new one.
     """
     return record.get("status") in ("completed", "caught", "failed") and "rejected" not in state_of(record)
-
-
-def _record_rejection(attempt: Attempt, scope: Scope, error: MusterError, request: RejectedRequest) -> None:
-    """Records that the server created no child. The cause may pass, but a replay must take the same path."""
-    attempt.raise_if_ended(scope)
-    state: RecordState = {"thrown": store_error(error), "rejected": request}
-    attempt.replay.record_failure(scope, error, {"error": describe_error(error), "state": state})
-
-
-def _raise_if_rejected(attempt: Attempt, scope: Scope, record: Record) -> None:
-    """Raises a rejection again that the handler caught in an earlier attempt."""
-    if record.get("status") == "caught" and "rejected" in state_of(record):
-        error = restore_error(state_of(record)["thrown"]).error
-        attempt.replay.record_failure(scope, error)
-        raise error
 
 
 def _check_input(record: Record, input_digest: str, name: object) -> None:
@@ -171,7 +148,7 @@ async def _create_child(attempt: Attempt, scope: Scope, request: ChildRequest) -
     attempt.children.create(PendingChild(request, done, lambda: not scope.is_aborted))
     await attempt.wait(scope, Wait(), lambda: created)
     if isinstance(created[0], MusterError):
-        _record_rejection(
+        record_rejection(
             attempt, scope, created[0], {"key": request["task"]["key"], "record": request["record"]}
         )
     if isinstance(created[0], Exception):
@@ -268,13 +245,18 @@ async def call(
 
     async with attempt.operation(operation) as (scope, earlier_record):
         _check_input(earlier_record, input_digest, name)
-        _raise_if_rejected(attempt, scope, earlier_record)
+        raise_if_rejected(attempt, scope, earlier_record)
         if _has_outcome(earlier_record):
             await attempt.replay_output(scope, earlier_record)
         else:
-            task = task_request(
-                callee.name, input, callee.options, is_typed=bool(task_type), warn=attempt.warn
-            )
+            try:
+                task = task_request(
+                    callee.name, input, callee.options, is_typed=bool(task_type), warn=attempt.warn
+                )
+            except Exception as rejection:
+                if not earlier_record:
+                    record_rejection(attempt, scope, rejection, {})
+                raise
             await _run_child(
                 attempt, scope, task, earlier_record, bool(options.get("stream")) and not attempt.is_check
             )
@@ -354,7 +336,7 @@ class _MapRun:
         operation = Operation(f"{self._key[len(self._parent.key) + 1 :]}/pull", target=self._target)
         async with self._attempt.operation(operation, self._parent) as (scope, rejection):
             # A pull has a record only if the server rejected one of the children that the pull asked for.
-            _raise_if_rejected(self._attempt, scope, rejection)
+            raise_if_rejected(self._attempt, scope, rejection)
             if rejection and rejection["status"] != "withdrawn":
                 self._attempt.replay.records.put(scope.key, {"status": "withdrawn", "order": None})
             if number <= self._last_recorded_pull:
@@ -475,7 +457,7 @@ class _MapRun:
         for _, outcome in created:
             if isinstance(outcome, MusterError):
                 scope.operation = dataclasses.replace(scope.operation, kind="call", label=self._label)
-                _record_rejection(self._attempt, scope, outcome, {})
+                record_rejection(self._attempt, scope, outcome, {})
             if isinstance(outcome, Exception):
                 raise outcome
 

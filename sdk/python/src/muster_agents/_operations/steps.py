@@ -35,6 +35,9 @@ from .waits import extend_deadline, extend_deadline_for_retry, wait_until
 
 _TIMEOUT_MARGIN_SECONDS = 5
 _BACKOFF_MS_MAX = 600_000
+# How long a step with an undo may outlive its attempt. The server waits only a minute for the step, so the task
+# gets its warning before the step is interrupted.
+_OUTLIVE_SECONDS = 90
 
 Work = Callable[[], Awaitable[Any]]
 
@@ -76,6 +79,8 @@ class Step:
     Undos run as separate tasks, in the reverse order of their steps. The undo's handler reads the step's idempotency
     key and result from `task.undoing`. The undo also runs if the step itself failed or was cut short, so it must
     tolerate that there is nothing to undo. A handler that has reached a step with an undo runs in strict mode.
+
+    If the task is cancelled while the step runs, the step may finish first, so that the undo cannot overtake it.
     """
 
     def __post_init__(self) -> None:
@@ -204,12 +209,18 @@ class StepRun:
 
     async def _try_once(self, scope: Scope) -> Any:
         attempt = self.attempt
-        if self.step.timeout is None:
+        if self.step.timeout is None and self.step.undo is None:
             return await attempt.run_in(scope, self.work)
-        seconds = milliseconds(self.step.timeout) / 1000
+        seconds = None if self.step.timeout is None else milliseconds(self.step.timeout) / 1000
         running = asyncio.create_task(attempt.run_in(scope, self.work))
         try:
             await asyncio.wait([running], timeout=seconds)
+        except asyncio.CancelledError:
+            # Interrupting the step would not recall a request that it has sent, which could then land after
+            # the undo.
+            if self.step.undo is not None and attempt.has_ended and attempt.stop.reason != "parked":
+                await asyncio.wait([running], timeout=_OUTLIVE_SECONDS)
+            raise
         finally:
             was_running = running.cancel()
 

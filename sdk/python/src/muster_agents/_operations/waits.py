@@ -21,6 +21,7 @@ from .._rest.api import path_of
 from .._shared.errors import Fatal, MusterError
 from .._shared.values import Duration, Object, milliseconds, timestamp_ms
 from .race_waits import await_turn, await_turn_for_timer, timer_start
+from .rejections import raise_if_rejected, record_rejection
 
 _DAY_MS = 86_400_000
 # A wait counts as long if it lasts longer than this. For a long wait, the task's deadline is extended so that
@@ -87,6 +88,7 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
     # The key that identifies a sleep's record does not include the duration. Handlers often compute the
     # duration from the current time, so it would differ in a replay.
     async with attempt.operation(Operation("sleep", "sleep", "", str(ms), "sleep")) as (scope, record):
+        raise_if_rejected(attempt, scope, record)
         if record.get("status") == "completed":
             return
         if record.get("status") == "waiting":
@@ -100,7 +102,11 @@ async def sleep(attempt: Attempt, duration: Duration) -> None:
             if not await extend_deadline(attempt, ms) and not is_in_race:
                 # Do not reword this message. A handler may pass it to a step or a call, and a replay with
                 # different text would not match that record.
-                raise Fatal(f"a sleep of {ms} ms would end after the deadline that the task's caller has set")
+                error = Fatal(
+                    f"a sleep of {ms} ms would end after the deadline that the task's caller has set"
+                )
+                record_rejection(attempt, scope, error, {})
+                raise error
             await attempt.begin(scope, {"state": {"until": until}})
         await wait_until(attempt, scope, Wait(until=until))
         await await_turn_for_timer(attempt, scope, until)

@@ -154,8 +154,8 @@ class RecordedPath:
 
     # What the try has skipped
 
-    def was_expected(self, key: str) -> bool:
-        return key in self._initially_expected
+    def is_expected(self, key: str) -> bool:
+        return key in self._expected
 
     def has_unmatched_child_like(self, key: str) -> bool:
         """Returns whether an unreached child has the same target as the new child with this key."""

@@ -310,7 +310,9 @@ def _log_failure(attempt: Attempt, error: BaseException) -> None:
 
 
 async def _fail(attempt: Attempt, error: BaseException) -> None:
-    if divergence := going_on.divergence_behind(attempt.replay.root, error):
+    # A timeout says nothing about the path that the handler has taken.
+    has_timed_out = attempt.stop.reason == "timed_out"
+    if not has_timed_out and (divergence := going_on.divergence_behind(attempt.replay.root, error)):
         raise divergence
 
     blame = attempt.replay.failures.prepare_retry(error, attempt.replay.root)
@@ -328,7 +330,7 @@ async def _fail(attempt: Attempt, error: BaseException) -> None:
     retry = not isinstance(error, Fatal)
     await attempt.send(
         "fail",
-        error=describe_error(error, failed.get("name")),
+        error=describe_error(error, failed.get("name") or None),
         retry=retry,
         retry_in_ms=_as_delay(error.after_ms) if isinstance(error, Retry) else None,
         exhausted=retry and state_of(failed).get("exhausted", False),
