@@ -185,6 +185,19 @@ test("G17: a plain retry repeats an undone step with a new key, and keeps the st
   assert.equal(retrying(again("new"), { undo }), "G17 a plain retry went on after an undo had failed");
 });
 
+test("G2: a plain retry may follow a cleanup only if the undos make it repeat all work", () => {
+  const retrying = (...before) =>
+    verdict(
+      [...before, op("step2", { undo: true }), op("defer3")],
+      [
+        [...ran("A", "step2", "b"), ...printed("defer3")],
+        [withCleanups([A], UNDO, cleanup("Y", "defer3")), retry(), settled(A, B)],
+      ],
+    );
+  assert.equal(retrying(), "");
+  assert.match(retrying(op("step1")), /^G2 a retry went on after a cleanup/);
+});
+
 test("G17: a child that its parent's retry continues repeats its undone step too", () => {
   const [first, second] = [child("C", "A", { status: "failed" }), child("D", "B", { retry_of: "C" })];
   const continuing = (key) =>

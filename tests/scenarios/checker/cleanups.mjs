@@ -100,11 +100,18 @@ export function* runs(history) {
   }
 }
 
+/** Whether the undos of a task make its plain retry run every step and child again. */
+function repeatsAllWork(history, handler, { from, isImplied }) {
+  const work = history.operations.filter((op) => op.handler === handler && ["step", "call"].includes(op.kind));
+  return Boolean(isImplied) && work.every(({ id }) => history.mayRepeat(handler, from, id));
+}
+
 /** A cleanup may have undone the steps that a retry would keep. */
 export function* retriesAfterCleanup(history) {
   for (const { id, retry_of, handler } of history.tasks.values()) {
     const retry = history.retryThatMade(id);
     if (!isPlainRequest(retry) || history.entries.slice(0, retry.index).some(({ task }) => task === id)) continue;
+    if (repeatsAllWork(history, handler, retry)) continue;
     if (history.cleanupsUpTo(retry).some(({ of, op }) => of === retry_of && !history.operation(op).undo))
       yield violation("G2 a retry went on after a cleanup without a retry point", retry, handler);
   }

@@ -153,6 +153,15 @@ export class Run {
     throw new Ended();
   }
 
+  /** A draining worker may be streaming the child of a killed one, so no worker's replacement may wait for another's exit. */
+  #replaceEndedWorkers() {
+    const areReplaced = async () => {
+      for (const worker of this.workers) await this.#replaceIfDead(worker);
+      return !this.workers.some(({ program }) => program?.signal);
+    };
+    return until("the signalled workers have exited", areReplaced, GIVE_UP_MS);
+  }
+
   /** All items of a list, the oldest first. */
   async list(path, credential) {
     const items = await this.ok(`GET ${path}${path.includes("?") ? "&" : "?"}limit=100`, undefined, credential);
@@ -250,7 +259,7 @@ export class Run {
   async settle(isBusy = (task) => this.#isBusy(task)) {
     const begun = Date.now();
     for (let [last, unchanged, probes] = ["", 0, 0]; ; ) {
-      for (const worker of this.workers) await this.#replaceIfDead(worker);
+      await this.#replaceEndedWorkers();
       const observed = [await this.readTasks(), this.cleanups, await this.market?.read(), this.log.length];
       const state = JSON.stringify(observed, withoutCheckTimes);
       [last, unchanged, probes] = state === last ? [last, unchanged + 1, probes] : [state, 0, 0];

@@ -26,6 +26,11 @@ export class Worker {
     return this.program !== undefined;
   }
 
+  /** Whether the process has been signalled, and has not exited yet. */
+  get isExiting() {
+    return Boolean(this.program?.signal) && this.program.code === undefined;
+  }
+
   async start() {
     if (this.program) return;
     const { run } = this;
@@ -77,7 +82,7 @@ export class Worker {
   async replaceIfEnded() {
     const { program } = this;
     if (!program?.signal) return program?.code === undefined;
-    await until("the worker has exited", () => program.code !== undefined, GIVE_UP_MS);
+    if (this.isExiting) return true;
     if (program.signal === "SIGTERM" && program.code !== 0) return false;
     this.run.note(program.signal === "SIGTERM" ? "drained" : "killed", { worker: program.name });
     await this.stop();
