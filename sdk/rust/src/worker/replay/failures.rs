@@ -199,18 +199,19 @@ impl Failures {
             .map(|(index, failure)| (failure.key.clone(), index))
             .collect();
 
-        // An earlier step may have failed with an equal error, which the handler then handled. Only
-        // the last step with this error counts as the cause, together with the steps inside it.
-        let last = inside
-            .iter()
-            .rfind(|failure| cause.stems_from(&failure.error))
-            .map(|failure| failure.key.clone());
-        let is_cause = |Failure { key, error, .. }: &Failure| {
-            cause.stems_from(error)
-                && last
-                    .as_ref()
-                    .is_some_and(|last| key == last || is_inside(key, last))
-        };
+        // An earlier step may have failed with an equal error, which the handler then handled. At
+        // each level of nesting, only the last step with this error therefore counts as the cause.
+        let mut causes: Vec<String> = Vec::new();
+        for failure in inside.iter().rev() {
+            let is_nested = causes
+                .last()
+                .is_none_or(|enclosing| is_inside(&failure.key, enclosing));
+            if is_nested && cause.stems_from(&failure.error) {
+                causes.push(failure.key.clone());
+            }
+        }
+        let is_cause =
+            |Failure { key, error, .. }: &Failure| causes.contains(key) && cause.stems_from(error);
 
         let (mut blamed, others): (Vec<_>, Vec<_>) = inside.into_iter().partition(is_cause);
         // The first failure is reported as the task's failed step, so wrapped errors come later.
