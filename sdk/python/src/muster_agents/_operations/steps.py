@@ -16,13 +16,13 @@ from typing import Any
 
 from .._attempt import going_on
 from .._attempt.attempt import Attempt, node_key
-from .._replay.digests import HASHED_IF_SET
 from .._replay.race_order import Backoff
 from .._replay.records import Record, RecordChanges, RecordState, is_finished, state_of
 from .._replay.results import DeclaredType, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._replay.thrown import restore_error, store_error
 from .._shared.class_paths import pin_class_paths
+from .._shared.encoding import OMITTED_IF_NONE
 from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe_error
 from .._shared.values import Duration, milliseconds
 from .._typed.task_type import Typed, resolve
@@ -73,7 +73,7 @@ class Step:
 
     Python cannot interrupt a thread, so a synchronous step function keeps running after its timeout.
     """
-    undo: "str | Typed | None" = field(default=None, metadata={HASHED_IF_SET: True})
+    undo: "str | Typed | None" = field(default=None, metadata={OMITTED_IF_NONE: True})
     """The capability that undoes this step if the task fails, is cancelled or misses its deadline.
 
     Undos run as separate tasks, in the reverse order of their steps. The undo's handler reads the step's idempotency

@@ -14,7 +14,7 @@ import itertools
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
-from .._shared.encoding import SCALARS, is_model
+from .._shared.encoding import SCALARS, dataclass_fields, is_model
 from .._shared.file_values import without_signatures
 from .._shared.values import Object
 from .record_matching import PARTIAL_PREFIX
@@ -24,9 +24,6 @@ from .record_matching import PARTIAL_PREFIX
 _VALUES_MAX = 500
 _CHARS_MAX = 64 * 1024
 _CAPTURED_VARIABLES_MAX = 16
-
-HASHED_IF_SET = "muster_hashed_if_set"
-"""The metadata key of a dataclass field that is left out of digests while it is None, so that old digests match."""
 
 
 class _ArgumentDescriber:
@@ -58,13 +55,7 @@ class _ArgumentDescriber:
             return self._describe_fields(vars(value))
 
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            return self._describe_fields(
-                {
-                    field.name: getattr(value, field.name, None)
-                    for field in dataclasses.fields(value)
-                    if HASHED_IF_SET not in field.metadata or getattr(value, field.name) is not None
-                }
-            )
+            return self._describe_fields(dataclass_fields(value))
         return self._mark_partial()
 
     def _mark_partial(self) -> str:

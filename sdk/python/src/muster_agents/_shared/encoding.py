@@ -19,6 +19,9 @@ T = TypeVar("T")
 _LEVELS_MAX = 59
 _SURROGATE = re.compile(r"[\ud800-\udfff]")
 
+OMITTED_IF_NONE = "muster_omitted_if_none"
+"""The metadata key of a field that was added to a released dataclass. Omitting the field keeps old digests valid."""
+
 SCALARS = (date, time, timedelta, Decimal, UUID, PurePath)
 _STORABLE_TYPES = (
     type(None),
@@ -46,11 +49,21 @@ def is_storable(cls: type) -> bool:
     return issubclass(cls, _STORABLE_TYPES) or is_model(cls) or dataclasses.is_dataclass(cls)
 
 
+def dataclass_fields(value: Any) -> dict[str, Any]:
+    """Returns the fields of a dataclass that belong to its JSON and to its digest."""
+    fields = {}
+    for field in dataclasses.fields(value):
+        item = getattr(value, field.name, None)
+        if item is not None or OMITTED_IF_NONE not in field.metadata:
+            fields[field.name] = item
+    return fields
+
+
 def to_plain_value(value: Any) -> Any:
     if is_model(type(value)):
         return value.model_dump(mode="json")
     if dataclasses.is_dataclass(type(value)):
-        return {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+        return dataclass_fields(value)
 
     match value:
         case date() | time():
