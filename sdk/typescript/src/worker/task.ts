@@ -174,7 +174,7 @@ export interface WorkerTask<Input = Json> {
    * contains the step's idempotency key, and its result if the step finished. In any other task, the field is null.
    *
    * ```ts
-   * worker.task("refund", (task) => {
+   * worker.task("undo-charge", (task) => {
    *   console.log("Refunding the charge with the key", task.undoing?.key);
    * });
    * ```

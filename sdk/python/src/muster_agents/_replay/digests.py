@@ -14,7 +14,7 @@ import itertools
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
-from .._shared.encoding import SCALARS, dataclass_fields, is_model
+from .._shared.encoding import SCALARS, field_names, is_model
 from .._shared.file_values import without_signatures
 from .._shared.values import Object
 from .record_matching import PARTIAL_PREFIX
@@ -55,7 +55,7 @@ class _ArgumentDescriber:
             return self._describe_fields(vars(value))
 
         if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            return self._describe_fields(dataclass_fields(value))
+            return self._describe_fields({name: getattr(value, name, None) for name in field_names(value)})
         return self._mark_partial()
 
     def _mark_partial(self) -> str:

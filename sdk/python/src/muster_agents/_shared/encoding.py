@@ -49,21 +49,20 @@ def is_storable(cls: type) -> bool:
     return issubclass(cls, _STORABLE_TYPES) or is_model(cls) or dataclasses.is_dataclass(cls)
 
 
-def dataclass_fields(value: Any) -> dict[str, Any]:
-    """Returns the fields of a dataclass that belong to its JSON and to its digest."""
-    fields = {}
-    for field in dataclasses.fields(value):
-        item = getattr(value, field.name, None)
-        if item is not None or OMITTED_IF_NONE not in field.metadata:
-            fields[field.name] = item
-    return fields
+def field_names(value: Any) -> list[str]:
+    """Returns the names of the dataclass fields that belong to a value's JSON and to its digest."""
+    return [
+        field.name
+        for field in dataclasses.fields(value)
+        if OMITTED_IF_NONE not in field.metadata or getattr(value, field.name) is not None
+    ]
 
 
 def to_plain_value(value: Any) -> Any:
     if is_model(type(value)):
         return value.model_dump(mode="json")
     if dataclasses.is_dataclass(type(value)):
-        return dataclass_fields(value)
+        return {name: getattr(value, name) for name in field_names(value)}
 
     match value:
         case date() | time():
