@@ -28,11 +28,12 @@ export class QueueWatch {
     let timer: ReturnType<typeof setTimeout> | undefined;
     let isStopped = false;
 
+    const checkAndRepeat = async (): Promise<void> => {
+      const mayBeQueued = await this.#check();
+      if (mayBeQueued && !isStopped) scheduleCheck();
+    };
     const scheduleCheck = (): void => {
-      timer = setTimeout(async () => {
-        const mayBeQueued = await this.#check();
-        if (mayBeQueued && !isStopped) scheduleCheck();
-      }, delays.shift() ?? CHECK_MS);
+      timer = setTimeout(() => void checkAndRepeat(), delays.shift() ?? CHECK_MS);
       // A browser's timer is a number, which has no `unref`.
       timer.unref?.();
     };

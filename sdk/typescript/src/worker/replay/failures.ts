@@ -118,7 +118,9 @@ export class Failures {
         movedScopes.add(scope.parent.key);
       }
 
-      const { next: _next, path_varies: _pathVaries, ...state } = record?.state ?? {};
+      const state = { ...record?.state };
+      delete state.next;
+      delete state.path_varies;
       return this.#records.put(scope.key, { status: "failed", state });
     });
 
