@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { setImmediate } from "node:timers/promises";
 import { QueueWatch } from "../typescript/dist/client/tasks/queue-watch.js";
 
 const WARNINGS = [
@@ -18,7 +19,8 @@ test("a client asks about one of its waiting tasks at a time, and logs why that 
 
   const stops = ["first", "second"].map((id) => new QueueWatch(api, id).start());
   stops[1]();
-  await Promise.all(checks.splice(0).map((check) => check()));
+  for (const check of checks.splice(0)) check();
+  await setImmediate();
 
   const lines = log.mock.calls.map((call) => call.arguments[0]);
   assert.deepEqual(lines, ["task first: Nobody may claim it. Use another key. [no_worker_own_key]"]);
