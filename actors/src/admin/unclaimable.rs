@@ -1,5 +1,5 @@
 //! Collects the facts that explain why no worker claims a queued task: the agents that are online,
-//! and their workers on all nodes. [`muster_protocol::queues::unclaimable`] judges the facts.
+//! and their workers on all nodes. [`muster_protocol::admin::unclaimable`] judges the facts.
 //!
 //! A *lane* is one queue of tasks that need the same capability. An agent's *pool* is the set of its
 //! connected workers.
@@ -8,11 +8,11 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use muster_protocol::admin::live::LiveRow;
-use muster_protocol::agents::discovery::DiscoveryQuery;
-use muster_protocol::base::ids::AgentId;
-use muster_protocol::queues::unclaimable::{
+use muster_protocol::admin::unclaimable::{
     AgentWorkers, ClaimObstacle, OnlineAgents, record_if_overdue,
 };
+use muster_protocol::agents::discovery::DiscoveryQuery;
+use muster_protocol::base::ids::AgentId;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use muster_protocol::tasks::record::warnings::WarningView;

@@ -13,6 +13,7 @@ pub mod payment;
 pub mod report;
 pub mod schedule;
 pub mod stored;
+pub mod unclaimable;
 
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

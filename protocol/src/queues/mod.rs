@@ -12,7 +12,7 @@
 //! * [`planner`] chooses the lanes that a node reads next.
 //! * [`batch`] defines the input and the result of a batch.
 //! * [`assigner`] runs a batch, and chooses a worker for each job.
-//! * [`matching`] decides which tasks a worker may claim, and [`unclaimable`] explains why none may.
+//! * [`matching`] decides which tasks a worker may claim.
 //! * [`relations`] updates the parents, children and conversations of a batch's tasks.
 //! * [`open_limits`] rejects new tasks when their owner has too many open tasks.
 //! * [`testimony`] and [`recent_changes`] hold what workers and nodes saw before a failover.
@@ -28,5 +28,4 @@ pub mod recent_changes;
 pub mod relations;
 pub mod request;
 pub mod testimony;
-pub mod unclaimable;
 pub mod view;

@@ -14,6 +14,7 @@ pub mod budget;
 pub mod charges;
 pub mod cleanup;
 mod errors;
+mod held_task;
 pub mod hold;
 pub mod last_worker;
 pub mod links;

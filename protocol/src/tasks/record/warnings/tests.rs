@@ -1,3 +1,5 @@
+//! Tests how a task's warnings are validated, limited and shown.
+
 use serde_json::json;
 
 use super::*;

@@ -7,10 +7,10 @@
 //! A task's *audience* is the set of agents to which the task is open. An agent's *pool* is the set
 //! of its connected workers for one capability.
 
-use super::matching::{CandidateAgent, WorkFilter};
-use crate::admin::live::WorkerPoolRow;
+use super::live::WorkerPoolRow;
 use crate::base::amount::Amount;
 use crate::base::time::Timestamp;
+use crate::queues::matching::{CandidateAgent, WorkFilter};
 use crate::tasks::record::queue_record::QueueRecord;
 use crate::tasks::record::warnings::WarningView;
 use crate::tasks::record::{Task, TaskStatus};

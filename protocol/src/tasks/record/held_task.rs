@@ -1,0 +1,37 @@
+//! Puts a [`Hold`] on a task, and reads the hold.
+
+use super::Task;
+use super::hold::{AwaitedCleanup, CleanupProgress, Hold};
+
+/// The delay before the first check of a hold.
+const FIRST_CHECK_MS: i64 = 20;
+
+impl Task {
+    /// Puts a hold on a task that is not stored yet. The task's deadline is paused meanwhile.
+    pub fn hold_back(&mut self, hold: Hold) {
+        let Some(record) = &mut self.queue else {
+            return;
+        };
+
+        let first_check_at = self.created_at.plus_ms(FIRST_CHECK_MS);
+        record.available_at = record.available_at.max(first_check_at);
+        record.waits.hold = Some(Box::new(hold));
+        record.waits.is_blocked = true;
+        record.waits.paused_at = Some(self.created_at);
+    }
+
+    /// Returns the task's hold. A task that ended while it was held keeps its hold.
+    #[must_use]
+    pub fn hold(&self) -> Option<&Hold> {
+        self.queue.as_ref()?.waits.hold.as_deref()
+    }
+
+    /// Returns the cleanup that keeps this open retry from starting.
+    #[must_use]
+    pub fn awaited_cleanup(&self) -> Option<&AwaitedCleanup> {
+        match &self.hold()?.cleanup_wait()?.progress {
+            CleanupProgress::Open(cleanup) if !self.status.is_final() => Some(cleanup),
+            _ => None,
+        }
+    }
+}
