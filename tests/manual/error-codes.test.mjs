@@ -51,7 +51,7 @@ test("every error code in the sources has a row in the page of errors", () => {
 const WARNING_SEARCHES = [
   ["sdk/python/src", /\bWorkerWarning\(\s*"(\w+)"/g, "step_after_failure"],
   ["sdk/typescript/src/worker/attempt", /\bcode: "(\w+)",\s*message:/g, "step_after_failure"],
-  ["protocol/src/queues", /"(no_worker\w*)"/g, "no_worker_own_key"],
+  ["protocol/src/admin", /"(no_worker\w*)"/g, "no_worker_own_key"],
 ];
 
 test("every warning has a row in the page of warnings, and a series in the metric", () => {

@@ -9,7 +9,7 @@ describe("tasks that a worker has not begun", () => {
   const world = onQueues(["queue.grace_ms=60000"]);
   const held = ({ task, attempt }) => ({ task_id: task.id, attempt });
   const release = (agent, connection, ...begun) =>
-    world.server.request("POST", "/api/v1/work/release", {
+    world.server.request("POST", "/api/v1/unbegun-work", {
       key: agent.key,
       body: { connection, holding: begun.map(held) },
     });

@@ -165,7 +165,7 @@ describe("the OpenAPI document", () => {
     await v1("POST /tasks/{id}/claim", { ...as(provider), id: queued.id, body: {} });
     await v1("POST /tasks/{id}/renew", { ...as(provider), id: queued.id, body: { percent: 5 } });
     await v1("POST /tasks/{id}/release", { ...as(provider), id: queued.id, body: { delay_ms: 0 } });
-    await v1("POST /work/release", { ...as(provider), body: { connection: "1", holding: [] } });
+    await v1("POST /unbegun-work", { ...as(provider), body: { connection: "1", holding: [] } });
     await v1("POST /tasks/claim", { ...as(provider), body: { wait_ms: 5_000 } });
     const working = { ...as(provider), id: queued.id };
     const records = [

@@ -349,9 +349,6 @@ fn the_project_stands_alone() {
         if path.ends_with("package-lock.json") {
             continue;
         }
-
-        // The route that releases work is not a path on a machine.
-        let text = text.replace(concat!("/wor", "k/release"), "");
         for name in &foreign {
             if text.contains(name.as_str()) {
                 problems.push(format!("{path} names {name}"));

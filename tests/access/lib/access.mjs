@@ -556,7 +556,7 @@ export const REQUESTS = {
   },
   "GET /questions": nothing,
   "POST /tasks/claim": () => ({ body: { capabilities: ["none"] } }),
-  "POST /work/release": () => ({ body: { connection: "1", holding: [] } }),
+  "POST /unbegun-work": () => ({ body: { connection: "1", holding: [] } }),
   "GET /tasks/dead-letters": nothing,
   "GET /tasks/{id}": onTask(),
   "POST /tasks/{id}/accept": async (cast) => ({

@@ -225,7 +225,7 @@ pub struct ReleasedTasks {
 ///
 /// Use this endpoint when a worker's socket is blocked or closed, and may hold assignments that the worker has not read.
 /// The worker must not begin those tasks afterwards. A claim that has moved to a newer socket is not affected.
-#[utoipa::path(post, path = "/api/v1/work/release", request_body = UnbegunWorkRequest,
+#[utoipa::path(post, path = "/api/v1/unbegun-work", request_body = UnbegunWorkRequest,
     responses((status = 200, body = Envelope<ReleasedTasks>), ErrorResponses))]
 pub async fn release_unbegun(
     app: State,

@@ -46,7 +46,7 @@ RENEW_SECONDS = 3
 # How long a draining worker waits for the server to confirm that the worker has no tasks left.
 _LEAVE_CONFIRM_SECONDS = 1
 # Returns the tasks of a closed connection to the queue without using a try, except those that the request lists.
-RELEASE_UNBEGUN_PATH = "/api/v1/work/release"
+RELEASE_UNBEGUN_PATH = "/api/v1/unbegun-work"
 
 
 @dataclass(frozen=True)

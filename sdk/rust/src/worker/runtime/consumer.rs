@@ -44,7 +44,7 @@ const IDLE_EXIT_WITHIN: Duration = Duration::from_secs(1);
 /// A worker that exits without a connection waits at most this long to release its unread tasks.
 const RELEASE_UNREAD_WITHIN: Duration = Duration::from_secs(1);
 /// Returns the tasks that the server assigned to a connection, but that the worker never received.
-const RELEASE_PATH: &str = "/api/v1/work/release";
+const RELEASE_PATH: &str = "/api/v1/unbegun-work";
 
 /// The payload of `work.ready`, with which a worker offers its slots.
 #[derive(Serialize)]

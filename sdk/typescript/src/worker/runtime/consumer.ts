@@ -221,7 +221,7 @@ export class Consumer implements Transport, ChannelListener {
   async #releaseOthers(attempts: Attempt[]): Promise<void> {
     if (!this.#connection) return;
     const body = { connection: this.#connection, holding: attempts.map(({ claim }) => claim) };
-    await this.api.requestOnce("POST", "/api/v1/work/release", body).catch(() => {});
+    await this.api.requestOnce("POST", "/api/v1/unbegun-work", body).catch(() => {});
   }
 
   /**

@@ -58,7 +58,7 @@ const PROGRAM = `import("node:worker_threads").then(async ({ parentPort, receive
     for (let next; (next = receiveMessageOnPort(parentPort)); ) onMessage(next.message);
     const holding = [...begunClaims].map((claim) => JSON.parse(claim));
     for (const connection of connections.values()) {
-      request("POST", "work/release", { connection, holding }).catch(() => {});
+      request("POST", "unbegun-work", { connection, holding }).catch(() => {});
     }
   }
 
