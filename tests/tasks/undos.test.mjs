@@ -64,7 +64,10 @@ describe("undos and ordered cleanups", () => {
     assert.deepEqual(retry.waiting_for_cleanup, { task_id: recall.task_id, capability: UNDO });
     await saga.undo();
     assert.ok(await saga.isHeld(retry.id));
-    assert.equal((await saga.fleet.show(retry)).waiting_for_cleanup.task_id, refund.task_id);
+
+    // A refused claim stores nothing, so the retry names the next cleanup at its next periodic check.
+    const awaitedId = async () => (await saga.fleet.show(retry)).waiting_for_cleanup.task_id;
+    await until("the retry names the refund", async () => (await awaitedId()) === refund.task_id);
 
     const refunding = await saga.undoer.next();
     await act(saga.undoer, "release", refunding, { sleep_ms: 100_000 });
