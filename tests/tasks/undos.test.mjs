@@ -162,6 +162,60 @@ describe("undos and ordered cleanups", () => {
     assert.equal((await saga.undo()).finished, false);
   });
 
+  /** A worker begins "charge" under a lease, and stays silent until the lease has expired. */
+  async function lostDuringCharge() {
+    const saga = await newSaga();
+    await saga.worker.push("work.ready", { slots: 0 });
+    const task = await saga.fleet.give();
+    const claim = await saga.fleet.ok(saga.agent, `POST /${task.id}/claim`, { lease_ms: 30_000 });
+    await saga.begin(claim, 1, "charge");
+    await world.advance(30_000);
+    await saga.fleet.reaches(task, "pending");
+    return { saga, task, claim };
+  }
+
+  const failByRest = ({ fleet, agent }, { task, attempt }) =>
+    fleet.ok(agent, `PUT /${task.id}/fail`, { attempt, error: "broken", retry: false });
+
+  for (const [ending, end] of Object.entries({
+    "is cancelled in the queue": (saga, task) => saga.cancel(task),
+    "fails on another worker": async ({ fleet, fail }) => {
+      const worker = await fleet.worker({ records: { reports_stops: true } });
+      await fail(worker, await worker.next());
+    },
+  })) {
+    test(`an undo waits for a worker that lost its lease, if the task then ${ending}`, async () => {
+      const { saga, task, claim } = await lostDuringCharge();
+      await end(saga, task);
+      assert.ok(await saga.isHeld(await firstUndoOf(saga, task)));
+      await saga.post(claim, "stopped");
+      await saga.undo();
+      assert.deepEqual(await saga.warnings(task), []);
+    });
+  }
+
+  test("an undo starts with a warning if a worker was lost long ago, and has never reported", async () => {
+    const { saga, task } = await lostDuringCharge();
+    await world.advance(120_000);
+    await saga.cancel(task);
+    await saga.undo();
+    await warned(saga, task, "cleanup_started_early");
+  });
+
+  test("an undo does not wait for a lost worker that comes back and fails the task", async () => {
+    const { saga, task, claim } = await lostDuringCharge();
+    await failByRest(saga, claim);
+    await saga.undo();
+    assert.deepEqual(await saga.warnings(task), []);
+  });
+
+  test("an undo waits for a step that a lost worker leaves running when it comes back", async () => {
+    const { saga, task, claim } = await lostDuringCharge();
+    await saga.post(claim, "stopping");
+    await failByRest(saga, claim);
+    assert.ok(await saga.isHeld(await firstUndoOf(saga, task)));
+  });
+
   test("an undo waits for a cancelled grandchild, and starts with a warning after a minute", async () => {
     const saga = await newSaga();
     const parent = await saga.claimed();

@@ -344,6 +344,22 @@ async fn a_former_worker_of_another_owner_cannot_retry_its_way_back_into_a_tree(
 }
 
 #[tokio::test]
+async fn the_first_task_is_listed_after_any_number_of_retries() {
+    let node = TestNode::start().await;
+    let first = node.submit(json!({})).await;
+    let mut newest = first;
+    for _ in 0..QueueRecord::PREDECESSORS_MAX + 2 {
+        node.fail(node.claim().await.unwrap()).await;
+        newest = node.retry(newest, json!({})).await;
+    }
+
+    let task = node.task(newest).await;
+    let listed = task.view().earlier_task_ids;
+    assert_eq!(listed.len(), QueueRecord::PREDECESSORS_MAX + 1);
+    assert_eq!(listed[0], first);
+}
+
+#[tokio::test]
 async fn a_retry_that_would_forget_a_child_is_refused_and_names_one_that_works() {
     let node = TestNode::start().await;
     let mut newest = node.submit(json!({})).await;

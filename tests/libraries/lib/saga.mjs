@@ -103,6 +103,11 @@ class Purchase {
     await this.task.cancel().catch((error) => assert.ok(this.plan.hasDeadline, error));
   }
 
+  leftItsWorker() {
+    const hasLeft = async () => (await this.project.record(this.task)).status !== "in_progress";
+    return until("the claim has ended", hasLeft, WAIT_MS, POLL_MS);
+  }
+
   ended(task) {
     const endedRecord = () => this.project.record(task).then((record) => record.completed_at && record);
     return until("the task has ended", endedRecord, WAIT_MS, POLL_MS);
@@ -154,6 +159,7 @@ class Purchase {
     const codes = warnings.map(({ code }) => code);
     assert.equal(codes.includes("cleanup_failed"), Boolean(this.stuckStep), `${codes}`);
     if (!this.plan.isKilled) assert.ok(!codes.includes("cleanup_started_early"), `${heldStep} was not waited for`);
+    else if (!isCancelled && !hasDeadline) assert.ok(codes.includes("cleanup_started_early"), `${codes}`);
 
     const undone = begun.filter((step) => step !== this.stuckStep).reverse();
     assert.deepEqual(
@@ -236,6 +242,8 @@ class Business {
     if (isKilled) await this.#workers.orders.kill();
     for (const { order } of purchases) order.answerHeld();
     if (isKilled) {
+      // The wait for the dead worker's steps begins when its claims are lost.
+      await forEach(purchases, (purchase) => purchase.leftItsWorker());
       await this.server.advanceClock(PAST_THE_WAIT_FOR_STEPS_MS);
       await this.#start("orders");
     }

@@ -68,6 +68,9 @@ function expiredWithoutWorker(history, cleanup) {
   for (const snapshot of history.all("settled")) {
     const seen = snapshot.cleanups?.find(({ id }) => id === cleanup.id);
     if (!seen) continue;
+    // A cleanup that waits for a killed worker's report cannot use the workers that are there.
+    const isKill = ({ signal, index }) => signal === "SIGKILL" && index < snapshot.index;
+    if (isOpen(seen) && seen.attempt === 0 && history.all("signalled").some(isKill)) continue;
     if (!areWorkersAway(history, snapshot)) return false;
     if (!isOpen(seen)) return true;
   }

@@ -8,6 +8,7 @@ CREATE TABLE stopping_attempts (
     agent uuid NOT NULL,
     since bigint NOT NULL,
     will_report boolean NOT NULL,
+    is_self_reported boolean NOT NULL,
     PRIMARY KEY (task, attempt, agent)
 );
 CREATE INDEX stopping_attempts_by_agent ON stopping_attempts (agent);

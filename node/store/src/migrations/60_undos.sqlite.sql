@@ -8,6 +8,7 @@ CREATE TABLE stopping_attempts (
     agent BLOB NOT NULL,
     since INTEGER NOT NULL,
     will_report INTEGER NOT NULL,
+    is_self_reported INTEGER NOT NULL,
     PRIMARY KEY (task, attempt, agent)
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX stopping_attempts_by_agent ON stopping_attempts (agent);

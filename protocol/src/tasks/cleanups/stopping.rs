@@ -3,8 +3,8 @@
 //!
 //! Ending a task does not stop its steps, and only the worker knows when they have stopped. An
 //! attempt (one worker's run of a task) is *stopping* from the moment it ends until its worker
-//! reports that no step runs any more. An attempt becomes stopping when the server ends the task
-//! under a running worker, or when the worker says that an ended attempt has left a step running.
+//! reports that no step runs any more. An attempt becomes stopping when the server takes the claim
+//! from a running worker, or when the worker says that an ended attempt has left a step running.
 
 use serde::Deserialize;
 
@@ -36,6 +36,8 @@ pub struct StoppingAttempt {
     pub agent: AgentId,
     /// Whether the worker will report that the steps have stopped.
     pub will_report: bool,
+    /// Whether the worker itself has said that a step is still running.
+    pub is_self_reported: bool,
 }
 
 impl StoppingAttempt {
@@ -62,6 +64,7 @@ impl StoppingAttempt {
             attempt,
             agent,
             will_report: true,
+            is_self_reported: true,
         })
     }
 }
@@ -148,14 +151,14 @@ pub enum StopProgress {
 impl RunningWork {
     #[must_use]
     pub fn progress(&self, ended_at: Timestamp, now: Timestamp) -> StopProgress {
-        let is_awaited_after = |at| {
-            self.has_open_cancelled_child || self.awaited_until.is_some_and(|until| until > at)
-        };
+        // Only a report proves that an attempt has stopped, however long ago the attempt ended.
+        if !self.has_open_cancelled_child && self.awaited_until.is_none() {
+            return StopProgress::Stopped;
+        }
 
-        // An attempt that was given up on before the task ended says nothing about the task's end.
-        if !is_awaited_after(ended_at) {
-            StopProgress::Stopped
-        } else if is_awaited_after(now) && now < ended_at.plus_ms(STOP_WAIT_MS) {
+        let is_awaited =
+            self.has_open_cancelled_child || self.awaited_until.is_some_and(|until| until > now);
+        if is_awaited && now < ended_at.plus_ms(STOP_WAIT_MS) {
             StopProgress::Stopping
         } else {
             StopProgress::Unconfirmed

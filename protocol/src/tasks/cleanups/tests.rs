@@ -88,7 +88,7 @@ fn a_cleanup_waits_for_running_work_for_at_most_a_minute() {
     let second = |number: i64| Timestamp::from_unix_ms(number * 1_000);
     for (has_open_cancelled_child, awaited_until, now, expected) in [
         (false, None, 100, StopProgress::Stopped),
-        (false, Some(99), 100, StopProgress::Stopped),
+        (false, Some(99), 100, StopProgress::Unconfirmed),
         (false, Some(105), 104, StopProgress::Stopping),
         (false, Some(105), 105, StopProgress::Unconfirmed),
         (false, Some(170), 159, StopProgress::Stopping),

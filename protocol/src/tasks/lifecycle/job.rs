@@ -17,6 +17,7 @@
 
 mod assignment;
 mod holds;
+mod interruptions;
 mod queue_position;
 mod records;
 mod sticky_worker;
@@ -49,6 +50,7 @@ use crate::tasks::record::{NOBODY, Task, TaskAction, TaskStatus};
 use crate::tasks::steps::retry::InheritedRecords;
 
 pub use self::assignment::Assignment;
+pub use self::interruptions::Interruption;
 
 const RECENT_WORKERS_MAX: usize = 32;
 /// How long a realtime message waits for a subscriber of its group. A group without subscribers is
@@ -136,6 +138,8 @@ pub struct Job {
     pub is_accepted_handoff: bool,
     /// Whether the job's new claim belongs to a different worker process than its previous claim.
     pub has_changed_worker: bool,
+    /// Set if the stored attempt's claim was taken from its worker, or given back.
+    pub interruption: Option<Interruption>,
     /// The database failover in which the task may have lost commits. See [`Self::enter_era`].
     pub failover: Option<DoubtfulFailover>,
 }
@@ -171,6 +175,7 @@ impl Job {
             are_rule_budgets_unspent: false,
             is_accepted_handoff: false,
             has_changed_worker: false,
+            interruption: None,
             failover: None,
         }
     }
@@ -595,6 +600,7 @@ impl Job {
                 .map(|claim| (claim.socket, claim.liveness))
         };
         let liveness_before = claim_liveness(&self.state);
+        let attempt_before = self.stored_attempt();
 
         // Mix in the job's id, so that jobs which fail in the same transaction are retried at
         // different times.
@@ -603,6 +609,9 @@ impl Job {
             self.state
                 .apply_event_after(self.failover, event, now, job_jitter);
         self.has_claim_liveness_changed |= liveness_before != claim_liveness(&self.state);
+        if let Some(before) = attempt_before {
+            self.note_interruption(before, event, result.is_ok(), &effects);
+        }
 
         self.store_warnings(&mut effects);
         if !effects.is_empty() || self.is_record_outdated() {

@@ -179,6 +179,10 @@ pub struct QueueRecord {
     /// The task that this task retries.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retry_of: Option<TaskId>,
+    /// The task with which this chain of retries began. The lists of earlier tasks may have
+    /// forgotten that task. Earlier releases did not record this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub first_task: Option<TaskId>,
     /// Whether the task is waiting for the client's input.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub input_needed: bool,
@@ -301,6 +305,7 @@ impl QueueRecord {
             available_at,
             recent_workers: Vec::new(),
             retry_of: None,
+            first_task: None,
             input_needed: false,
             is_dead_letter: false,
             output_restart: None,

@@ -62,6 +62,7 @@ impl QueueRecord {
             possible_loss_at: None,
             warnings: Vec::new(),
             retry_of: Some(task),
+            first_task: None,
             attempt: 0,
             tries: 0,
             available_at: now,
@@ -85,6 +86,7 @@ impl QueueRecord {
     pub fn continue_from(&mut self, old: &Task, keeps_records: bool, has_retry_point: bool) {
         let old_record = old.queue.as_deref();
         self.retry_of = Some(old.id);
+        self.first_task = old.first_task().or(Some(old.id));
         self.inherit_paid_limit(old);
         // A step can register a cleanup, which is a task that runs after the step's own task has
         // ended. So the retry inherits cleanups only if it inherits steps.

@@ -292,6 +292,14 @@ impl Task {
         )
     }
 
+    /// Returns the task with which this chain of retries began, if this task is a retry.
+    #[must_use]
+    pub fn first_task(&self) -> Option<TaskId> {
+        let record = self.queue.as_deref()?;
+        let oldest_listed = || self.earlier_tasks().last();
+        record.first_task.or_else(oldest_listed).or(record.retry_of)
+    }
+
     #[must_use]
     pub fn is_retry(&self) -> bool {
         self.queue

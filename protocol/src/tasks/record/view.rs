@@ -137,7 +137,7 @@ pub struct TaskView<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub latest_retry: Option<TaskId>,
     /// The tasks that this task retries, directly or through earlier retries, oldest first. The first id is therefore the
-    /// same in every retry. At most the 100 newest are listed.
+    /// same in every retry. Of a longer chain, only the first task and the 100 newest are listed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub earlier_task_ids: Vec<TaskId>,
@@ -229,9 +229,13 @@ impl Task {
         } = self;
 
         let mut earlier_task_ids: Vec<TaskId> = self.earlier_tasks().collect();
+        let queue = queue.as_deref();
+        let first_task = queue.and_then(|queue| queue.first_task);
+        if earlier_task_ids.last().copied() != first_task {
+            earlier_task_ids.extend(first_task);
+        }
         earlier_task_ids.reverse();
 
-        let queue = queue.as_deref();
         TaskView {
             id: *id,
             status: *status,

@@ -10,13 +10,21 @@ use muster_protocol::tasks::cleanups::stopping::{
 
 use super::damaged;
 use crate::append::steps::hash_of;
+use crate::sql::filtered_scan::FilteredScan;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers::preselect;
 
 /// Inserts a [`row`].
-pub const INSERT: &str = "INSERT INTO stopping_attempts (task, attempt, agent, since, will_report)
-    VALUES (?1, ?2, ?3, ?4, ?5)
-    ON CONFLICT (task, attempt, agent) DO UPDATE SET will_report = (stopping_attempts.will_report OR excluded.will_report)";
+pub const INSERT: &str =
+    "INSERT INTO stopping_attempts (task, attempt, agent, since, will_report, is_self_reported)
+    VALUES (?1, ?2, ?3, ?4, ?5, ?6)
+    ON CONFLICT (task, attempt, agent) DO UPDATE SET since = excluded.since,
+        will_report = (stopping_attempts.will_report OR excluded.will_report),
+        is_self_reported = (stopping_attempts.is_self_reported OR excluded.is_self_reported)";
+
+/// Deletes the row of a lost attempt that its worker has resumed. The row stays if the worker has
+/// announced a running step, because the call that resumes an attempt may also end it.
+pub const DELETE_RESUMED: &str = "DELETE FROM stopping_attempts WHERE task IN (?1) AND attempt = ?2 AND is_self_reported = false";
 
 /// Defines `tree`, which has the ended task `?1` and its failed or cancelled descendants. The
 /// children of a completed descendant are left out, because they are meant to keep running.
@@ -24,17 +32,22 @@ const TREE: &str = "WITH RECURSIVE tree (id) AS (SELECT ?1::uuid
     UNION ALL SELECT c.id FROM tree JOIN tasks c ON c.parent = tree.id
         WHERE c.status <> 'completed' AND c.ended_at IS NOT NULL)";
 
-/// The most queue entries that one search for a cancelled child reads.
-const CHILDREN_READ_MAX: usize = 20;
-
 pub fn row(stopping: StoppingAttempt, now: Timestamp) -> Vec<Value<'static>> {
     let StoppingAttempt {
         task,
         attempt,
         agent,
         will_report,
+        is_self_reported,
     } = stopping;
-    Vec::from(values![task, attempt, agent, now, will_report])
+    Vec::from(values![
+        task,
+        attempt,
+        agent,
+        now,
+        will_report,
+        is_self_reported
+    ])
 }
 
 /// Deletes the attempt's row, and completes the records of the steps in `results`. Only a step whose
@@ -106,16 +119,20 @@ async fn has_open_cancelled_child(sql: &Sql<'_>, task: TaskId) -> Result<bool, S
     let query = format!(
         "{TREE} SELECT id, state FROM work
         WHERE id = ANY(ARRAY(SELECT c.id FROM tree JOIN tasks c ON c.parent = tree.id WHERE c.ended_at IS NULL))
-            AND {} LIMIT {CHILDREN_READ_MAX}",
+            AND {} AND id > ?3 ORDER BY id LIMIT ?4",
         preselect("state", "?2")
     );
-    let is_cancelled = |row: &mut Row<'_>| {
-        let id = row.take()?;
-        let state = damaged::read_work_state(row.cell()?, id)?;
-        Ok(state.cancellation.is_some())
+    let scan = FilteredScan {
+        query: &query,
+        parameters: Vec::from(values![task, "\"cancellation\"", [0_u8; 16], 1_usize]),
+        cursor_index: 2,
     };
 
-    let parameters = values![task, "\"cancellation\""];
-    let marks = sql.many(&query, &parameters, is_cancelled).await?;
-    Ok(marks.contains(&true))
+    let read_if_cancelled = |id, row: &mut Row<'_>| {
+        let child = TaskId::from_bytes(id);
+        let state = damaged::read_work_state(row.cell()?, child)?;
+        Ok(state.cancellation.map(|_| child))
+    };
+    let cancelled = scan.take(sql, 1, read_if_cancelled).await?;
+    Ok(!cancelled.is_empty())
 }

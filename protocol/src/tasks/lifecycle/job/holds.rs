@@ -4,14 +4,10 @@
 //! The store calls these methods before it applies an event to a held job. That event then queues
 //! the job if the hold is gone, and copies the changes to the task's record.
 
-use super::{Job, JobSubject, QueuePlacement};
+use super::{Job, JobSubject};
 use crate::base::time::Timestamp;
-use crate::tasks::cleanups::stopping::{
-    RunningWork, StopProgress, StoppingAttempt, early_start_warning,
-};
-use crate::tasks::lifecycle::event::JobEffect;
+use crate::tasks::cleanups::stopping::{RunningWork, StopProgress, early_start_warning};
 use crate::tasks::lifecycle::state::JobPhase;
-use crate::tasks::record::TaskStatus;
 use crate::tasks::record::hold::{CleanupProgress, Hold};
 
 /// The time between two checks of a hold is this fraction of the task's age. Short waits thus end
@@ -72,39 +68,5 @@ impl Job {
             record.available_at = record.available_at.max(now);
             self.state.phase = JobPhase::Delayed(record.available_at);
         }
-    }
-
-    /// Returns the attempt whose steps may still be running, if this transaction has ended the task
-    /// without the attempt's worker. An attempt is returned only if a cleanup of the task or of an
-    /// ancestor could have to wait for it.
-    #[must_use]
-    pub fn interrupted_attempt(&self) -> Option<StoppingAttempt> {
-        let (status, ended_by) = self.effects.iter().find_map(|effect| match effect {
-            JobEffect::Ended(outcome, by) => Some((outcome.status, *by)),
-            _ => None,
-        })?;
-        let QueuePlacement::Stored(entry) = &self.placement else {
-            return None;
-        };
-        let task = self.task()?;
-        let claim = entry.state.active_claim().and(self.state.claim)?;
-
-        // An agent can be both a task's client and its worker, and only a client cancels.
-        let is_ended_by_worker = ended_by == Some(claim.agent) && status != TaskStatus::Cancelled;
-        let may_be_awaited = task.has_cleanups() || task.parent().is_some();
-        if is_ended_by_worker || !may_be_awaited {
-            return None;
-        }
-
-        // A worker that took the task without a claim has declared nothing, but may have written
-        // step records.
-        let has_steps = self.state.has_step_records();
-        let will_report = self.state.reports_stops.or(has_steps.then_some(false))?;
-        Some(StoppingAttempt {
-            task: self.id,
-            attempt: self.state.attempt,
-            agent: claim.agent,
-            will_report,
-        })
     }
 }

@@ -6,7 +6,7 @@
 //! * A task can be created to handle a message (its `trigger`). The message now gets its final
 //!   status (the `verdict`), unless it expired first.
 //! * A worker may still be running the task's steps. Its attempt is recorded as stopping, so that
-//!   cleanups wait for it.
+//!   cleanups wait for it. This also happens when a worker loses its claim on a task that goes on.
 
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::messages::handling;
@@ -32,6 +32,13 @@ pub fn write(jobs: &[Job], now: Timestamp, writes: &mut CombinedWrites<'_>) {
         jobs.iter()
             .filter_map(Job::interrupted_attempt)
             .map(|attempt| stopping::row(attempt, now)),
+    );
+    writes.add(
+        stopping::DELETE_RESUMED,
+        jobs.iter().filter_map(|job| {
+            let attempt = job.resumed_attempt()?;
+            Some(Vec::from(values![job.id, attempt]))
+        }),
     );
 
     writes.add(
