@@ -205,6 +205,11 @@ impl HttpClient {
         }
     }
 
+    /// Returns whether the credential is an end user's token, as opposed to an agent's key.
+    pub(crate) fn has_user_token(&self) -> bool {
+        self.token.as_ref().is_some_and(|token| token.contains('.'))
+    }
+
     /// Returns the response's `data`.
     pub async fn send(&self, method: Method, path: &str, body: Option<&Value>) -> Result<Value> {
         let (status, bytes) = self.send_with(method, path, &[], body).await?;

@@ -27,7 +27,7 @@ export function* undoArguments(history) {
     const { key, result } = report.value;
     if (effects.some((effect) => effect.key !== key)) yield violation("G17 an undo got a wrong key", report, op);
 
-    // Rust drops the future of a cancelled step, so the value of the step's thread never becomes the step's result.
+    // Rust drops a step that loses a race, so the value of the step's thread may never become the step's result.
     const isReported = (line) => line.language !== "rust" && !wasCutOff(history, line, report);
     const landed = linesOf(history, "landed", of, op).find(isReported);
     const finished = linesOf(history, "returned", of, op)[0] ?? landed;

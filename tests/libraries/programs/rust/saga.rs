@@ -1,31 +1,31 @@
 //! An order and its undos, against the shop in `../../lib/shop.mjs`. `../../lib/saga.mjs`
 //! describes the arguments.
 
-use std::io::{Write, read_to_string};
-use std::net::TcpStream;
 use std::time::Duration;
 
 use muster_agents::worker::{Step, Task};
 use muster_agents::{Error, Result, Value, Worker, json};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 
-/// Runs on a thread, so that a cancellation cannot interrupt the request.
-async fn ask_shop(task: &Task, port: u16, request: Value) -> Result<Value> {
-    task.run_blocking(move |_| {
-        let mut connection = TcpStream::connect(("127.0.0.1", port))?;
-        connection.write_all(format!("{request}\n").as_bytes())?;
-        let mut reply: Value = read_to_string(connection)?.parse()?;
-        if let Some(message) = reply["error"].as_str() {
-            return Err(Error::new(message));
-        }
-        Ok(reply["receipt"].take())
-    })
-    .await
+async fn ask_shop(port: u16, request: Value) -> Result<Value> {
+    let mut connection = TcpStream::connect(("127.0.0.1", port)).await?;
+    let line = format!("{request}\n");
+    connection.write_all(line.as_bytes()).await?;
+    let mut response = String::new();
+    connection.read_to_string(&mut response).await?;
+
+    let mut reply: Value = response.parse()?;
+    if let Some(message) = reply["error"].as_str() {
+        return Err(Error::new(message));
+    }
+    Ok(reply["receipt"].take())
 }
 
 async fn perform(task: &Task, port: u16, action: &str) -> Result<Value> {
     let key = task.idempotency_key().await?;
     let request = json!({ "action": action, "order": task.text(), "task": task.id(), "key": key });
-    ask_shop(task, port, request).await
+    ask_shop(port, request).await
 }
 
 async fn order(task: Task, port: u16) -> Result<Value> {
@@ -51,8 +51,7 @@ async fn undo(task: Task, port: u16, action: &'static str) -> Result<Value> {
         let undoing = task.undoing().unwrap();
         json!({ "action": action, "key": undoing.key, "receipt": undoing.result })
     };
-    task.step(action, || ask_shop(&task, port, request.clone()))
-        .await
+    task.step(action, || ask_shop(port, request.clone())).await
 }
 
 pub async fn main() -> Result {

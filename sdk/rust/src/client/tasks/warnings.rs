@@ -99,6 +99,12 @@ impl QueueWatch {
     }
 
     async fn check(&mut self) {
+        // An end user's token may not read the task, and end users are shown no warnings.
+        let client = self.api.http.with_current_key().await;
+        if client.is_ok_and(|client| client.has_user_token()) {
+            return self.stop();
+        }
+
         let path = task_path(&self.task_id, "");
         let response = self
             .api
@@ -174,6 +180,15 @@ mod tests {
         assert!(watch.next_check.is_some());
 
         watch.new_lines(&json!({ "status": "in_progress" }));
+        assert!(watch.next_check.is_none());
+    }
+
+    #[tokio::test]
+    async fn an_end_users_client_makes_no_check() {
+        let api = Api::new("http://127.0.0.1:1", "claims.signature", "MUSTER_KEY").unwrap();
+        let mut watch = QueueWatch::new(api, "t", LoggedWarnings::default());
+        // A request to this address would fail in a way that keeps the watch going.
+        watch.check().await;
         assert!(watch.next_check.is_none());
     }
 

@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::assignment::{AssignedTask, AttemptOptions, RecordPage, SavedProgress};
+use super::interruptions::halt_if_outliving;
 use super::language::check_language;
 use super::signing::WorkerAgent;
 use super::state::AttemptState;
@@ -270,7 +271,11 @@ impl Attempt {
     /// The handler's own future is dropped when the attempt ends, but Tokio tasks that the handler
     /// spawned keep running. The error tells those tasks to stop.
     pub async fn unless_ended<T>(&self, work: impl Future<Output = T>) -> Result<T> {
-        self.ended.run_until_cancelled(work).await.ok_or_else(ended)
+        if let Some(value) = self.ended.run_until_cancelled(work).await {
+            return Ok(value);
+        }
+        halt_if_outliving(self).await;
+        Err(ended())
     }
 
     pub fn check_running(&self) -> Result {
@@ -533,6 +538,7 @@ fn check_awaited() -> Result {
     Ok(())
 }
 
-fn ended() -> Error {
+/// Returns the error that an operation gets after its attempt has ended.
+pub fn ended() -> Error {
     Error::coded("claim_lost", "the task was cancelled or parked")
 }

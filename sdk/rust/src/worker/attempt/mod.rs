@@ -5,6 +5,7 @@ pub mod assignment;
 pub mod children;
 pub mod event_queues;
 pub mod handle;
+pub mod interruptions;
 pub mod language;
 pub mod outcomes;
 pub mod signing;

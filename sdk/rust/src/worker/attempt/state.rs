@@ -12,6 +12,7 @@ use serde_json::Value;
 
 use super::children::{ChildTask, ChildTracker};
 use super::event_queues::EventInboxes;
+use super::interruptions::Interruptions;
 use super::outcomes::{Outcomes, WaitOutcome};
 use super::warnings::ReportedWarnings;
 use crate::amount::Amount;
@@ -63,6 +64,7 @@ pub struct AttemptState {
     pub tolerates_child_keys: bool,
     /// The results of steps that have an undo, by record key, until the server has stored them.
     pub unstored_results: HashMap<String, Value>,
+    pub interruptions: Interruptions,
     /// Whether a budget is used up, according to the response to the last usage report.
     pub is_spent: bool,
     /// The task's total charge, once this attempt has charged something.
@@ -118,6 +120,7 @@ impl AttemptState {
             is_strict: false,
             tolerates_child_keys: false,
             unstored_results: HashMap::new(),
+            interruptions: Interruptions::default(),
             is_spent: false,
             charged: None,
             last_inherited_order: 0,

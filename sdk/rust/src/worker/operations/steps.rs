@@ -29,7 +29,10 @@ use super::usage::check_budget;
 use crate::client::transport::api::random_key;
 use crate::error::{Error, Result};
 use crate::time::milliseconds;
-use crate::worker::attempt::handle::{Attempt, StepWrapper};
+use crate::worker::attempt::handle::{Attempt, StepWrapper, ended};
+use crate::worker::attempt::interruptions::{
+    halt_if_outliving, is_outliving, until_interrupted, watch_step,
+};
 use crate::worker::replay::race_clocks::StepBackoff;
 use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, UsageReports, Wait};
@@ -88,7 +91,7 @@ impl Step {
     }
 
     /// Distinguishes steps that have the same name. Set an id if those steps can start in a
-    /// different order in each run.
+    /// different order in each run, as they do in a loop over a `HashSet` or a `HashMap`.
     pub fn id(self, id: impl Display) -> Self {
         Self {
             id: Some(id.to_string()),
@@ -135,6 +138,11 @@ impl Step {
     /// If the task fails, is cancelled or passes its deadline, Muster runs the undos in reverse
     /// order. That includes the undo of a step that failed or was interrupted. A handler is
     /// [strict](crate::Worker::strict) from the first step that has an undo.
+    ///
+    /// If the task is stopped while the step runs, the step may finish, and the undo gets its
+    /// result. A [timeout](Self::timeout), a lost race or `select!` still drops the step at once.
+    /// If the task ends within the next minute, the undo runs with the warning
+    /// `cleanup_started_early`.
     ///
     /// ```no_run
     /// # use muster_agents::worker::{Step, Task};
@@ -308,6 +316,7 @@ impl Step {
                 let outcome = self.try_once(&operation, work).await;
                 self.keep_for_undo(&operation, &outcome);
                 drop(running);
+                halt_if_outliving(attempt).await;
 
                 match outcome {
                     Ok(value) => {
@@ -356,7 +365,13 @@ impl Step {
         let as_json = |outcome: Result<Result<T>, Elapsed>| {
             to_json(operation, &self.name, outcome.map_err(timed_out)??)
         };
-        let work = pin!(timeout(limit, attempt.run_in(key, work)).map(as_json));
+        let work = attempt.run_in(key, work);
+        let work = if self.runs_user_code {
+            Box::pin(watch_step(attempt, key, self.undo.is_some(), work)).left_future()
+        } else {
+            work.right_future()
+        };
+        let work = pin!(timeout(limit, work).map(as_json));
         let work = if self.runs_user_code
             && let Some(wrapper) = &attempt.step_wrapper
         {
@@ -365,17 +380,19 @@ impl Step {
             work.right_future()
         };
 
-        AssertUnwindSafe(work)
-            .catch_unwind()
-            .await
-            .unwrap_or_else(|panic| {
-                attempt
-                    .state
-                    .lock()
-                    .replay
-                    .record_failure(key, &Error::from_panic(&*panic), false);
-                resume_unwind(panic)
-            })
+        let outcome = tokio::select! {
+            biased;
+            () = until_interrupted(attempt, key) => return Err(ended()),
+            outcome = AssertUnwindSafe(work).catch_unwind() => outcome,
+        };
+        outcome.unwrap_or_else(|panic| {
+            attempt
+                .state
+                .lock()
+                .replay
+                .record_failure(key, &Error::from_panic(&*panic), false);
+            resume_unwind(panic)
+        })
     }
 
     /// Records a failed try, and returns when to try again. Returns the error if the step has no
@@ -450,17 +467,24 @@ async fn run_with_middleware(
             tokio::select! {
                 biased;
                 () = finish.closed() => {}
-                outcome = work => drop(finish.send(outcome)),
+                outcome = work => {
+                    // The middleware does not go on after the attempt has ended.
+                    if is_outliving() {
+                        return outcome;
+                    }
+                    drop(finish.send(outcome));
+                }
             }
         }
         std::future::pending().await
     };
 
-    let wrapped = attempt.run_in(key, wrapper(attempt.clone(), name, next));
+    // Dropping the middleware would drop the step, which may have to outlive the attempt.
+    let wrapped = pin!(attempt.run_in(key, wrapper(attempt.clone(), name, next)));
     tokio::select! {
         biased;
         outcome = attempt.unless_ended(wrapped) => outcome?,
-        never = run_when_started => never,
+        late_outcome = run_when_started => late_outcome,
     }
 }
 

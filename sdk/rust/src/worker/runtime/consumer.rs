@@ -31,6 +31,7 @@ use crate::time::milliseconds;
 use crate::worker::attempt::assignment::{Assignment, SavedProgress};
 use crate::worker::attempt::children::ChildTask;
 use crate::worker::attempt::handle::{Attempt, WorkerServices};
+use crate::worker::attempt::interruptions::{must_outlive, outlive, poll_handler};
 use crate::worker::attempt::signing::WorkerAgent;
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::attempt::stop_reason::StopReason;
@@ -575,7 +576,12 @@ impl Consumer {
         let handler = handler.map(|returned| drop(result.send(returned)));
         let handler = AbortOnDropHandle::new(attempt.running.spawn_on(handler, &process.runtime));
         attempt.ended.cancelled().await;
-        drop(handler);
+        if must_outlive(&attempt) {
+            // `call_handler` drops the handler once the steps with an undo have finished.
+            drop(handler.detach());
+        } else {
+            drop(handler);
+        }
         process.unwind(&attempt).await;
     }
 
@@ -639,7 +645,7 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, saved: SavedProgress)
     // poll of the handler. If the next operation begins before the count reaches 0, the handler did
     // not wait in between.
     let counted = poll_fn(|context| {
-        let polled = running.as_mut().poll(context);
+        let polled = poll_handler(running.as_mut(), context);
         let polls = &mut attempt.state.lock().anchored_polls;
         *polls = polls.saturating_sub(1);
         if *polls > 0 {
@@ -655,7 +661,9 @@ async fn call_handler(consumer: Arc<Consumer>, task: Task, saved: SavedProgress)
         // When the attempt ends, the handler's pending operations return errors. Check for the end
         // first, so that the handler is dropped before it can react to those errors.
         biased;
-        () = attempt.ended.cancelled() => Ok(Value::Null),
-        outcome = counted => outcome,
+        () = attempt.ended.cancelled() => {}
+        outcome = counted => return outcome,
     }
+    Box::pin(outlive(&attempt, running)).await;
+    Ok(Value::Null)
 }

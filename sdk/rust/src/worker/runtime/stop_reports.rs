@@ -1,9 +1,9 @@
 //! Tells the server when the steps of an ended attempt have stopped. The server delays cleanups
 //! until then, so that a refund cannot overtake the charge that it undoes.
 //!
-//! A step's future is dropped with the handler. However, a blocking thread or a Tokio task that the
-//! handler has spawned can keep running. Most attempts end without running steps and send no
-//! report.
+//! A step that has an undo, a blocking thread and a spawned Tokio task can keep running. Any other
+//! step is dropped with the handler, and the report then says that a request may still arrive. See
+//! `attempt::interruptions`. Most attempts end without running steps and send no report.
 
 use std::time::Duration;
 
@@ -20,14 +20,26 @@ use crate::worker::replay::records::{LANGUAGE, Record};
 const DROP_WITHIN: Duration = Duration::from_millis(100);
 /// The server starts the cleanups after this time, even without a report.
 const REPORT_WITHIN: Duration = Duration::from_secs(60);
+/// A step that was cut short this long before the end of its attempt is no longer reported.
+const CUT_MATTERS_FOR: Duration = Duration::from_secs(60);
 /// The server's limit on the results in one report.
 const RESULTS_MAX: usize = 100;
 
-/// Tells the server if steps are still running after the attempt has ended. Returns true in that
-/// case, and the caller must then also call [`report_stopped`].
+/// Tells the server if steps are still running after the attempt has ended, were cut short, or have
+/// results to report. Returns true in that case, and the caller must then also call
+/// [`report_stopped`].
 pub async fn report_stopping(attempt: &Attempt) -> bool {
     attempt.step_code.close();
-    if timeout(DROP_WITHIN, attempt.step_code.wait()).await.is_ok() {
+    let is_running = timeout(DROP_WITHIN, attempt.step_code.wait())
+        .await
+        .is_err();
+    let has_news = {
+        let state = &mut *attempt.state.lock();
+        let last_cut = &mut state.interruptions.last_cut;
+        *last_cut = last_cut.filter(|cut| cut.elapsed() < CUT_MATTERS_FOR);
+        last_cut.is_some() || !state.unstored_results.is_empty()
+    };
+    if !is_running && !has_news {
         return false;
     }
 
@@ -54,11 +66,17 @@ pub async fn report_stopped(attempt: &Attempt) {
         .map(|(key, result)| late_result(&key, result))
         .collect();
 
-    let report = json!({ "attempt": attempt.number, "results": results });
+    let mut without_results = json!({ "attempt": attempt.number });
+    if attempt.state.lock().interruptions.last_cut.is_some() {
+        without_results["interrupted"] = true.into();
+    }
+
+    let mut report = without_results.clone();
+    report["results"] = json!(results);
     let sent = post(attempt, "/stopped", report).await;
     // The results may be too large. The undos can run without them, but not without the report.
     if sent.is_err_and(|error| !error.is_retryable()) && !results.is_empty() {
-        let _ = post(attempt, "/stopped", json!({ "attempt": attempt.number })).await;
+        let _ = post(attempt, "/stopped", without_results).await;
     }
 }
 

@@ -15,6 +15,7 @@ use super::handle::Task;
 use crate::error::Result;
 use crate::legacy_lists::LEGACY_LISTS;
 use crate::worker::attempt::handle::{ABANDONED, CURRENT_SCOPE};
+use crate::worker::attempt::interruptions::AwaitedThread;
 use crate::worker::attempt::stop_reason::StopReason;
 
 struct Unpark(Thread);
@@ -93,6 +94,7 @@ impl Task {
         // the current step. `ABANDONED` is a token that is cancelled when this future is dropped.
         // `LEGACY_LISTS` says whether message lists must use an older library's format.
         let scope = (self.0.clone(), self.0.scope()?);
+        let _awaited = AwaitedThread::new(&self.0, &scope.1);
         let abandoned = self.0.ended.child_token();
         let _on_drop = abandoned.clone().drop_guard();
         let running = self.0.step_code.token();

@@ -240,6 +240,10 @@ impl Task {
     ///
     /// A replay returns the recorded result instead of calling the function again. Tokio tasks that
     /// the function spawns are not part of the step.
+    ///
+    /// A replay matches steps of the same name by their position, because the library cannot see
+    /// what a closure has captured. A `HashSet` or a `HashMap` has another order in each run, so in
+    /// a loop over one, give each step an [id](Step::id). Otherwise the steps swap their results.
     pub async fn step<T, F>(&self, name: &str, function: impl FnOnce() -> F) -> Result<T>
     where
         T: Serialize + DeserializeOwned,

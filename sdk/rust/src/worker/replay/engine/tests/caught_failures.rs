@@ -87,6 +87,25 @@ fn an_unrelated_error_does_not_reopen_a_handled_failure() {
 }
 
 #[test]
+fn an_equal_error_inside_a_step_does_not_reopen_the_caught_step_before_it() {
+    let mut replay = Server::default().claim();
+    let order = begin(&mut replay, "step:order");
+    let [charge, invoice] = ["step:charge", "step:invoice"].map(|name| {
+        let key = replay.enter(&order, identity_of(name), true).unwrap();
+        replay.record_failure(&key, &declined(), false);
+        replay.leave(&key);
+        key
+    });
+    replay.record_failure(&order, &declined(), false);
+    replay.leave(&order);
+
+    let blame = replay.prepare_retry(&declined(), ROOT);
+    assert_eq!(blame.failed, [invoice, order]);
+    let charge = replay.records.get(&charge).unwrap();
+    assert_eq!(charge.status, RecordStatus::Caught);
+}
+
+#[test]
 fn the_partial_output_of_a_caught_step_is_taken_back() {
     let mut server = Server::default();
     let mut replay = server.claim();
