@@ -103,10 +103,11 @@ impl TaskCleanups {
         let store = &self.context.store;
         let task = store.task_without_input(task).await?;
         let attempt = StoppingAttempt::reported_by(worker.id, &task, request.attempt)?;
+        let interrupted_at = request.interrupted.then(|| self.context.environment.now());
         let results = request.into_results(&task, &self.context.limits)?;
 
         let bytes = results.iter().map(LateResult::bytes).sum();
-        store.mark_stopped(attempt, results).await?;
+        store.mark_stopped(attempt, results, interrupted_at).await?;
         self.context.quotas.add(task.client_owner, bytes);
         Ok(())
     }

@@ -58,10 +58,13 @@ pub trait StepStore: Send + Sync + 'static {
     /// Records that the steps of an ended attempt are still running, so that cleanups wait for them.
     async fn mark_stopping(&self, attempt: StoppingAttempt, now: Timestamp) -> StoreResult<()>;
     /// Records that the attempt's steps have stopped, and stores the results that their undos need.
+    /// If `interrupted_at` is set, a step's request may still arrive, so cleanups wait briefly and
+    /// then warn.
     async fn mark_stopped(
         &self,
         attempt: StoppingAttempt,
         results: Vec<LateResult>,
+        interrupted_at: Option<Timestamp>,
     ) -> StoreResult<()>;
     /// Returns the id of the retry that continues this task's work. If there were several retries,
     /// this is usually the last one. The retry may have been deleted since.

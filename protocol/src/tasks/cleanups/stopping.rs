@@ -26,6 +26,8 @@ pub const STOP_WAIT_MS: i64 = 60_000;
 /// step that has only just begun has no record yet. The libraries that do not report give an
 /// interrupted handler this long to exit.
 pub const UNREPORTED_STOP_WAIT_MS: i64 = 5_000;
+/// How long a cleanup waits for a request that an interrupted step may have sent.
+pub const INTERRUPTED_STEP_WAIT_MS: i64 = 5_000;
 const LATE_RESULTS_MAX: usize = 100;
 
 /// An attempt that has ended, but whose steps may still be running.
@@ -85,6 +87,10 @@ pub struct StoppedRequest {
     /// undo, which then receives the result.
     #[serde(default)]
     pub results: Vec<LateResult>,
+    /// Whether a step was interrupted, so that a request that the step has sent may still arrive. Cleanups then wait five
+    /// more seconds, and start with the warning `cleanup_started_early`.
+    #[serde(default)]
+    pub interrupted: bool,
 }
 
 /// The result of a step that finished after its task had ended.

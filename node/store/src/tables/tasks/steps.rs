@@ -358,9 +358,13 @@ impl StepStore for SqlStore {
         &self,
         attempt: StoppingAttempt,
         results: Vec<LateResult>,
+        interrupted_at: Option<Timestamp>,
     ) -> StoreResult<()> {
         self.write(transaction!(|sql| stopping::mark_stopped(
-            sql, attempt, &results
+            sql,
+            attempt,
+            &results,
+            interrupted_at
         )
         .await))
             .await

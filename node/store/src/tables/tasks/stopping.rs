@@ -5,7 +5,8 @@
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::cleanups::stopping::{
-    LateResult, RunningWork, STOP_WAIT_MS, StoppingAttempt, UNREPORTED_STOP_WAIT_MS,
+    INTERRUPTED_STEP_WAIT_MS, LateResult, RunningWork, STOP_WAIT_MS, StoppingAttempt,
+    UNREPORTED_STOP_WAIT_MS,
 };
 
 use super::damaged;
@@ -51,11 +52,13 @@ pub fn row(stopping: StoppingAttempt, now: Timestamp) -> Vec<Value<'static>> {
 }
 
 /// Deletes the attempt's row, and completes the records of the steps in `results`. Only a step whose
-/// undo the same agent has registered is changed.
+/// undo the same agent has registered is changed. If a step was interrupted, the row stays, but only
+/// the last seconds of its wait remain.
 pub async fn mark_stopped(
     sql: &Sql<'_>,
     stopping: StoppingAttempt,
     results: &[LateResult],
+    interrupted_at: Option<Timestamp>,
 ) -> Result<(), SqlFailure> {
     let StoppingAttempt {
         task,
@@ -78,6 +81,11 @@ pub async fn mark_stopped(
             agent
         ];
         sql.defer(complete, &parameters).await?;
+    }
+
+    if let Some(at) = interrupted_at {
+        let since = at.plus_ms(INTERRUPTED_STEP_WAIT_MS - STOP_WAIT_MS);
+        return sql.defer(INSERT, &row(stopping, since)).await;
     }
 
     let delete = "DELETE FROM stopping_attempts WHERE task = ?1 AND attempt = ?2 AND agent = ?3";
