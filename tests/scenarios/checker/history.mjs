@@ -36,10 +36,12 @@ export class History {
     this.scenario = scenario;
     this.entries = log.map((entry, index) => ({ ...entry, index }));
     this.operations = flatten(scenario.handler);
-    /** Each task as it was last seen. The tasks of an expired conversation lose the input that names their handler. */
+    /** Each task as it was last seen. An expired conversation's tasks lose their warnings, and the input that names their handler. */
     this.tasks = new Map();
     for (const task of log.flatMap(({ tasks = [] }) => tasks)) {
-      this.tasks.set(task.id, { ...task, handler: task.handler ?? this.tasks.get(task.id)?.handler });
+      const earlier = this.tasks.get(task.id);
+      const isEmptied = earlier?.handler !== undefined && task.handler === undefined;
+      this.tasks.set(task.id, isEmptied ? { ...task, handler: earlier.handler, warnings: earlier.warnings } : task);
     }
     /** Each cleanup task as it was last seen. Retention deletes cleanups, so no single snapshot has them all. */
     this.cleanups = this.cleanupsUpTo({ index: log.length });
