@@ -46,11 +46,18 @@ function lastRaise(history, op, reaction, entry) {
   return { raise, branchLines };
 }
 
+/** Whether the body of `op` had succeeded between a reaction and a later line, which then only replays that success. */
+function replaysSuccess(history, op, reaction, entry) {
+  const isSuccess = (line) => line.type === "returned" && line.op === op.body[0].id;
+  const kept = linesKeptAt(history, history.operation(op.body[0].id), entry);
+  return isSuccess(entry) && kept.some((line) => isSuccess(line) && line.index > reaction.index);
+}
+
 export function* reopenedFailures(history) {
   for (const op of history.operations.filter(({ kind }) => CATCHES.includes(kind))) {
     for (const entry of runsOfBody(history, op)) {
       const reaction = reactionBefore(history, op, entry);
-      if (!reaction) continue;
+      if (!reaction || replaysSuccess(history, op, reaction, entry)) continue;
       const { raise, branchLines } = lastRaise(history, op, reaction, entry);
       const found = (kind) => violation(kind, entry, op.body[0].id);
 
