@@ -12,7 +12,7 @@ use crate::error::{Error, Result};
 use crate::worker::attempt::handle::Attempt;
 use crate::worker::attempt::state::AttemptState;
 use crate::worker::attempt::warnings::Warning;
-use crate::worker::replay::failures::Blame;
+use crate::worker::replay::failures::{Blame, flag_cleanups};
 use crate::worker::replay::recorded_path::RecordedPath;
 use crate::worker::replay::records::RecordKind;
 
@@ -162,11 +162,16 @@ pub fn before_next_try(attempt: &Attempt, blame: &Blame, error: &Error) -> Resul
             .iter()
             .filter_map(|key| records.get(key))
             .find(|record| record.is_repeatable())?;
-        let later = records.get(blame.later.last()?)?;
+        let later_keys = if blame.later.is_empty() {
+            &blame.failed_later
+        } else {
+            &blame.later
+        };
+        let later = records.get(later_keys.last()?)?;
 
         let warning = Warning::step_after_failure(&later.name, &repeated.name, error);
         if state.is_strict {
-            blame.flag_cleanups(records);
+            flag_cleanups(records, later_keys);
         }
         Some(warning)
     });

@@ -30,15 +30,16 @@ pub struct Blame {
     /// The keys of the steps and calls that completed after those failures. They may be cleanup
     /// code that has undone earlier work.
     pub later: Vec<String>,
+    /// The keys of the steps that began after those failures, and failed too. Such a step may still
+    /// have had its effect.
+    pub failed_later: Vec<String>,
 }
 
-impl Blame {
-    /// Flags the records of the later operations. The server then rejects a plain retry.
-    pub fn flag_cleanups(&self, records: &mut Records) {
-        for key in &self.later {
-            if records.get(key).is_some_and(|record| !record.cleanup) {
-                records.change(key).cleanup = true;
-            }
+/// Flags operations that may have undone earlier work. The server then rejects a plain retry.
+pub fn flag_cleanups(records: &mut Records, keys: &[String]) {
+    for key in keys {
+        if records.get(key).is_some_and(|record| !record.cleanup) {
+            records.change(key).cleanup = true;
         }
     }
 }
@@ -163,10 +164,11 @@ impl Failures {
 
         let blame = Blame {
             later: self.completed_after(records, &blamed),
+            failed_later: self.failed_after(records, &blamed),
             failed: blamed.into_iter().map(|failure| failure.key).collect(),
         };
         if outer == ROOT {
-            blame.flag_cleanups(records);
+            flag_cleanups(records, &blame.later);
         }
 
         // A replay discards the scope's output until it reaches the scope's mark. The mark may be
@@ -263,6 +265,34 @@ impl Failures {
             }
         }
 
+        later
+    }
+
+    /// Returns the keys of the failed steps that began after the first `blamed` failure of their
+    /// scope, and that have another name than that failure.
+    fn failed_after(&self, records: &Records, blamed: &[Failure]) -> Vec<String> {
+        let mut first_failures = HashMap::new();
+        for failure in blamed {
+            if let Some((record, at)) = records.get(&failure.key).zip(failure.ended_at) {
+                let first = first_failures.entry(record.parent).or_insert((at, record));
+                if at < first.0 {
+                    *first = (at, record);
+                }
+            }
+        }
+
+        let mut later = Vec::new();
+        for (index, key) in self.begun.iter().enumerate() {
+            if let Some(record) = records.get(key)
+                && record.kind == RecordKind::Step
+                && matches!(record.status, RecordStatus::Caught | RecordStatus::Failed)
+                && let Some((at, first)) = first_failures.get(&record.parent)
+                && index >= *at
+                && repetition_name(record) != repetition_name(first)
+            {
+                later.push(key.clone());
+            }
+        }
         later
     }
 

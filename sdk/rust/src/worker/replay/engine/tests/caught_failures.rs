@@ -106,6 +106,19 @@ fn an_equal_error_inside_a_step_does_not_reopen_the_caught_step_before_it() {
 }
 
 #[test]
+fn a_refund_that_fails_after_the_blamed_step_may_have_had_its_effect() {
+    let mut replay = Server::default().claim();
+    fail_charge(&mut replay, None);
+    let refund = begin(&mut replay, "step:refund");
+    replay.record_failure(&refund, &Error::new("no response"), false);
+    replay.leave(&refund);
+
+    let blame = replay.prepare_retry(&declined(), ROOT);
+    assert!(blame.later.is_empty());
+    assert_eq!(blame.failed_later, [refund]);
+}
+
+#[test]
 fn the_partial_output_of_a_caught_step_is_taken_back() {
     let mut server = Server::default();
     let mut replay = server.claim();
