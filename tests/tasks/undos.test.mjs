@@ -26,7 +26,13 @@ describe("undos and ordered cleanups", () => {
   }
 
   const firstUndoOf = async (saga, task) => (await saga.cleanups(task)).at(-1).task_id;
-  const warned = (saga, task, code) => until(code, async () => (await saga.warnings(task)).includes(code));
+  // A cleanup's warning commits together with its cause, so there is nothing to wait for.
+  const warned = async (saga, task, code) => assert.deepEqual(await saga.warnings(task), [code]);
+
+  async function eraseWorker({ fleet, agent }) {
+    await fleet.node.ok("DELETE", `/api/v1/agents/${agent.id}`, { token: fleet.owner.token });
+    await world.server.advanceClock(1_000, { purge: true });
+  }
 
   test("undos run in reverse order with their step's key and result, unless the task completes", async () => {
     const saga = await newSaga();
@@ -134,9 +140,34 @@ describe("undos and ordered cleanups", () => {
     const order = await failedOrder(saga);
     await saga.undo();
     await saga.undo();
-    await saga.fleet.node.ok("DELETE", `/api/v1/agents/${saga.agent.id}`, { token: saga.fleet.owner.token });
-    await world.server.advanceClock(1_000, { purge: true });
+    await eraseWorker(saga);
     assert.match((await saga.retry(order, { from: "ship" })).text, /'charge' was undone.*`from` to 2/);
+    assert.match((await saga.retry(order)).text, /may not have completed.*`from` set to 2/);
+  });
+
+  test("a retry still needs `from` after the agent that deferred a submitted cleanup is erased", async () => {
+    const saga = await newSaga();
+    const claim = await saga.claimed();
+    await saga.finish(claim, 1, "sandbox");
+    await saga.post(claim, "cleanups", { step: record(1, "sandbox").key, capability: UNDO, input: "secret" });
+    await saga.finish(claim, 2, "build");
+    await saga.fail(saga.worker, claim);
+    await saga.undo();
+    await eraseWorker(saga);
+    assert.match((await saga.retry(claim.task)).text, /is required for this retry, because the cleanup/);
+
+    // A retry that keeps the step inherits the cleanup, but nobody is left to submit the cleanup.
+    const retry = (await saga.retry(claim.task, { from: 2 })).data;
+    await saga.cancel(retry);
+    assert.equal((await saga.cleanups(retry))[0].status, "skipped");
+  });
+
+  test("a cleanup's worker cannot give the original task a warning", async () => {
+    const saga = await newSaga();
+    const order = await failedOrder(saga);
+    const warnings = [{ code: "cleanup_started_early", message: "Forged.", remedy: "None." }];
+    await act(saga.undoer, "renew", await saga.undoer.next(), { warnings });
+    assert.deepEqual(await saga.warnings(order), []);
   });
 
   test("an undo waits for its cancelled step, and receives the late result", async () => {
@@ -303,7 +334,7 @@ describe("undos and ordered cleanups", () => {
 });
 
 describe("undos and retention", () => {
-  const world = onQueues([`conversations.retention_ms=${DAY_MS}`]);
+  const world = onQueues([`conversations.retention_ms=${DAY_MS}`, `tasks.retention_ms=${DAY_MS}`]);
 
   test("an idle conversation is kept while an undo of its turn is open", async () => {
     const saga = await sagaOf(await world.fleet());
@@ -316,4 +347,32 @@ describe("undos and retention", () => {
     await world.advance(0.3 * DAY_MS);
     assert.equal((await saga.undo()).result, "charge");
   });
+
+  for (const [kind, submit] of [
+    ["task", (fleet) => fleet.give()],
+    ["conversation", (fleet) => new Chat(fleet).send("order")],
+  ]) {
+    test(`a ${kind} is kept while its failed undo can be retried, and while that retry is open`, async () => {
+      const saga = await sagaOf(await world.fleet());
+      await submit(saga.fleet);
+      const claim = await saga.worker.next();
+      await saga.run(claim, 1, "charge");
+      await saga.fail(saga.worker, claim);
+
+      /** Lets the next undo sleep for some days, purges near the end of the sleep, and returns its next claim. */
+      async function sleepThroughPurge(days) {
+        await act(saga.undoer, "release", await saga.undoer.next(), { sleep_ms: days * DAY_MS });
+        await world.server.advanceClock((days - 0.1) * DAY_MS, { purge: true });
+        await world.advance(0.1 * DAY_MS);
+        return saga.undoer.next();
+      }
+
+      const refund = await sleepThroughPurge(0.6);
+      await saga.fail(saga.undoer, refund);
+      await world.server.advanceClock(0.6 * DAY_MS, { purge: true });
+      await saga.fleet.ok(saga.agent, `POST /${refund.task.id}/retry`);
+      const retried = await sleepThroughPurge(1.5);
+      assert.equal(retried.task.outcome.undoing.result, "charge");
+    });
+  }
 });

@@ -144,6 +144,19 @@ describe("why a task has no worker", () => {
     await fleet.reaches(first, "in_progress");
   });
 
+  test("a busy worker that only polls causes no warning", async () => {
+    const fleet = await world.fleet();
+    const poller = await fleet.agent();
+    await fleet.give();
+    const [claim] = await fleet.ok(poller, "POST /claim", { lease_ms: 600_000 });
+    const waiting = [await fleet.give(), await fleet.give({ provider_agent_id: poller.id, priority: "urgent" })];
+    await world.advance(1_000);
+    for (const task of waiting) assert.equal(codesOf(await fleet.show(task)), "");
+
+    await fleet.ok(poller, `POST /${claim.task.id}/complete`, { attempt: claim.attempt });
+    for (const task of waiting) await explains(fleet, task, "no_worker");
+  });
+
   test("run prints the reason once, and keeps waiting", async () => {
     const fleet = await world.fleet();
     const env = { MUSTER_URL: world.server.url, MUSTER_CLIENT_KEY: fleet.client.key };

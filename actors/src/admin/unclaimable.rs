@@ -2,7 +2,8 @@
 //! and their workers on all nodes. [`muster_protocol::admin::unclaimable`] judges the facts.
 //!
 //! A *lane* is one queue of tasks that need the same capability. An agent's *pool* is the set of its
-//! connected workers.
+//! connected workers. A worker that polls over HTTP has no connection while it is busy, and is known
+//! only by its *lease*, which is a claim without a socket.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -11,6 +12,7 @@ use muster_protocol::admin::live::LiveRow;
 use muster_protocol::admin::unclaimable::{
     AgentWorkers, ClaimObstacle, OnlineAgents, record_if_overdue,
 };
+use muster_protocol::agents::capability::normalized;
 use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::tasks::record::Task;
@@ -25,6 +27,8 @@ use crate::runtime::cache::Cache;
 
 /// A task whose audience has more online agents than this gets no explanation.
 const CANDIDATES_MAX: usize = 200;
+/// Nor does a task whose capability belongs to more agents than this, whether online or not.
+const CAPABLE_AGENTS_MAX: usize = 10_000;
 const CACHED_MAX: usize = 256;
 /// A client that polls a backlog causes only one lookup in this time.
 const CACHE_MS: u64 = 1_000;
@@ -54,7 +58,10 @@ impl Admin {
 
         let obstacle = match record.options.audience {
             QueueAudience::Provider(agent) | QueueAudience::Handler(agent) => {
-                (!self.core.online.contains(agent)).then_some(ClaimObstacle::ProviderOffline)
+                let store = &self.core.store;
+                let is_offline = !self.core.online.contains(agent)
+                    && store.agents_with_leases(vec![agent]).await?.is_empty();
+                is_offline.then_some(ClaimObstacle::ProviderOffline)
             }
             audience => {
                 let agents = Box::pin(self.cached_online_agents(task, audience)).await?;
@@ -98,35 +105,67 @@ impl Admin {
             capability: Some(task.capability.clone()),
             ..DiscoveryQuery::default()
         };
+        let viewer = task.client_viewer();
         let online_ids: Vec<AgentId> = core
             .online
-            .find(&query, &task.client_viewer(), &HashSet::new(), usize::MAX)
+            .find(&query, &viewer, &HashSet::new(), usize::MAX)
             .iter()
             .map(|agent| agent.id)
             .collect();
         let online_count = online_ids.len();
 
-        let member_ids = if audience == QueueAudience::Anybody || online_ids.is_empty() {
+        let mut member_ids = if audience == QueueAudience::Anybody || online_ids.is_empty() {
             online_ids
         } else {
             core.store.agents_within(audience, online_ids).await?
         };
         let mut found = OnlineAgents {
             in_audience: Vec::new(),
-            is_truncated: member_ids.len() > CANDIDATES_MAX,
+            is_truncated: true,
             has_agents_outside_audience: member_ids.len() < online_count,
         };
-        if member_ids.is_empty() || found.is_truncated {
+        let Some(polling_ids) = self.find_polling_agents(&task.capability, audience).await? else {
+            return Ok(found);
+        };
+
+        // Nothing is known about what a polling worker accepts, so its agent's pools prove nothing.
+        member_ids.retain(|id| !polling_ids.contains(id));
+        found.is_truncated = member_ids.len() + polling_ids.len() > CANDIDATES_MAX;
+        if found.is_truncated || (member_ids.is_empty() && polling_ids.is_empty()) {
             return Ok(found);
         }
 
         let mut workers = self.find_workers(&task.capability, &member_ids).await?;
+        member_ids.extend(polling_ids);
         let now = core.environment.now();
         for (id, candidate) in core.store.candidates(member_ids, now).await? {
+            if audience == QueueAudience::Anybody && !candidate.agent.is_visible_to(&viewer) {
+                continue;
+            }
             let agent_workers = workers.remove(&id).unwrap_or(AgentWorkers::Unknown);
             found.in_audience.push((candidate, agent_workers));
         }
         Ok(found)
+    }
+
+    /// Returns the agents in the audience that have the capability and hold a lease, or `None` if
+    /// there are too many agents to examine.
+    async fn find_polling_agents(
+        &self,
+        capability: &str,
+        audience: QueueAudience,
+    ) -> StoreResult<Option<HashSet<AgentId>>> {
+        let store = &self.core.store;
+        let capable_ids = store
+            .agents_with_capability(normalized(capability), CAPABLE_AGENTS_MAX + 1)
+            .await?;
+        if capable_ids.len() > CAPABLE_AGENTS_MAX {
+            return Ok(None);
+        }
+
+        let member_ids = store.agents_within(audience, capable_ids).await?;
+        let polling_ids = store.agents_with_leases(member_ids).await?;
+        Ok(Some(polling_ids.into_iter().collect()))
     }
 
     /// Asks all nodes for these agents' workers. The result omits the agents about which nothing is

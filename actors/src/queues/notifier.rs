@@ -20,8 +20,6 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::money::ledger::AgentPayment;
 use muster_protocol::queues::batch::{BatchResult, ConversationChanges};
-use muster_protocol::tasks::cleanups::progress::failure_warning;
-use muster_protocol::tasks::cleanups::stopping::STARTED_EARLY;
 use muster_protocol::tasks::lifecycle::event::{
     ClaimEndReason, JobEffect, JobEvent as WorkEvent, Signal,
 };
@@ -164,33 +162,8 @@ impl BatchNotifier {
         }
     }
 
-    /// Tells the task that registered a cleanup that the cleanup has failed or started early. The
-    /// batch did not lock that task, so a later batch stores the warning. If that batch is lost, the
-    /// task's list of cleanups still shows the failure.
-    fn warn_original_of_cleanup(&self, task: &Task, effect: &JobEffect) {
-        let Some(cleanup) = task.cleanup() else {
-            return;
-        };
-
-        let warning = match effect {
-            JobEffect::Ended(..) => failure_warning(task, self.state.now()).map(Box::new),
-            JobEffect::Warned(warning) if warning.metric_label() == STARTED_EARLY => {
-                Some(warning.clone())
-            }
-            _ => None,
-        };
-        if let Some(warning) = warning {
-            self.state.send(DispatcherCommand::ApplyEvent(
-                cleanup.task_id,
-                WorkEvent::Warn(warning),
-                Reply::NOBODY,
-            ));
-        }
-    }
-
     fn notify_effect(&self, job: &Job, task: &Task, effect: &JobEffect) {
         self.listener.task_changed(job, task, effect);
-        self.warn_original_of_cleanup(task, effect);
         match effect {
             // The child has started, so wake its parent, which relays the child's output. The
             // signal `BudgetRaised` is used only because it wakes a task. No budget has changed.

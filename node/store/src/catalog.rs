@@ -141,10 +141,10 @@ pub const TABLES: &[CatalogTable] = &[
     table("task_checkpoints", &[of_task(Delete)], PerTask(&["state"])),
     table("worker_checkpoints", &[of_task(Delete)], PerTask(&["state"])),
     table("steps", &[of_task(Delete)], ByOwnQuery),
-    // A submitted undo outlives its agent, because a retry must know that the step was undone. An
-    // undo has no input.
+    // Undos and submitted cleanups are anonymized instead of deleted with their agent, because a
+    // retry must know which steps may have been reversed.
     table("cleanups", &[of_task(Delete),
-        WithAccount("task, id", "agent = ANY(?1) AND (undoes IS NULL OR submitted IS NULL)")],
+        WithAccount("task, id", "agent = ANY(?1) AND undoes IS NULL AND submitted IS NULL")],
         PerTask(&["input"])),
     table("stopping_attempts", &[of_task(Keep), WithAccount("task, attempt, agent", OF_AGENT)], NotCounted),
     table("task_logs", &[of_task(Delete), WithAccount("task, id", OF_AGENT)],

@@ -22,14 +22,15 @@ const USUAL_WAIT_MS: i64 = 1_000;
 /// What is known about an online agent's workers for one capability.
 #[derive(Clone, Debug)]
 pub enum AgentWorkers {
-    /// The agent claims tasks one at a time, or a node has not reported its workers.
+    /// The agent polls or claims tasks one at a time, or a node has not reported its workers.
     Unknown,
     /// All of the agent's workers serve other capabilities.
     Absent,
     Pool(WorkerPoolRow),
 }
 
-/// The online agents that have one capability and are visible to one client.
+/// The online agents that have one capability and are visible to one client. An agent whose worker
+/// polls over HTTP counts as online while that worker is running a task.
 #[derive(Clone, Debug, Default)]
 pub struct OnlineAgents {
     pub in_audience: Vec<(CandidateAgent, AgentWorkers)>,

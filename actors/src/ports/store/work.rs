@@ -173,6 +173,16 @@ pub trait WorkStore: Send + Sync + 'static {
     /// that are addressed to one agent are left out.
     async fn claims_of(&self, agents: Vec<AgentId>) -> StoreResult<Vec<(TaskId, AgentId, String)>>;
 
+    /// Returns up to `limit` of the agents that have this capability, whether online or not.
+    async fn agents_with_capability(
+        &self,
+        normalized_capability: String,
+        limit: usize,
+    ) -> StoreResult<Vec<AgentId>>;
+
+    /// Filters `agents` to those that hold a lease, which is a claim without a socket.
+    async fn agents_with_leases(&self, agents: Vec<AgentId>) -> StoreResult<Vec<AgentId>>;
+
     /// Returns the tasks that an agent has claimed on this socket, each with its attempt number.
     async fn claims_of_socket(
         &self,

@@ -2,7 +2,7 @@
 //! task. A cleanup is a task that runs after another task has ended, and an *undo* is a cleanup that
 //! reverses one step.
 
-use super::{CleanupView, shares_status};
+use super::{CleanupStatus, CleanupView, shares_status};
 use crate::base::error_code::Refusal;
 use crate::base::ids::{TaskId, UserId};
 use crate::base::time::Timestamp;
@@ -87,8 +87,13 @@ pub fn progress_of(cleanups: &[StoredCleanup], needs_undos: bool) -> CleanupProg
     for cleanup in cleanups {
         let must_complete = needs_undos && cleanup.undone_step.is_some();
         let Some((task_id, status)) = cleanup.newest_task else {
-            // Once the undo's task is deleted, nothing shows whether the undo has completed.
-            if must_complete && cleanup.is_submitted() {
+            // Once the undo's task is deleted, nothing shows whether the undo has completed. A
+            // skipped undo matters if another undo makes the retry run steps again.
+            let is_missed = || {
+                cleanup.view.status == CleanupStatus::Skipped
+                    && earliest_undone_step(cleanups, cleanup.registered_in).is_some()
+            };
+            if must_complete && (cleanup.is_submitted() || is_missed()) {
                 return CleanupProgress::UndoFailed(undo_failure_message(cleanups, cleanup));
             }
             continue;
@@ -108,21 +113,30 @@ pub fn progress_of(cleanups: &[StoredCleanup], needs_undos: bool) -> CleanupProg
     progress
 }
 
+/// Returns the number of the first step of `task` whose undo was submitted.
+fn earliest_undone_step(cleanups: &[StoredCleanup], task: TaskId) -> Option<u32> {
+    cleanups
+        .iter()
+        .filter(|cleanup| cleanup.registered_in == task && cleanup.is_submitted())
+        .find_map(|cleanup| cleanup.undone_step)
+}
+
 /// Explains why a retry cannot start. With its old key the step might be skipped although it was
 /// reversed, and with a new key its effect might happen twice. Only a person can tell which.
 fn undo_failure_message(cleanups: &[StoredCleanup], undo: &StoredCleanup) -> String {
     let original = undo.registered_in;
     let step = undo.view.undoes.as_deref().unwrap_or_default();
-    let earliest_number = cleanups
-        .iter()
-        .filter(|cleanup| cleanup.registered_in == original && cleanup.is_submitted())
-        .find_map(|cleanup| cleanup.undone_step)
-        .unwrap_or(0);
+    let earliest_number = earliest_undone_step(cleanups, original).unwrap_or(0);
 
     let Some((undo_task, _)) = undo.newest_task else {
+        let fate = if undo.is_submitted() {
+            "has been deleted and may not have completed"
+        } else {
+            "was skipped when its agent was banned or erased"
+        };
         return format!(
-            "the undo of the step '{step}' has been deleted and may not have completed, so a retry could repeat \
-             the step's effect. To run the step again, retry the task {original} with `from` set to {earliest_number}"
+            "the undo of the step '{step}' {fate}, so a retry could repeat the step's effect. To run the step \
+             again, retry the task {original} with `from` set to {earliest_number}"
         );
     };
     format!(

@@ -68,6 +68,22 @@ fn an_undo_whose_task_was_deleted_stops_only_a_retry_without_from() {
 }
 
 #[test]
+fn a_skipped_undo_stops_a_retry_only_if_another_undo_was_submitted() {
+    let mut skipped = submitted("b", Some(7), TaskStatus::Pending);
+    skipped.view.status = CleanupStatus::Skipped;
+    skipped.view.task_id = None;
+    skipped.newest_task = None;
+    let cleanups = [submitted("a", Some(4), TaskStatus::Completed), skipped];
+
+    let CleanupProgress::UndoFailed(message) = progress_of(&cleanups, true) else {
+        panic!("the retry would repeat step 7, which was not undone");
+    };
+    assert!(message.contains("'step 7' was skipped"), "{message}");
+    assert_eq!(progress_of(&cleanups, false), CleanupProgress::Ended);
+    assert_eq!(progress_of(&cleanups[1..], true), CleanupProgress::Ended);
+}
+
+#[test]
 fn only_a_cleanup_that_is_no_undo_requires_from() {
     let cleanups = [
         submitted("a", Some(3), TaskStatus::Completed),

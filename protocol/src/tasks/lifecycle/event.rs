@@ -348,8 +348,6 @@ pub enum JobEvent {
     /// variant. The transaction stores the external event, and then sends
     /// [`Signal::ExternalEventStored`] to wake the task.
     ExternalEvent(Arc<NewEvent>),
-    /// Gives the task a warning, even if the task has ended. The state machine ignores this variant.
-    Warn(Box<TaskWarning>),
     Signal(Signal),
 }
 

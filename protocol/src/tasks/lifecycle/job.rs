@@ -45,7 +45,6 @@ use crate::tasks::record::questions::TaskQuestion;
 use crate::tasks::record::queue_record::{
     HandoffStage, Lane, QueueAudience, QueueRecord, ReplayRequirements,
 };
-use crate::tasks::record::warnings::TaskWarning;
 use crate::tasks::record::{NOBODY, Task, TaskAction, TaskStatus};
 use crate::tasks::steps::retry::InheritedRecords;
 
@@ -546,10 +545,6 @@ impl Job {
                 }
                 JobEvent::AddChild { by, .. } if *by != task.provider => {
                     return Err(claim_lost(record.attempt));
-                }
-                JobEvent::Warn(warning) => {
-                    self.warn(TaskWarning::clone(warning), now);
-                    return Ok(());
                 }
                 JobEvent::AddRetriedChild(_) if record.is_erased => {
                     return Err(ErrorCode::NotFound.into());

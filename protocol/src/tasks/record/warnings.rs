@@ -181,6 +181,12 @@ impl TaskWarning {
         count < WARNINGS_MAX && same_code_count < WARNINGS_PER_CODE_MAX
     }
 
+    /// Returns whether this is the server's warning with this code. A worker may use any code.
+    #[must_use]
+    pub fn is_from_server(&self, code: &str) -> bool {
+        self.author.is_none() && self.code == code
+    }
+
     /// Returns the warning's label in the metric. Workers choose their codes, but cannot add series.
     #[must_use]
     pub fn metric_label(&self) -> &'static str {

@@ -18,6 +18,7 @@ use crate::catalog::{self, ErasureRule, OnConversationErasure};
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 use crate::tables::erasure::tasks::{self, DOCUMENT_KIB};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
+use crate::tables::tasks::cleanups;
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 
 /// The maximum number of output chunks that one transaction deletes.
@@ -26,12 +27,18 @@ const CHUNKS_MAX: usize = 2_000;
 /// this limit on its own is still erased.
 const DOCUMENT_KIB_MAX: usize = 8_192;
 
-/// The condition that a task of a row of `conversations` has an open cleanup. A cleanup is a task
-/// that runs after another task has ended, and reads that task's results.
-const HAS_OPEN_CLEANUP: &str = "EXISTS (SELECT 1 FROM cleanups WHERE cleanups.task = ANY(ARRAY(
-        SELECT turns.task FROM turns WHERE turns.conversation = conversations.id
-        UNION ALL SELECT tasks.id FROM tasks WHERE tasks.conversation = conversations.id AND tasks.parent IS NOT NULL))
-    AND (SELECT c.ended_at IS NULL FROM tasks c WHERE c.id = cleanups.submitted))";
+/// Returns the condition that a cleanup still needs a task of a row of `conversations`. A cleanup is
+/// a task that runs after another task has ended, and reads that task's results. `idle_since` is an
+/// SQL expression.
+fn is_needed_by_cleanup(idle_since: &str) -> String {
+    format!(
+        "EXISTS (SELECT 1 FROM cleanups WHERE cleanups.task = ANY(ARRAY(
+            SELECT turns.task FROM turns WHERE turns.conversation = conversations.id
+            UNION ALL SELECT tasks.id FROM tasks WHERE tasks.conversation = conversations.id AND tasks.parent IS NOT NULL))
+        AND {})",
+        cleanups::needs_its_task(idle_since)
+    )
+}
 
 /// Returns how many tasks one transaction erases. The limit is low for SQLite, where all other
 /// writes wait for the transaction.
@@ -58,16 +65,15 @@ pub async fn list_deletable(
         "SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = true ORDER BY id LIMIT ?2) AS marked UNION ALL
         SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = false AND last_turn < ?1 AND open_turns = '[]'
             AND NOT EXISTS (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL AND ended_at IS NULL)
-            AND NOT {HAS_OPEN_CLEANUP}
-            ORDER BY last_turn LIMIT ?2) AS idle"
+            AND NOT {}
+            ORDER BY last_turn LIMIT ?2) AS idle",
+        is_needed_by_cleanup("?3")
     );
     // The list is kept short, because every erasure transaction locks all of the listed
     // conversations.
     let limit = limit.min(8 * tasks_max(sql.dialect()));
-    sql.many(&query, &values![first_id_at(idle_since), limit], |row| {
-        row.take()
-    })
-    .await
+    let parameters = values![first_id_at(idle_since), limit, idle_since];
+    sql.many(&query, &parameters, |row| row.take()).await
 }
 
 pub async fn mark_deleted(sql: &Sql<'_>, id: ConversationId) -> Result<Conversation, SqlFailure> {
@@ -84,16 +90,18 @@ pub async fn mark_idle_deleted(
     ids: &[ConversationId],
     idle_since: Timestamp,
 ) -> Result<Vec<Conversation>, SqlFailure> {
-    let ids = [Value::ids(ids.iter().copied())];
-    let mut found = select(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", &ids).await?;
+    let parameters = values![Value::ids(ids.iter().copied()), idle_since];
+    let mut found = select(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", &parameters[..1]).await?;
 
     // Check again that the conversations are idle. Since they were listed, a new turn may have been
     // added, or a child task may have been retried and may have left a cleanup.
     let query = format!(
         "SELECT conversation FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL AND ended_at IS NULL
-        UNION ALL SELECT id FROM conversations WHERE id = ANY(?1) AND {HAS_OPEN_CLEANUP}"
+        UNION ALL SELECT id FROM conversations WHERE id = ANY(?1) AND {}",
+        is_needed_by_cleanup("?2")
     );
-    let with_open_task: Vec<ConversationId> = sql.many(&query, &ids, |row| row.take()).await?;
+    let with_open_task: Vec<ConversationId> =
+        sql.many(&query, &parameters, |row| row.take()).await?;
     found.retain(|conversation| {
         let is_idle = conversation.last_turn < first_id_at(idle_since)
             && !with_open_task.contains(&conversation.id);

@@ -9,6 +9,7 @@ use super::{ROWS_MAX, id_list_parameter, ledger, tasks};
 use crate::catalog::{self, ErasureRule};
 use crate::sql::{Sql, SqlFailure, Value, values};
 use crate::tables::realtime::apps;
+use crate::tables::tasks::cleanups;
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
 use crate::tables::{idempotency, messages};
 
@@ -57,6 +58,11 @@ pub async fn erase_next_rows(sql: &Sql<'_>, accounts: &[AccountId]) -> Result<bo
         if changed >= ROWS_MAX {
             return Ok(true);
         }
+    }
+
+    changed += cleanups::anonymize(sql, accounts, ROWS_MAX).await?;
+    if changed >= ROWS_MAX {
+        return Ok(true);
     }
 
     disable_end_user_access(sql, accounts).await?;

@@ -17,7 +17,7 @@ use crate::logs::{journals, pending_segments};
 use crate::sql::locks::LockableRows;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
-use crate::tables::tasks::{reads, retries};
+use crate::tables::tasks::{cleanups, reads, retries};
 use crate::tables::{files, idempotency, json_markers, messages};
 
 /// The maximum number of tasks that one transaction erases.
@@ -45,8 +45,8 @@ pub struct ExpiredTask {
 /// deleted. A task cannot be deleted yet if:
 ///
 /// * It has children or pending webhook deliveries.
-/// * One of its cleanups is open. A cleanup is a task that runs after this task has ended, and
-///   reads its outcome.
+/// * One of its cleanups may still run. A cleanup is a task that runs after this task has ended,
+///   and reads its outcome.
 /// * One of its ancestors, or a retry of the task or of an ancestor, is open or can still be
 ///   retried.
 pub async fn find_expired_tasks(
@@ -55,12 +55,12 @@ pub async fn find_expired_tasks(
     after: ExpiryCursor,
     limit: usize,
 ) -> Result<Vec<ExpiredTask>, SqlFailure> {
+    let needs_its_task = cleanups::needs_its_task("?1");
     // In the query, `above` is the task and its ancestors, and `later` adds all their retries.
-    let query = "SELECT ended_at, id,
+    let query = format!("SELECT ended_at, id,
             (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
             AND (SELECT 1 FROM deliveries WHERE subject = t.id LIMIT 1) IS NULL
-            AND (SELECT 1 FROM cleanups WHERE task = t.id
-                AND (SELECT c.ended_at IS NULL FROM tasks c WHERE c.id = submitted) LIMIT 1) IS NULL
+            AND (SELECT 1 FROM cleanups WHERE task = t.id AND {needs_its_task} LIMIT 1) IS NULL
             AND (parent IS NULL AND (SELECT 1 FROM retry_links WHERE task = t.id LIMIT 1) IS NULL OR NOT EXISTS (
                 WITH RECURSIVE above (id) AS (SELECT t.id
                         UNION ALL SELECT (SELECT parent FROM tasks WHERE tasks.id = above.id) FROM above WHERE above.id IS NOT NULL),
@@ -68,7 +68,7 @@ pub async fn find_expired_tasks(
                 SELECT 1 FROM later
                 WHERE (SELECT a.ended_at IS NULL OR a.status <> 'completed' AND a.ended_at >= ?1 FROM tasks a WHERE a.id = later.id)))
         FROM tasks t INDEXED BY tasks_to_expire WHERE ended_at IS NOT NULL AND (conversation IS NULL OR parent IS NOT NULL)
-            AND ended_at < ?1 AND (ended_at, id) > (?2, ?3) ORDER BY ended_at, id LIMIT ?4";
+            AND ended_at < ?1 AND (ended_at, id) > (?2, ?3) ORDER BY ended_at, id LIMIT ?4");
 
     let read = |row: &mut Row<'_>| {
         Ok(ExpiredTask {
@@ -76,8 +76,12 @@ pub async fn find_expired_tasks(
             is_deletable: row.take()?,
         })
     };
-    sql.many(query, &values![ended_before, after.0, after.1, limit], read)
-        .await
+    sql.many(
+        &query,
+        &values![ended_before, after.0, after.1, limit],
+        read,
+    )
+    .await
 }
 
 /// Returns the open tasks among a task, its ancestors and its descendants.

@@ -16,7 +16,8 @@ use std::sync::Arc;
 
 use futures_util::future::{try_join, try_join4};
 use muster_actors::ports::store::StoreError;
-use muster_protocol::base::ids::AgentId;
+use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::time::Timestamp;
 use muster_protocol::queues::assigner::{Assigner, ScanCursor};
 use muster_protocol::queues::batch::{Batch, BatchResult};
 use muster_protocol::queues::open_limits::tasks_to_check;
@@ -107,6 +108,7 @@ pub async fn apply(
 
     let (mut jobs, mut rule_changes, result) = decided;
     let mut result = BatchResult { deferred, ..result };
+    Box::pin(warn_originals_of_cleanups(sql, &mut jobs, batch.now)).await?;
     locks::read_omitted_inputs(sql, &mut jobs).await?;
 
     // The server itself writes some output items, such as questions and answers. These "server
@@ -177,6 +179,35 @@ pub async fn apply(
         .map(|job| (job.id, Arc::new(job)))
         .collect();
     Ok(result)
+}
+
+/// Warns the tasks whose cleanups have failed or started early in this batch, and adds those tasks
+/// to `jobs`. Each warning thus commits together with its cause.
+async fn warn_originals_of_cleanups(
+    sql: &Sql<'_>,
+    jobs: &mut Vec<Job>,
+    now: Timestamp,
+) -> Result<(), SqlFailure> {
+    let mut warnings = Vec::new();
+    for job in jobs.iter() {
+        warnings.extend(job.warnings_for_original(now));
+    }
+    if warnings.is_empty() {
+        return Ok(());
+    }
+
+    let mut missing_ids: Vec<TaskId> = warnings.iter().map(|(id, _)| *id).collect();
+    missing_ids.retain(|id| jobs.iter().all(|job| job.id != *id));
+    let originals = locks::lock_ended(sql, missing_ids).await?;
+    jobs.extend(originals);
+
+    for (id, warning) in warnings {
+        // The original task may have been deleted.
+        if let Some(original) = jobs.iter_mut().find(|job| job.id == id) {
+            original.warn(warning, now);
+        }
+    }
+    Ok(())
 }
 
 /// Returns the agents that complete or fail a task in this batch, which may change their

@@ -118,9 +118,12 @@ impl NeededRows {
             self.add(USERS, user.as_bytes(), task.id);
         }
         // A cleanup is a task that runs after another task has ended. Cleanups run one at a time,
-        // so ending one also changes the next.
-        if let Some(next_cleanup) = task.cleanup().and_then(|cleanup| cleanup.next) {
-            self.add_job(next_cleanup, task.id);
+        // so ending one also changes the next. The ended task may get a warning about the cleanup.
+        if let Some(cleanup) = task.cleanup() {
+            self.add(TASKS, cleanup.task_id.as_bytes(), task.id);
+            if let Some(next_cleanup) = cleanup.next {
+                self.add_job(next_cleanup, task.id);
+            }
         }
 
         let Some(links) = task.queue.as_ref().map(|record| &record.links) else {

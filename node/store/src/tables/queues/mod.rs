@@ -364,6 +364,28 @@ impl WorkStore for SqlStore {
             .await
     }
 
+    async fn agents_with_capability(
+        &self,
+        normalized_capability: String,
+        limit: usize,
+    ) -> StoreResult<Vec<AgentId>> {
+        self.read(transaction!(|sql| workers::agents_with_capability(
+            sql,
+            &normalized_capability,
+            limit
+        )
+        .await))
+            .await
+    }
+
+    async fn agents_with_leases(&self, agents: Vec<AgentId>) -> StoreResult<Vec<AgentId>> {
+        self.read(transaction!(|sql| workers::agents_with_leases(
+            sql, &agents
+        )
+        .await))
+            .await
+    }
+
     async fn claims_of_socket(
         &self,
         agent: AgentId,

@@ -142,6 +142,29 @@ pub async fn claims_of(
     .await
 }
 
+pub async fn agents_with_capability(
+    sql: &Sql<'_>,
+    normalized_capability: &str,
+    limit: usize,
+) -> Result<Vec<AgentId>, SqlFailure> {
+    let query = "SELECT agent FROM agent_capabilities WHERE folded = ?1 LIMIT ?2";
+    let parameters = values![normalized_capability, limit];
+    sql.many(query, &parameters, |row| row.take()).await
+}
+
+/// Returns those of the agents that hold a lease.
+pub async fn agents_with_leases(
+    sql: &Sql<'_>,
+    agents: &[AgentId],
+) -> Result<Vec<AgentId>, SqlFailure> {
+    let query = format!(
+        "SELECT (SELECT provider FROM tasks WHERE tasks.id = work.id) FROM work
+        WHERE id = ANY(ARRAY({IN_PROGRESS})) AND phase = 'claimed' AND holder IS NULL GROUP BY 1"
+    );
+    let parameters = [Value::ids(agents.iter().copied())];
+    sql.many(&query, &parameters, |row| row.take()).await
+}
+
 /// Returns the tasks that an agent has claimed on this socket, each with its attempt number.
 pub async fn claims_of_socket(
     sql: &Sql<'_>,

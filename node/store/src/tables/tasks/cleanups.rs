@@ -13,7 +13,8 @@
 
 use std::collections::HashSet;
 
-use muster_protocol::base::ids::{TaskId, UserId};
+use muster_actors::ports::store::erasure::AccountId;
+use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::cleanups::progress::StoredCleanup;
@@ -35,6 +36,36 @@ use crate::sql::row::{Cell, damaged_row_error};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 
 const COLUMNS: &str = "id, number, step, agent, runs_when, bytes, capability, input, undoes";
+
+/// Replaces an erased agent in `cleanups`. Unlike `NOBODY`, this id has no row in `agents`, so no
+/// release ever submits such a cleanup.
+const ERASED_AGENT: AgentId = AgentId::from_bytes([0xff; 16]);
+
+/// Returns the SQL condition that a row of `cleanups` still needs the results of its task. It does
+/// while the cleanup's task or a retry of that task is open. An undo also does while it can be
+/// retried, which is if it has ended unsuccessfully at or after the SQL expression `kept_since`.
+pub fn needs_its_task(kept_since: &str) -> String {
+    format!(
+        "cleanups.submitted IS NOT NULL AND EXISTS ({} SELECT 1 FROM later WHERE (
+            SELECT r.ended_at IS NULL OR cleanups.undoes IS NOT NULL AND r.status <> 'completed' AND r.ended_at >= {kept_since}
+            FROM tasks r WHERE r.id = later.id))",
+        retries::later_query("cleanups.submitted")
+    )
+}
+
+/// Removes the agent and the input from up to `limit` undos and submitted cleanups of these
+/// accounts. Returns the number of changed rows. The rest of each row stays with its task, because
+/// a retry of that task must know which steps may have been reversed.
+pub async fn anonymize(
+    sql: &Sql<'_>,
+    accounts: &[AccountId],
+    limit: usize,
+) -> Result<usize, SqlFailure> {
+    let update = "UPDATE cleanups SET agent = ?3, input = 'null' WHERE (task, id) IN (SELECT task, id FROM cleanups
+        WHERE agent = ANY(?1) AND (undoes IS NOT NULL OR submitted IS NOT NULL) LIMIT ?2)";
+    let parameters = values![Value::Ids(accounts.to_vec()), limit, ERASED_AGENT];
+    sql.execute(update, &parameters).await
+}
 
 /// Stores the cleanups that a batch has registered or withdrawn. Returns new jobs (queue entries)
 /// for the cleanups of the tasks that ended in the batch.
@@ -168,8 +199,8 @@ async fn pending_cleanups(
     sql: &Sql<'_>,
     task: TaskId,
 ) -> Result<Vec<(PendingCleanup, Option<UserId>)>, SqlFailure> {
-    // Cleanups of banned agents are skipped. When an account is erased, its agents are banned
-    // first, and the erasure relies on no new tasks being created for those agents.
+    // Cleanups of banned or erased agents are skipped. When an account is erased, its agents are
+    // banned first, and the erasure relies on no new tasks being created for those agents.
     let query = "SELECT id, step, agent, runs_when, capability, input, undoes,
             (SELECT a.owner FROM agents a WHERE a.id = c.agent)
         FROM cleanups c WHERE task = ?1 AND withdrawn_by IS NULL AND submitted IS NULL

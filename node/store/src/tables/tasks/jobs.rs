@@ -305,7 +305,9 @@ async fn write_rare_rows(sql: &Sql<'_>, jobs: &[Job], now: Timestamp) -> Result<
             }
             retried_dead_letters
                 .extend(retry_of.map(|retried_task| Vec::from(values![task.client, retried_task])));
-        } else {
+        } else if !job.has_only_been_warned() {
+            // A task that ended earlier may still get a warning, after its hiring has moved on to
+            // another agent.
             hiring_updates.extend(
                 task.hiring
                     .map(|hiring| Vec::from(values![hiring, task.provider, now])),

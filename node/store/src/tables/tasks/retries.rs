@@ -24,7 +24,7 @@ use crate::tables::json_markers::TaskMarker;
 
 /// Returns a `WITH` clause that defines the table `later`. It contains the task given by the SQL
 /// expression `task`, and all of its later retries, including forks.
-fn later_query(task: &str) -> String {
+pub fn later_query(task: &str) -> String {
     format!(
         "WITH RECURSIVE later (id) AS (SELECT {task} UNION ALL SELECT l.retry FROM later JOIN retry_links l ON l.task = later.id)"
     )

@@ -123,8 +123,8 @@ impl Job {
         self.task()?.cleanup()?.next
     }
 
-    /// Iterates over the tasks that this job may send signals to: its ancestors, its open children
-    /// and the next cleanup task.
+    /// Iterates over the tasks that this job may change: its ancestors and its open children. A
+    /// cleanup may also start the next cleanup, and warn the task that registered both.
     pub fn relatives(&self) -> impl Iterator<Item = TaskId> {
         self.record()
             .into_iter()
@@ -132,6 +132,7 @@ impl Job {
             .chain(&self.state.open_children)
             .copied()
             .chain(self.next_cleanup())
+            .chain(self.task().and_then(|task| Some(task.cleanup()?.task_id)))
     }
 
     #[must_use]

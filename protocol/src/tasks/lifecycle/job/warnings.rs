@@ -1,7 +1,10 @@
 //! Stores warnings in the queue record of a job's task.
 
 use super::{Job, JobSubject};
+use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
+use crate::tasks::cleanups::progress::failure_warning;
+use crate::tasks::cleanups::stopping::STARTED_EARLY;
 use crate::tasks::lifecycle::event::JobEffect;
 use crate::tasks::record::warnings::TaskWarning;
 
@@ -13,6 +16,36 @@ impl Job {
             self.update_task(&[], now);
             self.effects.push(JobEffect::Warned(Box::new(warning)));
         }
+    }
+
+    /// If this job is a cleanup that has just failed or started early, returns the resulting
+    /// warnings, each with the id of the task that registered the cleanup.
+    #[must_use]
+    pub fn warnings_for_original(&self, now: Timestamp) -> Vec<(TaskId, TaskWarning)> {
+        let Some((task, cleanup)) = self.task().and_then(|task| Some((task, task.cleanup()?)))
+        else {
+            return Vec::new();
+        };
+
+        let mut warnings = Vec::new();
+        for effect in &self.effects {
+            let warning = match effect {
+                JobEffect::Ended(..) => failure_warning(task, now),
+                JobEffect::Warned(warning) if warning.is_from_server(STARTED_EARLY) => {
+                    Some(TaskWarning::clone(warning))
+                }
+                _ => None,
+            };
+            warnings.extend(warning.map(|warning| (cleanup.task_id, warning)));
+        }
+        warnings
+    }
+
+    /// Returns whether this transaction has given the task a warning, and has done nothing else.
+    #[must_use]
+    pub fn has_only_been_warned(&self) -> bool {
+        let is_warning = |effect: &JobEffect| matches!(effect, JobEffect::Warned(_));
+        !self.effects.is_empty() && self.effects.iter().all(is_warning)
     }
 
     /// Stores the warnings among `effects`, and removes the effects of the warnings that the task

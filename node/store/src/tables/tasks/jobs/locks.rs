@@ -235,6 +235,18 @@ pub async fn lock_relatives(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>,
         .collect())
 }
 
+/// Locks these ended tasks, and reads them without their inputs. Deleted tasks are left out.
+pub async fn lock_ended(sql: &Sql<'_>, ids: Vec<TaskId>) -> Result<Vec<Job>, SqlFailure> {
+    let lock = format!(
+        "SELECT {}, {INPUT_BYTES} FROM tasks WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE",
+        *WITHOUT_INPUT
+    );
+    let rows = sql
+        .many(&lock, &[Value::ids(ids)], LockedTaskRow::read)
+        .await?;
+    Ok(rows.into_iter().map(|row| row.into_job(None)).collect())
+}
+
 /// Locks the next jobs of a lane, in queue order. A job is `None` if another transaction has locked
 /// its task.
 pub async fn lock_next_in_lane(
