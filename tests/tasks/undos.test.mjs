@@ -193,6 +193,17 @@ describe("undos and ordered cleanups", () => {
     assert.equal((await saga.undo()).finished, false);
   });
 
+  test("after an interrupted step, an undo starts with a warning, but without the full wait", async () => {
+    const saga = await newSaga();
+    const claim = await saga.claimed();
+    await saga.begin(claim, 1, "charge");
+    await saga.cancel(claim.task);
+    await saga.post(claim, "stopped", { interrupted: true, results: [{ step: record(1, "charge").key, result: 7 }] });
+    await world.advance(5_000);
+    assert.equal((await saga.undo()).result, 7);
+    await warned(saga, claim.task, "cleanup_started_early");
+  });
+
   /** A worker begins "charge" under a lease, and stays silent until the lease has expired. */
   async function lostDuringCharge() {
     const saga = await newSaga();
