@@ -57,6 +57,20 @@ describe("a replay", { concurrency: true }, () => {
     assert.deepEqual([end.output.status, end.output.state.next], ["caught", "step:invoice#1"]);
   });
 
+  test("is preceded by a warning if a refund has failed, because the refund may still have had its effect", async () => {
+    const [model, effect] = [new TaskModel(), effects({ ship: 1, refund: 1 })];
+    await model.run((task) =>
+      task.step("ship", effect("ship")).catch(async (error) => {
+        await Promise.allSettled([task.step("refund", effect("refund"))]);
+        throw error;
+      }),
+    );
+    assert.deepEqual(
+      model.warnings.map(({ code }) => code),
+      ["step_after_failure"],
+    );
+  });
+
   test("repeats a failed refund, and not the caught step that caused it", async () => {
     const [model, effect] = [new TaskModel(), effects({ ship: 1, refund: 1 })];
     const end = await model.runTwice(async (task) => {

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { execFileSync } from "node:child_process";
-import { test } from "node:test";
+import { mock, test } from "node:test";
 import { fileURLToPath } from "node:url";
 import { inspect } from "node:util";
 import { NotFound } from "../typescript/dist/client/errors.js";
@@ -95,4 +95,36 @@ test("the record of an older library is still read, and an older library can rea
 
   const { class: name, message, reason } = JSON.parse(STORED.subclass);
   assert.deepEqual([name, message, reason], ["CardDeclined", "declined: no funds", "no funds"]);
+});
+
+test("a copy reports the use of a class or a method that it lacks, but not that it is read or printed", () => {
+  class Reason {
+    code = 51;
+    isFinal() {}
+  }
+  class Refused extends Error {
+    isFinal() {}
+  }
+  function OldStyle() {}
+  OldStyle.prototype = Object.create(Error.prototype, { constructor: { value: OldStyle } });
+
+  for (const [error, use] of [
+    [Object.assign(new Error(), { reason: new Reason() }), (copy) => copy.reason instanceof Reason],
+    [Object.assign(new Error(), { reason: new Reason() }), (copy) => copy.reason.isFinal?.()],
+    [Object.assign(new Error(), { isFinal: () => true }), (copy) => copy.isFinal?.()],
+    [new Reason(), (copy) => copy instanceof Reason],
+    [new Refused(), (copy) => copy.isFinal?.()],
+    [new OldStyle(), (copy) => copy instanceof OldStyle],
+  ]) {
+    // Under other names, the classes are as unknown as in a new process.
+    const stored = serializeError(error).replace(/Refused|OldStyle/g, "Unknown$&");
+    const onUse = mock.fn();
+    const copy = restoreError(stored, onUse);
+    assert.equal(copy instanceof Error, error instanceof Error);
+    assert.equal(copy.reason?.code, error.reason?.code);
+    assert.ok(inspect(copy) && JSON.stringify(copy) && String(copy));
+    assert.equal(onUse.mock.callCount(), 0, String(use));
+    use(copy);
+    assert.ok(onUse.mock.callCount() > 0, String(use));
+  }
 });

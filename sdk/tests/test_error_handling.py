@@ -1,6 +1,7 @@
 """Runs handlers that catch errors through several attempts, against a model of the server."""
 
 import asyncio
+import contextlib
 import dataclasses
 import itertools
 import logging
@@ -168,7 +169,7 @@ class CaughtErrors(HandlerTest):
                     await self.step(task, "charge")
                 except Declined as error:
                     await self.step(task, "log")
-                    if isinstance(error.gateway, Gateway):
+                    if type(error.gateway) is Gateway:
                         await self.step(task, "invoice")
                     elif other_branch == "raise":
                         raise
@@ -202,6 +203,34 @@ class CaughtErrors(HandlerTest):
         self.assertIn("a copy of Declined", self.task.ending["error"]["message"])
         self.assertEqual(self.task.record("charge")["status"], "caught")
 
+    async def test_a_gap_in_the_copy_that_changes_only_the_result_is_reported(self):
+        def twin():
+            return type("Twin", (Exception,), {})
+
+        twins = [twin(), twin()]
+        for failure, describe, warnings in [
+            (Declined(Gateway()), lambda error: isinstance(error.gateway, Gateway), []),
+            (Declined(Gateway()), str, []),
+            (Declined(lambda: True), lambda error: callable(error.gateway), []),
+            (Declined(Gateway()), lambda error: f"{error.gateway}", ["error_not_restored"]),
+            (twins[0](), lambda error: isinstance(error, twins[0]), ["error_not_restored"]),
+        ]:
+
+            async def order(task, describe=describe):
+                try:
+                    await self.step(task, "charge")
+                except Exception as error:
+                    description = describe(error)
+                await self.pause(task)
+                return description
+
+            with self.subTest(describe(failure)):
+                self.setUp()
+                self.failures = {"charge": failure}
+                self.assertEqual(await self.endings(order, 2), ["release", "complete"])
+                self.assertEqual(self.task.warnings, warnings)
+                self.assertEqual(self.task.ending["output"] == describe(failure), not warnings)
+
     async def test_a_failure_is_stored_before_the_fallback_has_its_effect(self):
         self.failures = {"charge": Declined()}
 
@@ -226,6 +255,21 @@ class CaughtErrors(HandlerTest):
 
         self.assertEqual(await self.endings(order, 2), ["OSError", "Fatal"])
         self.assertEqual(self.effects, ["refund"])
+
+    async def test_parallel_refunds_that_fail_do_not_reopen_the_caught_step(self):
+        self.failures = {"ship": OSError(), "refund": OSError()}
+
+        async def order(task):
+            try:
+                await self.step(task, "ship")
+            except OSError:
+                undos = [self.step(task, "refund"), self.step(task, "release")]
+                if errors := list(filter(None, await asyncio.gather(*undos, return_exceptions=True))):
+                    raise RuntimeError("the rollback is incomplete") from errors[0]
+                raise Fatal("rolled back") from None
+
+        self.assertEqual(await self.endings(order, 2), ["RuntimeError", "Fatal"])
+        self.assertEqual((self.effects, self.task.warnings), (["release", "refund"], []))
 
     async def test_the_partial_output_of_a_caught_step_is_taken_back(self):
         async def draft(task):
@@ -287,6 +331,21 @@ class StepsAfterFailures(HandlerTest):
                 self.assertFalse(self.task.ending["retry"])
                 self.assertEqual(self.task.ending["error"]["details"]["cause"]["message"], "closed")
                 self.assertTrue(self.task.record("notify")["cleanup"])
+
+    async def test_a_refund_that_fails_may_still_have_had_its_effect(self):
+        self.failures = {"ship": OSError(), "refund": TimeoutError()}
+
+        async def order(task):
+            try:
+                await self.step(task, "ship")
+            except OSError:
+                with contextlib.suppress(TimeoutError):
+                    await self.step(task, "refund")
+                raise
+
+        self.assertEqual(await self.task.attempt(order, is_strict=True), "strict_stop")
+        self.assertEqual(self.task.warnings, ["step_after_failure"])
+        self.assertTrue(self.task.record("refund")["cleanup"])
 
     async def test_a_refund_after_the_handlers_own_error_is_noticed_in_the_next_try(self):
         async def order(task):
@@ -562,6 +621,75 @@ class Undos(HandlerTest):
         result = {"step": "/step:charge#1", "result": "receipt", "state": {}}
         self.assertEqual(self.task.requests[-1], ("stopped", {"attempt": 1, "results": [result]}))
         self.assertEqual(self.effects, [])
+
+    async def test_a_step_with_an_undo_finishes_although_the_handler_has_stopped_waiting(self):
+        async def charge():
+            has_begun.set()
+            await may_return.wait()
+            self.effect("charge")
+
+        async def timeout(task):
+            await task.step(Step("charge", undo="refund", timeout=0.01), charge)
+
+        async def race(task):
+            await task.race(charge=task.step(Step("charge", undo="refund"), charge), other=has_begun.wait())
+
+        async def cancel(task):
+            charging = asyncio.ensure_future(task.step(Step("charge", undo="refund"), charge))
+            await has_begun.wait()
+            charging.cancel()
+
+        for handler in (timeout, race, cancel):
+            with self.subTest(handler.__name__):
+                self.setUp()
+                has_begun, may_return = asyncio.Event(), asyncio.Event()
+                await self.task.attempt(handler)
+                self.assertEqual([route for route, _ in self.task.requests], ["undos", "stopping"])
+                may_return.set()
+                await self.task.current.stop_reports.report()
+                self.assertEqual(self.effects, ["charge"])
+                self.assertNotIn("interrupted", self.task.requests[-1][1])
+
+    async def test_a_step_whose_request_may_still_arrive_is_reported_as_interrupted(self):
+        async def request():
+            await asyncio.get_running_loop().create_future()
+
+        async def give_up():
+            await asyncio.wait_for(request(), 0.01)
+
+        reports = [
+            ("stopping", {"attempt": 1}),
+            ("stopped", {"attempt": 1, "interrupted": True, "results": []}),
+        ]
+        for step, work, expected in [
+            (Step("charge", timeout=0.01), request, reports),
+            (Step("charge", undo="refund"), give_up, reports),
+            (Step("charge", timeout=0.01), lambda: asyncio.sleep(60), []),
+        ]:
+
+            async def order(task, step=step, work=work):
+                await task.step(step, work)
+
+            with self.subTest(work.__name__):
+                self.setUp()
+                await self.task.attempt(order)
+                if self.task.current.stop_reports.is_due:
+                    await self.task.current.stop_reports.report()
+                self.assertEqual([sent for sent in self.task.requests if sent[0] != "undos"], expected)
+
+    async def test_a_cancellation_interrupts_a_step_without_an_undo_and_reports_that(self):
+        async def charge():
+            self.task.current.end("cancelled", is_lost=True)
+            await asyncio.get_running_loop().create_future()
+
+        async def order(task):
+            await task.step("charge", charge)
+
+        await self.task.attempt(order)
+        await self.task.current.stop_reports.report()
+        self.assertEqual(
+            self.task.requests[-1], ("stopped", {"attempt": 1, "interrupted": True, "results": []})
+        )
 
     async def test_an_undo_reads_the_result_as_the_step_returned_it(self):
         result = {

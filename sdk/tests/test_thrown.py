@@ -115,6 +115,17 @@ class ThrownTest(unittest.TestCase):
             self.assertEqual(copy.is_exact, is_exact)
         return copy.error
 
+    def test_a_url_in_the_data_keeps_a_query_that_has_no_credential(self):
+        body = {
+            "log_url": "https://pay.test/logs?t=17",
+            "next_url": f"https://pay.test/?client_secret={SECRET}",
+        }
+        error = RuntimeError("declined")
+        error.body = body
+        copy = self.copy_of(error, is_exact=False).body
+        self.assertEqual(copy["log_url"], body["log_url"])
+        self.assertRaisesRegex(Exception, "a value that the copy lacks", lambda: "?" in copy["next_url"])
+
     def test_built_in_exceptions_keep_their_fields_and_text(self):
         cases = [
             (KeyError(("a", 1)), ["args"]),

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { mock, test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { Deferred } from "../typescript/dist/deferred.js";
 import { NotFound } from "../typescript/dist/index.js";
 import { effects, park, TaskModel } from "./task-model.mjs";
@@ -74,6 +75,31 @@ test("a step that was abandoned by its timeout is reported before the task fails
   await model.attempt.stopReports.reportStopped();
   assert.deepEqual(routesOf(model), ["stopping", "stopped"]);
 });
+
+const request = (signal) => new Promise((_, reject) => signal.addEventListener("abort", () => reject(signal.reason)));
+const TIMED = { name: "charge", timeoutMs: 1 };
+
+for (const [how, options, work, isInterrupted] of [
+  ["whose request is aborted", TIMED, (task) => request(task.stepSignal()), true],
+  ["whose client gives up", CHARGE, () => Promise.reject(new DOMException("too slow", "TimeoutError")), true],
+  ["whose timer is aborted", TIMED, (task) => sleep(60_000, null, { signal: task.stepSignal() }), false],
+  ["that is declined", CHARGE, () => Promise.reject(new Error("declined")), false],
+]) {
+  test(`a step ${how} is ${isInterrupted ? "" : "not "}reported as interrupted`, async () => {
+    const model = new TaskModel();
+    await model.run((task) => task.step(options, () => work(task)));
+    await model.attempt.stopReports.reportStopped();
+    const reports = model.requests.filter(({ route }) => route !== "undos");
+    const expected = [
+      ["stopping", undefined],
+      ["stopped", true],
+    ];
+    assert.deepEqual(
+      reports.map(({ route, interrupted }) => [route, interrupted]),
+      isInterrupted ? expected : [],
+    );
+  });
+}
 
 test("a task that parks inside a step reports nothing", async () => {
   const model = new TaskModel();

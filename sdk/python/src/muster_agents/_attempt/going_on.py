@@ -86,13 +86,14 @@ def before_next_try(attempt: "Attempt", blame: Blame, error: BaseException) -> N
     repeated = [
         record for record in blame.failed if record["kind"] != "call" or "rejected" in state_of(record)
     ]
-    if not repeated or not blame.later:
+    later = blame.later or blame.failed_later
+    if not repeated or not later:
         return
 
-    attempt.warn(warnings.step_after_failure(blame.later[-1]["name"]))
+    attempt.warn(warnings.step_after_failure(later[-1]["name"]))
     if isinstance(stop := attempt.fatal_error, StrictStop):
         stop.add_cause(describe_error(error), repeated[0]["name"])
-        attempt.replay.failures.flag_cleanups(blame)
+        attempt.replay.failures.flag_cleanups(later)
 
 
 async def check_new_operation(attempt: "Attempt", scope: Scope, key: str, kind: str, name: str) -> None:

@@ -2,9 +2,15 @@
 
 A thread cannot be interrupted, so a step may outlive its attempt. The server holds back the task's cleanups
 until the worker reports `stopped`. Otherwise a refund could overtake the charge that it should undo.
+
+Interrupting a step does not recall a request that the step has sent. The report then says `interrupted`, and
+the server gives a task that has cleanups a warning.
 """
 
 import asyncio
+import math
+import time
+import traceback
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
@@ -21,12 +27,38 @@ _REPORT_SECONDS = 60
 # An async step that has just been cancelled gets this long to exit, which usually saves both reports.
 _EXIT_SECONDS = 0.05
 _RESULTS_MAX = 100
+_CAUSES_MAX = 10
+
+
+def may_have_awaited_request(interruption: asyncio.CancelledError) -> bool:
+    """Returns False if the interrupted code was only sleeping, or waiting for an operation of this library."""
+    for frame, _ in reversed(list(traceback.walk_tb(interruption.__traceback__))):
+        module = frame.f_globals.get("__name__", "")
+        if frame.f_code is asyncio.sleep.__code__:
+            return False
+        # Both the library and the application wait through the helpers in these modules.
+        if module not in ("asyncio.tasks", "asyncio.locks", "asyncio.taskgroups", "contextlib"):
+            return not module.startswith("muster_agents.")
+    return True
+
+
+def is_timeout(error: BaseException) -> bool:
+    """Returns whether a client has given up waiting for a response. Each client has its own classes for that."""
+    cause: BaseException | None = error
+    for _ in range(_CAUSES_MAX):
+        if cause is None:
+            break
+        if any("Timeout" in cls.__name__ for cls in type(cause).__mro__):
+            return True
+        cause = cause.__cause__ or cause.__context__
+    return False
 
 
 class StopReports:
     def __init__(self, attempt: "Attempt") -> None:
         self._attempt = attempt
         self._has_announced = False
+        self._interrupted_at = -math.inf
         # The results of steps with an undo that the server has not stored, by record key.
         self._results: dict[str, RecordChanges] = {}
         self._stored_keys: set[str] = set()
@@ -35,6 +67,14 @@ class StopReports:
     def is_due(self) -> bool:
         """Whether the server waits for a report about this attempt, which has ended."""
         return self._has_announced or self._attempt.is_lost or self._attempt.stop.has_running_steps
+
+    @property
+    def _may_request_arrive(self) -> bool:
+        return time.monotonic() - self._interrupted_at < _REPORT_SECONDS
+
+    def note_interruption(self) -> None:
+        """Notes that a step has ended without the response to a request that it may have sent."""
+        self._interrupted_at = time.monotonic()
 
     def keep_result(self, key: str, encoded: RecordChanges) -> None:
         """Remembers a result for the step's undo. Any thread may call this."""
@@ -46,8 +86,10 @@ class StopReports:
         self._results.pop(key, None)
 
     async def announce(self) -> None:
-        """Reports `stopping` if a step is still running."""
-        if not self._has_announced and not await self._attempt.stop.wait_for_steps(_EXIT_SECONDS):
+        """Reports `stopping` if a step is still running, or if its request may still arrive."""
+        if self._has_announced:
+            return
+        if not await self._attempt.stop.wait_for_steps(_EXIT_SECONDS) or self._may_request_arrive:
             self._has_announced = True
             with suppress(MusterError, asyncio.TimeoutError):
                 await self._post("stopping", {})
@@ -62,12 +104,13 @@ class StopReports:
             return
 
         results = [{"step": key, **encoded} for key, encoded in list(self._results.items())[:_RESULTS_MAX]]
+        fields = {"interrupted": True} if self._may_request_arrive else {}
         with suppress(MusterError, asyncio.TimeoutError):
             try:
-                await self._post("stopped", {"results": results})
+                await self._post("stopped", {**fields, "results": results})
             except InvalidRequest:
                 if results:
-                    await self._post("stopped", {})
+                    await self._post("stopped", fields)
 
     async def _post(self, route: str, fields: Object) -> None:
         """An older server has no such route, and rejects the request."""

@@ -8,6 +8,7 @@ other branch can finish earlier. They do nothing outside a race.
 """
 
 import asyncio
+import functools
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Sequence
@@ -16,11 +17,13 @@ from typing import Any
 
 from .._attempt import going_on
 from .._attempt.attempt import Attempt, node_key
+from .._attempt.stop_reports import is_timeout, may_have_awaited_request
 from .._replay.race_order import Backoff
 from .._replay.records import Record, RecordChanges, RecordState, is_finished, state_of
 from .._replay.results import DeclaredType, decode_result, encode_result
 from .._replay.scope import Operation, Scope, Wait
 from .._replay.thrown import restore_error, store_error
+from .._shared import warnings
 from .._shared.class_paths import pin_class_paths
 from .._shared.encoding import OMITTED_IF_NONE
 from .._shared.errors import Fatal, Retry, RetryLater, TimedOut, describe_error
@@ -35,8 +38,8 @@ from .waits import extend_deadline, extend_deadline_for_retry, wait_until
 
 _TIMEOUT_MARGIN_SECONDS = 5
 _BACKOFF_MS_MAX = 600_000
-# How long a step with an undo may outlive its attempt. The server waits only a minute for the step, so the task
-# gets its warning before the step is interrupted.
+# How long a step with an undo may run on after its caller has stopped waiting. The server waits only a minute
+# for the step, so the task gets its warning before the step is interrupted.
 _OUTLIVE_SECONDS = 90
 
 Work = Callable[[], Awaitable[Any]]
@@ -71,7 +74,8 @@ class Step:
     timeout: Duration | None = None
     """The time limit for each try of the step. A try that takes longer is cancelled and fails with `TimedOut`.
 
-    Python cannot interrupt a thread, so a synchronous step function keeps running after its timeout.
+    Python cannot interrupt a thread, so a synchronous step function keeps running after its timeout. So does the
+    function of a step that has an `undo`.
     """
     undo: "str | Typed | None" = field(default=None, metadata={OMITTED_IF_NONE: True})
     """The capability that undoes this step if the task fails, is cancelled or misses its deadline.
@@ -80,7 +84,7 @@ class Step:
     key and result from `task.undoing`. The undo also runs if the step itself failed or was cut short, so it must
     tolerate that there is nothing to undo. A handler that has reached a step with an undo runs in strict mode.
 
-    If the task is cancelled while the step runs, the step may finish first, so that the undo cannot overtake it.
+    A cancellation, a timeout or a lost race lets the step's function finish, so that the undo cannot overtake it.
     """
 
     def __post_init__(self) -> None:
@@ -162,7 +166,12 @@ class StepRun:
         await self.attempt.replay_output(scope, record)
         if record["status"] == "completed":
             return decode_result(record, self.declared)
-        error, is_exact = restore_error(state_of(record).get("thrown", "{}"), self.nearby)
+
+        def warn_of_gap() -> None:
+            if not self.attempt.has_ended:
+                self.attempt.warn(warnings.error_not_restored(record["name"]))
+
+        error, is_exact = restore_error(state_of(record).get("thrown", "{}"), self.nearby, warn_of_gap)
         self.attempt.replay.replay_failure(scope, error, is_exact)
         raise error
 
@@ -209,25 +218,58 @@ class StepRun:
 
     async def _try_once(self, scope: Scope) -> Any:
         attempt = self.attempt
+        work = functools.partial(self._watch_work, scope, scope.generation)
         if self.step.timeout is None and self.step.undo is None:
-            return await attempt.run_in(scope, self.work)
+            return await attempt.run_in(scope, work)
+
         seconds = None if self.step.timeout is None else milliseconds(self.step.timeout) / 1000
-        running = asyncio.create_task(attempt.run_in(scope, self.work))
+        running = asyncio.create_task(attempt.run_in(scope, work))
         try:
             await asyncio.wait([running], timeout=seconds)
         except asyncio.CancelledError:
-            # Interrupting the step would not recall a request that it has sent, which could then land after
-            # the undo.
-            if self.step.undo is not None and attempt.has_ended and attempt.stop.reason != "parked":
-                await asyncio.wait([running], timeout=_OUTLIVE_SECONDS)
+            await self._cancel_try(scope, running)
             raise
-        finally:
-            was_running = running.cancel()
-
-        if not was_running:
+        if running.done():
             return running.result()
+
+        if self.step.undo is None:
+            running.cancel()
+        else:
+            _let_finish(running)
         attempt.end_aborted(attempt.replay.abandon_try(scope))
         raise TimedOut(f"step {self.step.name!r} took longer than {seconds:g} seconds")
+
+    async def _cancel_try(self, scope: Scope, running: asyncio.Task[Any]) -> None:
+        """Interrupts the step's function, unless a request of the function could then land after the undo."""
+        attempt = self.attempt
+        # The operations inside the step must see the handler's own cancellation, so that they are withdrawn.
+        has_operations_to_withdraw = not attempt.has_ended and bool(scope.open_children)
+        if self.step.undo is None or attempt.stop.reason == "parked" or has_operations_to_withdraw:
+            running.cancel()
+            return
+
+        _let_finish(running)
+        if attempt.has_ended:
+            # The handler's `finally` blocks could close a connection that the step still uses.
+            await asyncio.wait([running])
+        else:
+            attempt.replay.abandon_try(scope)
+
+    async def _watch_work(self, scope: Scope, generation: int) -> Any:
+        """Runs the step's function, and notes if the function ends while a request may still be on its way."""
+        attempt = self.attempt
+        try:
+            return await self.work()
+        except asyncio.CancelledError as error:
+            is_from_application = self.is_blocked_by_drain or scope.operation.kind == "branch"
+            if is_from_application and attempt.stop.reason != "parked" and may_have_awaited_request(error):
+                attempt.stop_reports.note_interruption()
+            raise
+        except Exception as error:
+            # A handler that has stopped waiting for the step may have closed the step's connection.
+            if self.step.undo is not None and (scope.generation != generation or is_timeout(error)):
+                attempt.stop_reports.note_interruption()
+            raise
 
     def _delay_ms(self, error: Exception, failures: int) -> int | None:
         """Returns the delay before the next try, or None if the step is not tried again."""
@@ -285,6 +327,19 @@ class StepRun:
             self.attempt.changed.notify()
         scope.tries += 1
         scope.is_recorded = False
+
+
+def _let_finish(running: asyncio.Task[Any]) -> None:
+    """Lets a step's function run on although nobody waits for its outcome."""
+    timer = running.get_loop().call_later(_OUTLIVE_SECONDS, running.cancel)
+
+    def discard_outcome(_: object) -> None:
+        timer.cancel()
+        # Otherwise asyncio logs the error as never retrieved.
+        if not running.cancelled():
+            running.exception()
+
+    running.add_done_callback(discard_outcome)
 
 
 async def await_same_cancellation(record: Record) -> None:

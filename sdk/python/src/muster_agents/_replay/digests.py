@@ -18,6 +18,7 @@ from .._shared.encoding import SCALARS, field_names, is_model
 from .._shared.file_values import without_signatures
 from .._shared.values import Object
 from .record_matching import PARTIAL_PREFIX
+from .thrown import Omitted
 
 # An agent passes its whole history to every step. Without these limits, the total cost of hashing would grow
 # with the square of the history's length.
@@ -36,6 +37,8 @@ class _ArgumentDescriber:
 
     def describe(self, value: object) -> str:
         self._value_count += 1
+        if issubclass(type(value), Omitted):
+            return self._mark_partial()
         if isinstance(value, str | bytes):
             return self._describe_text(without_signatures(value) if isinstance(value, str) else value)
         if value is None or isinstance(value, int | float | enum.Enum):

@@ -29,6 +29,8 @@ class Blame(NamedTuple):
     failed: list[Record]
     # The steps and calls that completed after those failures, and so may have undone earlier work.
     later: list[Record]
+    # The steps that began after those failures, and failed too. Such a step may still have had its effect.
+    failed_later: list[Record]
 
 
 @dataclass(eq=False)
@@ -54,8 +56,13 @@ def _causing(cause: BaseException, failures: list[_Failure]) -> list[_Failure]:
 
     Python links an error that is raised in an `except` block to the error that the block handles. If a refund
     fails in such a block, the handled failure is not a cause. So the search does not continue from one
-    operation's error to an operation outside that one.
+    operation's error to an operation outside that one. For the same reason, the handled failure counts only if
+    the error has no other cause, as the group of errors from parallel refunds has.
     """
+    return _search_causes(cause, failures) or _search_causes(cause.__context__, failures)
+
+
+def _search_causes(cause: BaseException | None, failures: list[_Failure]) -> list[_Failure]:
     by_error: defaultdict[int, list[_Failure]] = defaultdict(list)
     for failure in failures:
         by_error[id(failure.error)].append(failure)
@@ -75,7 +82,7 @@ def _causing(cause: BaseException, failures: list[_Failure]) -> list[_Failure]:
             within = found[-1].scope
             causing += [failure for failure in found if within in failure.scope.path]
 
-        context = error.__context__ if error is cause or found else None
+        context = error.__context__ if found else None
         members = inspect.getattr_static(error, "exceptions", None) and getattr(error, "exceptions", ())
         linked = (error.__cause__, context, *(members if isinstance(members, list | tuple) else ()))
         unvisited += [(other, within) for other in linked if other is not None]
@@ -151,9 +158,9 @@ class Failures:
             state.pop("next", None)
             failed_records.append(self._records.put(scope.key, {"status": "failed", "state": state or None}))
 
-        blame = Blame(failed_records, self._completed_after(blamed))
+        blame = Blame(failed_records, self._completed_after(blamed), self._failed_after(blamed, inside))
         if not outer.parent:
-            self.flag_cleanups(blame)
+            self.flag_cleanups(blame.later)
         for failure in inside:
             del self._failures[failure.scope]
 
@@ -168,9 +175,9 @@ class Failures:
         self.record_marks(moved_scope_keys)
         return blame
 
-    def flag_cleanups(self, blame: Blame) -> None:
+    def flag_cleanups(self, records: Iterable[Record]) -> None:
         """Flags the operations that may have undone earlier work. The server then rejects a plain retry."""
-        for record in blame.later:
+        for record in records:
             self._records.put(record["key"], {"cleanup": True})
 
     def _note_varying_path(self, handled: Iterable[_Failure]) -> None:
@@ -209,6 +216,24 @@ class Failures:
                 and _group_name(record) not in failed_names
             ):
                 later.append(record)
+        return later
+
+    def _failed_after(self, blamed: Iterable[_Failure], failures: list[_Failure]) -> list[Record]:
+        """Returns the failed steps that began after a blamed failure of another name in the same scope."""
+        first_by_parent: dict[Scope | None, tuple[int, str]] = {}
+        for failure in blamed:
+            if failure.operations_begun is not None:
+                position = (failure.operations_begun, _group_name(self._records.get(failure.scope.key)))
+                parent = failure.scope.parent
+                first_by_parent[parent] = min(first_by_parent.get(parent, position), position)
+
+        later: list[Record] = []
+        for scope in (failure.scope for failure in failures):
+            if scope.operation.kind == "step" and scope.parent in first_by_parent:
+                first_index, name = first_by_parent[scope.parent]
+                record = self._records.get(scope.key)
+                if self._index_by_key[scope.key] >= first_index and _group_name(record) != name:
+                    later.append(record)
         return later
 
     def _move_mark_back(self, key: str, index: int) -> None:

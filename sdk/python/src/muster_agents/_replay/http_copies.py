@@ -7,9 +7,10 @@ stored. A response keeps its status, its other headers, and its body if the body
 import base64
 import re
 import sys
+from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any
-from urllib.parse import urlsplit
+from typing import Any, NoReturn
+from urllib.parse import parse_qsl, urlsplit
 
 import httpx
 
@@ -19,7 +20,25 @@ _SECRET_NAME = re.compile(
     r"authorization|cookie|password|passwd|secret|api_?key|credential|private_?key|^_*auth$"
     r"|(^|_|access|refresh|auth)token$"
 )
+# Providers choose their own names for the query parameters that carry a key.
+_SECRET_PARAMETER = re.compile(r"auth|key|token|session|sig|code|jwt|pass|pwd", re.IGNORECASE)
 _HTTPX_MODULES = ("httpx", "httpx2")
+
+
+class PartialObject(SimpleNamespace):
+    """Stands in for an object of which only some fields are restored. It reports a search for any other field."""
+
+    __slots__ = ("_on_gap",)
+
+    def __init__(self, on_gap: Callable[[], None] = lambda: None, /, **fields: Any) -> None:
+        super().__init__(**fields)
+        self._on_gap = on_gap
+
+    def __getattr__(self, name: str) -> NoReturn:
+        # Libraries probe for special attributes when they print or copy a value.
+        if not name.startswith("_"):
+            self._on_gap()
+        raise AttributeError(name)
 
 
 def is_secret_name(name: object) -> bool:
@@ -31,6 +50,14 @@ def plain_url(url: object) -> str:
     """Returns the URL without a user name, a password, a query or a fragment."""
     parts = urlsplit(str(url))
     return parts._replace(netloc=parts.netloc.rpartition("@")[2], query="", fragment="").geturl()
+
+
+def may_hold_secret(url: str) -> bool:
+    parts = urlsplit(url)
+    parameters = parse_qsl(f"{parts.query}&{parts.fragment}", keep_blank_values=True)
+    return "@" in parts.netloc or any(
+        is_secret_name(name) or _SECRET_PARAMETER.search(name) for name, _ in parameters
+    )
 
 
 def store_headers(headers: Any) -> list[list[str]]:
@@ -68,26 +95,31 @@ def store_response(response: Any, bytes_max: int) -> Object:
     }
     if isinstance(reason := fields.get("reason"), str):
         stored["reason"] = reason
-    if isinstance(body := fields.get("_content"), bytes) and len(body) <= bytes_max:
-        stored["body"] = base64.b64encode(body).decode()
+    if isinstance(body := fields.get("_content"), bytes):
+        stored |= (
+            {"body": base64.b64encode(body).decode()} if len(body) <= bytes_max else {"lacks_body": True}
+        )
     if request := fields.get("_request") or fields.get("request"):
         stored["request"] = store_request(request)
     return stored
 
 
-def restore_request(stored: Object) -> Any:
+def restore_request(stored: Object, on_gap: Callable[[], None]) -> Any:
     if stored["library"] in _HTTPX_MODULES and (library := sys.modules.get(stored["library"])):
         return library.Request(stored["method"], stored["url"])
     # The errors of aiohttp print the `real_url` of their request.
-    return SimpleNamespace(method=stored["method"], url=stored["url"], real_url=stored["url"])
+    return PartialObject(on_gap, method=stored["method"], url=stored["url"], real_url=stored["url"])
 
 
-def restore_response(stored: Object) -> Any:
+def restore_response(stored: Object, on_gap: Callable[[], None]) -> Any:
     """Restores a response. If its body was not stored, reading the body raises an error."""
     library = sys.modules.get(stored["library"])
     headers = restore_headers(stored["headers"])
-    request = restore_request(stored["request"]) if "request" in stored else None
+    request = restore_request(stored["request"], on_gap) if "request" in stored else None
     body = base64.b64decode(stored["body"]) if "body" in stored else None
+    # A handler often catches the error of `response.json()`, and would then take the body for empty.
+    if stored.get("lacks_body"):
+        on_gap()
 
     if library and stored["library"] in _HTTPX_MODULES:
         response = library.Response(
@@ -106,8 +138,8 @@ def restore_response(stored: Object) -> Any:
         response._content_consumed = True
     else:
         status = stored["status"]
-        return SimpleNamespace(
-            status=status, status_code=status, reason=stored.get("reason"), headers=headers
+        return PartialObject(
+            on_gap, status=status, status_code=status, reason=stored.get("reason"), headers=headers
         )
 
     if body is not None:

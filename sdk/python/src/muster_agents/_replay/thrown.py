@@ -5,6 +5,9 @@ and no `__new__`, `__init__`, setter or validator that is written in Python runs
 loaded are used, and their fields are set directly.
 
 Credentials, connections and anything beyond the size limits are left out. The copy is then *inexact*.
+A branch that only changes the handler's result leaves no trace in the records, so the copy itself watches its
+*gaps*. A test of an omitted value fails the task. `on_gap` is called if the handler meets any other gap, and at
+once for a gap that cannot be watched, such as a missing class.
 
 A stored value is a JSON scalar, a list, or an object whose `$` field says how to read the other fields.
 """
@@ -24,7 +27,7 @@ from .._shared.encoding import SCALARS
 from .._shared.errors import Fatal, ReplayDiverged, make_fatal, printable
 from .._shared.values import Object
 from . import http_copies
-from .http_copies import is_secret_name
+from .http_copies import PartialObject, is_secret_name
 from .results import decode_result, encode_result
 
 _DEPTH_MAX = 16
@@ -55,13 +58,27 @@ class Omitted:
     Testing the value fails the task, because the test might have chosen another branch for the real value.
     """
 
-    def __init__(self, error_name: str) -> None:
+    def __init__(self, error_name: str, cls: type | None, on_gap: Callable[[], None]) -> None:
         self._error_name = error_name
+        self._class = cls
+        self._on_gap = on_gap
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """Gives `isinstance` the same result as for the real value."""
+        if not self._class:
+            self._on_gap()
+        return self._class or type(self)
 
     def __repr__(self) -> str:
         return "<not stored>"
 
-    def _fail(self, *_: object) -> NoReturn:
+    def __str__(self) -> str:
+        # The text may be meant only for a log, so the task goes on.
+        self._on_gap()
+        return repr(self)
+
+    def _fail(self, *_: object, **__: object) -> NoReturn:
         raise OmittedValueUsed(
             f"a replay raised a copy of {self._error_name}, and the handler used a value that the copy lacks, "
             "such as a credential or a connection. Catch the error inside the step, and return what the "
@@ -74,8 +91,17 @@ class Omitted:
             raise AttributeError(name)
         self._fail()
 
-    __bool__ = __eq__ = __contains__ = __getitem__ = _fail
+    __bool__ = __eq__ = __contains__ = __getitem__ = __len__ = _fail
+    __lt__ = __le__ = __gt__ = __ge__ = __int__ = __float__ = _fail
+    # The library serializes a value that has this method by calling it.
+    model_dump = _fail
     __hash__ = object.__hash__
+
+
+class OmittedFunction(Omitted):
+    """Also gives `callable` the same result as for the real value."""
+
+    __call__ = Omitted._fail
 
 
 def _class_path(cls: type) -> list[str]:
@@ -112,6 +138,15 @@ def _fields_of(value: object) -> Object:
     return fields
 
 
+def _is_error(value: object) -> bool:
+    """`isinstance` would also be true for an `Omitted` that stands for an exception."""
+    return issubclass(type(value), BaseException)
+
+
+def _ignore_gap() -> None:
+    pass
+
+
 def _is_validation_error(cls: type) -> bool:
     return cls is getattr(sys.modules.get("pydantic_core"), "ValidationError", None)
 
@@ -119,6 +154,8 @@ def _is_validation_error(cls: type) -> bool:
 class _Writer:
     def __init__(self) -> None:
         self.is_exact = True
+        # Whether a value was shortened in a way that the copy cannot watch.
+        self.is_shortened = False
         self._values_left = _VALUES_MAX
         self._chars_left = _CHARS_MAX
         # The ids of the values that enclose the current one.
@@ -127,29 +164,35 @@ class _Writer:
     def write(self, value: Any, name: object = None) -> Any:
         """Returns the stored form of a value. `name` is the field or key under which the value was found."""
         self._values_left -= 1
-        if value is None or isinstance(value, bool):
+        if value is None or type(value) is bool:
             return value
+        if issubclass(type(value), Omitted):
+            return self._omit(value._class)
         is_too_large = self._values_left < 0 or len(self._enclosing) > _DEPTH_MAX
         if is_too_large or id(value) in self._enclosing or is_secret_name(name):
-            return self._omit()
+            return self._omit(type(value))
 
         self._enclosing.append(id(value))
         try:
             return self._write_by_type(value, name.lower() if isinstance(name, str) else "")
         except Exception:
             # The application's properties and iterators may raise any exception.
-            return self._omit()
+            return self._omit(type(value))
         finally:
             self._enclosing.pop()
 
-    def _omit(self) -> Object:
+    def _omit(self, cls: type | None) -> Object:
         self.is_exact = False
-        return _OMITTED
+        # Beyond the limit on values, the names of classes would make the record too large.
+        if not cls or self._values_left < 0:
+            return _OMITTED
+        is_callable = any("__call__" in vars(base) for base in cls.__mro__)
+        return {**_OMITTED, "class": _class_path(cls), "callable": is_callable}
 
     def _counted(self, stored: Any) -> Any:
         size = len(json.dumps(stored))
         if size > self._chars_left:
-            return self._omit()
+            return self._omit(str if isinstance(stored, str) else None)
         self._chars_left -= size
         return stored
 
@@ -175,11 +218,14 @@ class _Writer:
 
     def _write_text(self, text: str, name: str) -> Any:
         if text.startswith(("Bearer ", "Basic ")) and text.count(" ") == 1:
-            return self._omit()
-        if ("url" in name or name == "filename") and "://" in text:
-            plain = http_copies.plain_url(text)
-            self.is_exact &= plain == text
-            return self._counted(plain)
+            return self._omit(str)
+        if ("url" in name or name == "filename") and "://" in text and http_copies.may_hold_secret(text):
+            # An error may print its own URL. A URL inside its data is omitted, so that a use is noticed.
+            if len(self._enclosing) > 2:
+                return self._omit(str)
+            self.is_exact = False
+            self.is_shortened = True
+            return self._counted(http_copies.plain_url(text))
         return self._counted(text)
 
     def _write_items(self, items: Any) -> list[Any]:
@@ -216,7 +262,7 @@ class _Writer:
         cls = type(value)
         is_plain = _native_base(cls) in _PLAIN_BASES or isinstance(value, dict)
         if not is_plain or cls is object or any(hasattr(cls, name) for name in _RESOURCE_METHODS):
-            return self._omit()
+            return self._omit(cls)
 
         stored: Object = {"$": "object", "class": _class_path(cls)}
         if isinstance(value, dict):
@@ -248,7 +294,10 @@ class _Writer:
         return stored
 
     def _write_members(self, errors: Iterable[BaseException]) -> list[Any]:
-        return [member for error in self._limited(errors) if (member := self.write(error)) is not _OMITTED]
+        members = [self.write(error) for error in self._limited(errors)]
+        kept = [member for member in members if member["$"] == "error"]
+        self.is_shortened |= len(kept) < len(members)
+        return kept
 
     def _write_validation_lines(self, lines: list[Object]) -> list[Object]:
         return [
@@ -266,6 +315,7 @@ class _Writer:
         for item in items:
             if self._values_left <= 0:
                 self.is_exact = False
+                self.is_shortened = True
                 return
             yield item
 
@@ -302,8 +352,9 @@ def _classes_in_reach(value: object, depth: int = 0) -> Iterator[type]:
 
 
 class _Reader:
-    def __init__(self, error_name: str, nearby: Iterable[object]) -> None:
+    def __init__(self, error_name: str, nearby: Iterable[object], on_gap: Callable[[], None]) -> None:
         self.is_exact = True
+        self._on_gap = on_gap
         self._error_name = error_name
         self._nearby_classes = [cls for value in nearby for cls in _classes_in_reach(value)]
         self._readers: Mapping[str, Callable[[Object], Any]] = {
@@ -312,8 +363,8 @@ class _Reader:
             "dict": lambda stored: dict(self._read_pairs(stored)),
             "buffer": lambda stored: io.BytesIO(self.read(stored["bytes"])),
             "headers": lambda stored: http_copies.restore_headers(stored["pairs"]),
-            "request": http_copies.restore_request,
-            "response": http_copies.restore_response,
+            "request": lambda stored: http_copies.restore_request(stored, on_gap),
+            "response": lambda stored: http_copies.restore_response(stored, on_gap),
             "object": self._read_object,
             "error": self._read_error,
             **dict.fromkeys(_SEQUENCES, self._read_sequence),
@@ -329,7 +380,9 @@ class _Reader:
         except Exception:
             # The value was left out, or its class has changed since.
             self.is_exact = False
-            return Omitted(self._error_name)
+            cls = self._find(stored["class"]) if "class" in stored else None
+            stand_in = OmittedFunction if stored.get("callable") else Omitted
+            return stand_in(self._error_name, cls, self._on_gap)
 
     def _find(self, path: list[str]) -> Any:
         nearby = (cls for cls in self._nearby_classes if _class_path(cls) == path)
@@ -368,7 +421,9 @@ class _Reader:
                 return dict(self._read_pairs(stored))
             if "items" in stored:
                 return self.read(stored["items"])
-            cls = base = SimpleNamespace
+            partial = PartialObject(self._on_gap)
+            self._set_fields(partial, stored["fields"])
+            return partial
 
         value = tuple.__new__(cls, self.read(stored["items"])) if base is tuple else base.__new__(cls)
         if base is dict:
@@ -395,9 +450,9 @@ class _Reader:
 
     def _read_error(self, stored: Object) -> BaseException:
         error = self._new_error(stored)
-        if "cause" in stored and isinstance(cause := self.read(stored["cause"]), BaseException):
+        if "cause" in stored and _is_error(cause := self.read(stored["cause"])):
             vars(BaseException)["__cause__"].__set__(error, cause)
-        if "context" in stored and isinstance(context := self.read(stored["context"]), BaseException):
+        if "context" in stored and _is_error(context := self.read(stored["context"])):
             vars(BaseException)["__context__"].__set__(error, context)
         if "args" in stored:
             vars(BaseException)["args"].__set__(error, tuple(self.read(stored["args"])))
@@ -407,7 +462,9 @@ class _Reader:
             with suppress(TypeError, AttributeError):
                 make_fatal(error)
         restored_paths = list(map(_class_path, type(error).__mro__))
-        self.is_exact &= all(path in restored_paths for path in stored["classes"])
+        if not all(path in restored_paths for path in stored["classes"]):
+            self.is_exact = False
+            self._on_gap()
         return error
 
     def _new_error(self, stored: Object) -> BaseException:
@@ -417,6 +474,8 @@ class _Reader:
             if not cls and (namesakes := _exception_classes(path)):
                 cls = namesakes[-1]
                 self.is_exact = False
+                if len(namesakes) > 1:
+                    self._on_gap()
             if cls and issubclass(cls, BaseException):
                 with suppress(TypeError, ValueError):
                     return cast(BaseException, self._instantiate(cls, stored))
@@ -435,7 +494,7 @@ class _Reader:
         pydantic = sys.modules["pydantic_core"]
         line = {"type": stored["type"], "loc": tuple(stored["loc"]), "input": self.read(stored["input"])}
         context = self.read(stored["ctx"])
-        if isinstance(context, dict):
+        if type(context) is dict:
             line["ctx"] = context
         with suppress(KeyError, TypeError):
             if pydantic.PydanticKnownError(stored["type"], line.get("ctx")).message() == stored["msg"]:
@@ -467,9 +526,10 @@ def store_error(error: Exception) -> str:
     if (
         "args" in copy
         and not writer.is_exact
-        and printable(_Reader(type(error).__name__, [type(error)]).read(copy)) != message
+        and printable(_Reader(type(error).__name__, [type(error)], _ignore_gap).read(copy)) != message
     ):
         # The message was built from an argument that is not stored.
+        writer.is_shortened |= copy["args"] != [message]
         copy["args"] = [message]
 
     attributes: Object = {"args": [message]}
@@ -478,10 +538,12 @@ def store_error(error: Exception) -> str:
             attributes[name] = _as_plain_json(stored)
     classes = [[base.__module__, base.__name__] for base in type(error).__mro__]
     released = {"classes": classes, "attributes": attributes, "message": message}
-    return json.dumps({**released, "copy": copy, "exact": writer.is_exact})
+    return json.dumps({**released, "copy": copy, "exact": writer.is_exact, "shortened": writer.is_shortened})
 
 
-def restore_error(thrown: str, nearby: Iterable[object] = ()) -> Copy:
+def restore_error(
+    thrown: str, nearby: Iterable[object] = (), on_gap: Callable[[], None] = _ignore_gap
+) -> Copy:
     """Returns a copy of a stored exception.
 
     `nearby` has the step's function and arguments. A class that was defined inside the handler is found
@@ -489,18 +551,20 @@ def restore_error(thrown: str, nearby: Iterable[object] = ()) -> Copy:
     """
     stored = json.loads(thrown)
     if "copy" not in stored:
-        return Copy(_restore_released_form(stored), is_exact=False)
+        return Copy(_restore_released_form(stored, on_gap), is_exact=False)
 
-    reader = _Reader(stored["classes"][0][1], nearby)
+    reader = _Reader(stored["classes"][0][1], nearby, on_gap)
     error = reader.read(stored["copy"])
-    if not isinstance(error, Exception):
-        return Copy(_restore_released_form(stored), is_exact=False)
+    if not issubclass(type(error), Exception):
+        return Copy(_restore_released_form(stored, on_gap), is_exact=False)
     if not reader.is_exact and not error.args and not _is_validation_error(type(error)):
         vars(BaseException)["args"].__set__(error, (stored["message"],))
+    if stored.get("shortened"):
+        on_gap()
     return Copy(error, reader.is_exact and stored["exact"])
 
 
-def _restore_released_form(stored: Object) -> Exception:
+def _restore_released_form(stored: Object, on_gap: Callable[[], None]) -> Exception:
     """Rebuilds an exception that an older release stored, as the most specific class that is loaded."""
     for module, name in stored.get("classes", []):
         found = _loaded_class(module, name)
@@ -512,4 +576,5 @@ def _restore_released_form(stored: Object) -> Exception:
                 if str(error) != stored["message"]:
                     error.args = (stored["message"],)
                 return error
+        on_gap()
     return Exception(stored.get("message"))

@@ -11,7 +11,7 @@ from pathlib import PurePath
 from typing import Any, TypeVar
 from uuid import UUID
 
-from .errors import Fatal
+from .errors import Fatal, ReplayDiverged
 
 T = TypeVar("T")
 
@@ -95,6 +95,8 @@ def to_json(value: Any) -> Any:
 def checked_json(what: str, value: Any) -> Any:
     try:
         return to_json(value)
+    except ReplayDiverged:
+        raise
     except Exception as error:
         # A model's serializer or a property may raise any exception.
         raise Fatal(f"{what} must be JSON: {error}") from None

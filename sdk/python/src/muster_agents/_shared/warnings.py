@@ -60,6 +60,15 @@ def cleanup_withdrawn(capability: str) -> WorkerWarning:
     )
 
 
+def error_not_restored(name: str) -> WorkerWarning:
+    return WorkerWarning(
+        "error_not_restored",
+        f"A replay could not restore a class or a value of the error of '{name}', so the handler may have taken "
+        "another branch than for the original error.",
+        "If the handler's decision depends on that error, catch the error inside the step, and return the decision.",
+    )
+
+
 def output_not_replayed(name: str) -> WorkerWarning:
     return WorkerWarning(
         "output_not_replayed",

@@ -247,7 +247,9 @@ export class Attempt {
     if (!wasRunning) return;
     this.stopReason = reason;
     // Abort inside the handler's async context, so that an exception in an abort listener is attributed to the handler.
-    this.runIn(this.replay.root, () => this.#controller.abort(new Interrupted()));
+    const abortReason = new Interrupted();
+    this.stopReports.abortReasons.add(abortReason);
+    this.runIn(this.replay.root, () => this.#controller.abort(abortReason));
   }
 
   /**
@@ -352,6 +354,7 @@ export class Attempt {
    * aborted when it loses a race, or when the enclosing step abandons its current try.
    */
   signalAborted(scopes: Scope[], reason: Error = new Interrupted()): void {
+    this.stopReports.abortReasons.add(reason);
     for (const scope of scopes) {
       this.#stepControllers.get(scope)?.abort(reason);
       this.#stepControllers.delete(scope);

@@ -4,11 +4,15 @@
 // An attempt usually ends with no step running, and then nothing is sent. Otherwise the attempt reports `stopping`, and
 // later `stopped`. It also reports `stopped` if the server has ended the claim, because the server cannot know whether
 // a step was running.
+//
+// Aborting a request does not recall it. If a step has ended that way, the report says `interrupted`, and the server
+// gives a task that has cleanups a warning.
 
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
 import { Unavailable } from "../../client/errors.js";
 import { pathOf } from "../../client/http/api.js";
 import type { Fields } from "../../client/values.js";
+import { causesOf, Interrupted } from "../errors.js";
 import { encodeResult } from "../replay/encoding.js";
 import { LANGUAGE } from "../replay/records.js";
 import type { Attempt } from "./attempt.js";
@@ -19,19 +23,53 @@ const RETRY_MS = 1_000;
 /** The server's limit on the results in one report. */
 const RESULTS_MAX = 100;
 
+/** Whether an error or one of its causes has such a name or code. Each HTTP client has its own classes. */
+function hasErrorLike(pattern: RegExp, error: unknown): boolean {
+  return causesOf(error).some((cause) => {
+    if (!(cause instanceof Error)) return false;
+    const { code } = cause as { code?: unknown };
+    return [cause.name, cause.constructor.name, code].some((name) => typeof name === "string" && pattern.test(name));
+  });
+}
+
+/** Whether a client has given up waiting for a response. */
+export const isTimeout = (error: unknown): boolean =>
+  !(error instanceof Interrupted) && hasErrorLike(/Timeout|Abort|ETIMEDOUT|ECONNABORTED/, error);
+
+/** Whether an abort signal has interrupted something other than a timer or an operation of the task. */
+export function isAbortedRequest(error: unknown, abortReasons: WeakSet<object>): boolean {
+  if (!(error instanceof Error)) return false;
+  if (error.name === "AbortError" && error.stack?.includes("node:timers/promises")) return false;
+  // `fetch` rejects with the signal's reason, whereas an operation of the task throws a new `Interrupted`.
+  if (causesOf(error).some((cause) => abortReasons.has(cause as object))) return true;
+  return !(error instanceof Interrupted) && hasErrorLike(/Abort|Cancel/, error);
+}
+
 export class StopReports {
   /**
    * The results of the steps that have an undo, by record key, until the server has stored their records. The undo of a
    * step that returned after a cancellation gets the step's result from here.
    */
   readonly unstoredResults = new Map<string, unknown>();
+  /** The reasons with which the signals of the task and of its steps were aborted. */
+  readonly abortReasons = new WeakSet<object>();
   readonly #attempt: Attempt;
+  #interruptedAt = -Infinity;
   /** How many step functions have yet to return, including those that were abandoned by a timeout or a race. */
   #runningCount = 0;
   #stopping: Promise<boolean> | undefined;
 
   constructor(attempt: Attempt) {
     this.#attempt = attempt;
+  }
+
+  get #mayRequestArrive(): boolean {
+    return performance.now() - this.#interruptedAt < WAIT_MS;
+  }
+
+  /** Notes that a step has ended without the response to a request that it may have sent. */
+  noteInterruption(): void {
+    this.#interruptedAt = performance.now();
   }
 
   /** Runs a step's function, and counts it as running until it has returned. */
@@ -45,11 +83,11 @@ export class StopReports {
     }
   }
 
-  /** Reports `stopping` if a step is still running. Call it before the request that ends the attempt. */
+  /** Reports `stopping` if a step or its request may still be running. Call it before the request that ends the attempt. */
   async reportRunningSteps(): Promise<void> {
     // A step that only waited for an operation returns as soon as the interruption reaches it.
     if (this.#runningCount > 0) await nextTurn();
-    if (this.#runningCount > 0) this.#stopping ??= this.#send("stopping", {}, true);
+    if (this.#runningCount > 0 || this.#mayRequestArrive) this.#stopping ??= this.#send("stopping", {}, true);
     await this.#stopping;
   }
 
@@ -65,9 +103,10 @@ export class StopReports {
     }
 
     const results = this.#encodedResults();
-    const wasAccepted = await this.#send("stopped", { results }, false);
+    const fields = this.#mayRequestArrive ? { interrupted: true } : {};
+    const wasAccepted = await this.#send("stopped", { ...fields, results }, false);
     // The results may have made the request too large.
-    if (!wasAccepted && results.length > 0) await this.#send("stopped", {}, false);
+    if (!wasAccepted && results.length > 0) await this.#send("stopped", fields, false);
   }
 
   #encodedResults(): Fields[] {

@@ -312,6 +312,7 @@ async function fail(attempt: Attempt, error: unknown): Promise<void> {
   // A step that ran after the failure may have refunded a payment, which another try would not make again. The step
   // could also be harmless, such as a notification. So the task is tried again, unless the attempt is strict.
   if (possibleUndo && !isFatal(error) && !failed[0]?.state?.exhausted) {
+    if (attempt.isStrict) replay.failures.flagCleanups([possibleUndo]);
     attempt.warn({ ...stepAfterFailure(possibleUndo.name), step }, errorToJson(error, step));
   }
   await flush(attempt);

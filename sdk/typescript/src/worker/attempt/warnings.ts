@@ -63,9 +63,9 @@ export const cleanupWithdrawn = (capability: string): Warning => ({
 export const errorNotRestored = (name: string): Warning => ({
   code: "error_not_restored",
   message:
-    `The handler read a field of the error of '${name}' that a replay cannot restore, because the field is too ` +
-    "large or may contain a credential.",
-  remedy: "If the handler's decision depends on that field, catch the error inside the step, and return the decision.",
+    `A replay could not restore a class or a value of the error of '${name}', so the handler may have taken ` +
+    "another branch than for the original error.",
+  remedy: "If the handler's decision depends on that error, catch the error inside the step, and return the decision.",
 });
 
 export const outputNotReplayed = (name: string): Warning => ({

@@ -12,6 +12,7 @@ import type { TaskType } from "../../client/typed/task-type.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { awaitNewAttempt, goOn } from "../attempt/path-checks.js";
 import { recordedError } from "../attempt/rejections.js";
+import { isAbortedRequest, isTimeout } from "../attempt/stop-reports.js";
 import { asRecorded } from "../replay/earlier-ids.js";
 import { stepAfterFailure } from "../attempt/warnings.js";
 import { isExactCopy, serializeError } from "../replay/error-copies.js";
@@ -275,16 +276,29 @@ export function oweRecordedPath({ replay }: Attempt, scope: Scope, record: StepR
 }
 
 /** Wraps a step's function, so that cleanups wait for the function even if the step has been abandoned. */
-function tracked({ stopReports }: Attempt, scope: Scope, work: () => unknown, options: RunOptions): () => unknown {
+function tracked(attempt: Attempt, scope: Scope, work: () => unknown, options: RunOptions): () => unknown {
   if (scope.operation.kind !== "step") return work;
-  if (!options.capabilityOfUndo) return () => stopReports.track(work);
+  const { stopReports } = attempt;
+  if (!options.runsUserCode) return () => stopReports.track(work);
+  const { generation } = scope;
 
-  async function keepResult(): Promise<unknown> {
-    const result = await work();
-    stopReports.unstoredResults.set(scope.key, result);
-    return result;
+  function mayHaveLeftRequest(error: unknown): boolean {
+    const isAbandoned = attempt.hasEnded || scope.isAborted || scope.generation !== generation;
+    if (!isAbandoned) return options.capabilityOfUndo !== undefined && isTimeout(error);
+    return attempt.stopReason !== "parked" && isAbortedRequest(error, stopReports.abortReasons);
   }
-  return () => stopReports.track(keepResult);
+
+  async function watchWork(): Promise<unknown> {
+    try {
+      const result = await work();
+      if (options.capabilityOfUndo) stopReports.unstoredResults.set(scope.key, result);
+      return result;
+    } catch (error) {
+      if (mayHaveLeftRequest(error)) stopReports.noteInterruption();
+      throw error;
+    }
+  }
+  return () => stopReports.track(watchWork);
 }
 
 function tryOnce(attempt: Attempt, scope: Scope, work: () => unknown, timeoutMs: number | undefined): unknown {
@@ -341,7 +355,7 @@ export async function retryOrThrow(attempt: Attempt, scope: Scope, error: unknow
   if (possibleUndo) {
     const step = failed[0]?.name;
     if (attempt.isStrict) {
-      replay.failures.flagCleanups(cleanups);
+      replay.failures.flagCleanups([...cleanups, possibleUndo]);
       replay.record(scope, { status: "failed", error: errorToJson(error), ...replay.endFields() });
     }
     attempt.warn({ ...stepAfterFailure(possibleUndo.name), step }, errorToJson(error, step));

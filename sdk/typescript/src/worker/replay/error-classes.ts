@@ -8,6 +8,9 @@
 // handler evaluates `error instanceof CardDeclined`, because that expression calls `CardDeclined[Symbol.hasInstance]`.
 // Error classes inherit that method from `Error`, so this module defines the method there. If the names match, the copy
 // gets the real class, with its methods. For every value other than a copy, `instanceof` has its usual result.
+//
+// Other classes cannot become known that way, such as that of a nested response. Their stand-ins report an `instanceof`
+// test instead, because the test may be false for the copy although it was true for the original.
 
 import * as clientErrors from "../../client/errors.js";
 import { TypeMismatch } from "../../client/typed/task-type.js";
@@ -47,11 +50,45 @@ const originals = new WeakMap<object, string[]>();
 /** The classes that have the same names as the class of a thrown error, but are known to be different classes. */
 const namesakes = new WeakSet<AnyClass>();
 let isInstanceofExtended = false;
+/** Whether the library itself is following a prototype chain, which says nothing about the handler's branches. */
+let isOwnSearch = false;
+
+function asOwnSearch<T>(search: () => T): T {
+  const wasOwnSearch = isOwnSearch;
+  isOwnSearch = true;
+  try {
+    return search();
+  } finally {
+    isOwnSearch = wasOwnSearch;
+  }
+}
+
+/** Returns a prototype that inherits from `base`, and calls `onTest` when `instanceof` searches it for a class. */
+export function watchedPrototype(base: object, onTest: () => void): object {
+  extendInstanceof();
+
+  function getPrototypeOf(): object {
+    // `console.log` searches the prototypes of a value too.
+    if (!isOwnSearch && !new Error().stack?.includes("node:internal/util/inspect")) onTest();
+    return base;
+  }
+  return new Proxy(Object.create(base) as object, { getPrototypeOf });
+}
+
+/** Whether `instanceof` can give a copy the class of this error. A class in the style of ES5 does not inherit the test. */
+export function isAdoptable(error: object): boolean {
+  return prototypeChain(Object.getPrototypeOf(error) as object).every(({ constructor }) =>
+    [Error, DOMException].some(
+      (Base) => constructor === Base || Object.prototype.isPrototypeOf.call(Base, constructor),
+    ),
+  );
+}
 
 /** Returns a prototype and those that it inherits from, except for the prototypes of `Error` and `Object`. */
 export function prototypeChain(first: object | null): object[] {
   const chain: object[] = [];
-  for (let prototype = first; prototype; prototype = Object.getPrototypeOf(prototype) as object | null) {
+  const next = (prototype: object) => asOwnSearch(() => Object.getPrototypeOf(prototype) as object | null);
+  for (let prototype = first; prototype; prototype = next(prototype)) {
     if (prototype !== Error.prototype && prototype !== Object.prototype) chain.push(prototype);
   }
   return chain;
@@ -101,14 +138,14 @@ function adoptClass(value: object, Class: AnyClass): boolean {
   return index >= 0 && Reflect.setPrototypeOf(value, withStandIns(copy.names.slice(0, index), Class.prototype));
 }
 
-function extendInstanceof(names: string[]): void {
-  if (isInstanceofExtended || names.every(isFixedName)) return;
+function extendInstanceof(): void {
+  if (isInstanceofExtended) return;
   isInstanceofExtended = true;
 
   for (const Base of [Error, DOMException]) {
     const usualTest = Base[Symbol.hasInstance];
     function hasInstance(this: AnyClass, value: object): boolean {
-      return usualTest.call(this, value) || adoptClass(value, this);
+      return asOwnSearch(() => usualTest.call(this, value)) || adoptClass(value, this);
     }
     Reflect.defineProperty(Base, Symbol.hasInstance, { value: hasInstance, configurable: true, writable: true });
   }
@@ -118,19 +155,38 @@ function extendInstanceof(names: string[]): void {
 export function recordClass(error: object): string[] {
   const names = rememberPrototype(Object.getPrototypeOf(error) as object);
   originals.set(error, names);
-  extendInstanceof(names);
+  if (!names.every(isFixedName)) extendInstanceof();
   return names;
 }
 
+/** Makes a stand-in report the use of a method that the real class has. */
+export function watchMethods(standIn: object, methods: string[], onUse: () => void): void {
+  for (const name of methods) {
+    if (!(name in standIn)) Object.defineProperty(standIn, name, { get: () => void onUse(), configurable: true });
+  }
+}
+
+/** What the stand-in for an unknown class lacks. `onUse` is called when the handler may have relied on that. */
+interface ClassGaps {
+  methods: string[];
+  isAdoptable: boolean;
+  onUse: () => void;
+}
+
 /** Gives a copy the class that `recordClass` has described. */
-export function restoreClass(copy: Error, names: string[], hasBases = true): void {
+export function restoreClass(copy: Error, names: string[], gaps?: ClassGaps, hasBases = true): void {
   const knownFrom = (index: number): object | undefined => knownPrototypes.get(names.slice(index).join(" "));
   let index = 0;
   while (index < names.length && !knownFrom(index)) index += 1;
 
-  Object.setPrototypeOf(copy, withStandIns(names.slice(0, index), knownFrom(index) ?? Error.prototype));
+  let base = knownFrom(index) ?? Error.prototype;
+  if (gaps && !gaps.isAdoptable && index > 0) base = watchedPrototype(base, gaps.onUse);
+  const prototype = withStandIns(names.slice(0, index), base);
+  if (gaps && index > 0) watchMethods(prototype, gaps.methods, gaps.onUse);
+
+  Object.setPrototypeOf(copy, prototype);
   copies.set(copy, { names, hasBases });
-  extendInstanceof(names);
+  if (!names.every(isFixedName)) extendInstanceof();
 }
 
 /** Gives a copy its class if an older library has recorded the name of that class, but not the names of its bases. */
@@ -138,5 +194,5 @@ export function restoreClassByName(copy: Error, name: string): void {
   if (name === "Error") return;
   const knownNames = [...knownPrototypes.keys()].map((key) => key.split(" "));
   const names = knownNames.findLast(([first]) => first === name || first === `$${name}`);
-  restoreClass(copy, names ?? [name], false);
+  restoreClass(copy, names ?? [name], undefined, false);
 }

@@ -3,13 +3,23 @@
 // nested data, such as `error.response.status` and `error.cause.code`.
 //
 // A copy is only data. It omits functions, credentials, and whatever exceeds the size limits. The handler gets
-// `undefined` for an omitted field, and the caller of `restoreError` is told that the field was read.
+// `undefined` for an omitted field, and the caller of `restoreError` is told that the field was read. The same holds
+// for a method, and for an `instanceof` test of a class that cannot be restored.
 
 import { EventEmitter } from "node:events";
 import { types } from "node:util";
 import type { Fields } from "../../client/values.js";
 import { printable } from "../errors.js";
-import { isFixedName, prototypeChain, recordClass, restoreClass, restoreClassByName } from "./error-classes.js";
+import {
+  isAdoptable,
+  isFixedName,
+  prototypeChain,
+  recordClass,
+  restoreClass,
+  restoreClassByName,
+  watchedPrototype,
+  watchMethods,
+} from "./error-classes.js";
 import { isSecretField, isSecretParameter, withoutSecrets } from "./secrets.js";
 
 /** The field of `state.thrown` that holds the copy. Older libraries read only the other fields. */
@@ -42,6 +52,8 @@ const REQUEST_FIELD = /^(req|request|config|options|requestOptions|requestBodyVa
 const REQUEST_BODY_FIELD = /^(body|data|json|form)$/;
 /** The fields of a stream that hold data, as opposed to sockets and buffers. Node's HTTP responses are streams. */
 const STREAM_DATA_FIELD = /^(headers|body)$/;
+const IMPLICIT_METHOD = /^(constructor|toString|toJSON|valueOf|then|inspect|_.*)$/;
+const METHODS_MAX = 30;
 
 interface CopiedField {
   name: string;
@@ -63,8 +75,16 @@ type Copy =
   | { type: "undefined" }
   | { type: "number" | "bigint" | "Date" | "URL" | "Buffer"; text: string }
   | { type: "Map" | "Set" | "Headers"; items: Copy[] }
-  | { type: "object"; fields: CopiedField[] }
-  | { type: "error"; fields: CopiedField[]; classes: string[]; text: string | undefined };
+  // An object has `methods` only if it is an instance of a class.
+  | { type: "object"; fields: CopiedField[]; methods?: string[] }
+  | {
+      type: "error";
+      fields: CopiedField[];
+      classes: string[];
+      text: string | undefined;
+      methods?: string[];
+      isAdoptable?: boolean;
+    };
 
 const isError = (value: unknown): value is Error => value instanceof Error || types.isNativeError(value);
 const isObject = (value: unknown): value is object => typeof value === "object" && value !== null;
@@ -75,6 +95,15 @@ function keysOf(object: object): (string | symbol)[] {
   const standardKeys = isError(object) ? ["name", "message"] : [];
   const keys = new Set([...holders.flatMap((holder) => Reflect.ownKeys(holder)), ...standardKeys]);
   return [...keys].filter((key) => typeof key === "string" || Symbol.keyFor(key) !== undefined);
+}
+
+/** Returns the names of the methods that an object inherits. Printing or awaiting a value looks for some by itself. */
+function methodsOf(object: object): string[] {
+  const fields = prototypeChain(object)
+    .slice(1)
+    .flatMap((holder) => Object.entries(Object.getOwnPropertyDescriptors(holder)));
+  const names = fields.filter(([, { value }]) => typeof value === "function").map(([name]) => name);
+  return names.filter((name) => !IMPLICIT_METHOD.test(name)).slice(0, METHODS_MAX);
 }
 
 /** Makes one copy under fixed limits. */
@@ -145,14 +174,24 @@ class Copier {
     if (ArrayBuffer.isView(object)) return undefined;
 
     const fields = this.#copyFields(object, name);
+    const methods = methodsOf(object);
+    this.#chars += methods.join('","').length;
     if (!isError(object)) {
-      this.isExact &&= prototypeChain(object).length === 1;
-      return { type: "object", fields };
+      const isPlain = prototypeChain(object).length === 1;
+      this.isExact &&= isPlain;
+      return { type: "object", fields, ...(!isPlain && { methods }) };
     }
 
     const classes = recordClass(object);
     this.isExact &&= classes.every(isFixedName);
-    return { type: "error", fields, classes, text: this.#copyCustomText(object) };
+    return {
+      type: "error",
+      fields,
+      classes,
+      text: this.#copyCustomText(object),
+      methods,
+      isAdoptable: isAdoptable(object),
+    };
   }
 
   /** Returns `String(error)` if the error has its own `toString` method, as Node's errors do. */
@@ -211,8 +250,9 @@ class Copier {
       return undefined;
     }
     if (typeof value === "function") {
-      this.isExact &&= !Object.hasOwn(object, key);
-      return undefined;
+      if (!Object.hasOwn(object, key) || key === "constructor") return undefined;
+      this.isExact = false;
+      return typeof key === "string" && !IMPLICIT_METHOD.test(key) ? { name, isPartial: true } : undefined;
     }
 
     const field: CopiedField = { name };
@@ -291,14 +331,20 @@ function restoreFields<T extends object>(object: T, fields: CopiedField[], onPar
 }
 
 function restoreErrorObject(copy: Extract<Copy, { type: "error" }>, onPartialRead: OnPartialRead): Error {
-  const { fields, classes, text } = copy;
+  const { fields, classes, text, methods = [], isAdoptable = true } = copy;
   // The getters of a `DOMException`, such as `code`, work only on an object that its constructor has created.
   const name = fields.find((field) => field.name === "name")?.value;
   const error = classes.includes("$DOMException") ? new DOMException("", printable(name)) : new Error();
 
-  restoreClass(restoreFields(error, fields, onPartialRead), classes);
+  restoreClass(restoreFields(error, fields, onPartialRead), classes, { methods, isAdoptable, onUse: onPartialRead });
   if (text !== undefined) Object.defineProperty(error, "toString", { value: () => text, writable: true });
   return error;
+}
+
+function instanceStandIn(methods: string[], onPartialRead: OnPartialRead): object {
+  const prototype = Object.create(watchedPrototype(Object.prototype, onPartialRead)) as object;
+  watchMethods(prototype, methods, onPartialRead);
+  return Object.create(prototype) as object;
 }
 
 function restore(copy: Copy, onPartialRead: OnPartialRead): unknown {
@@ -324,7 +370,11 @@ function restore(copy: Copy, onPartialRead: OnPartialRead): unknown {
     case "Headers":
       return new Headers(restoreItems(copy.items) as [string, string][]);
     case "object":
-      return restoreFields({}, copy.fields, onPartialRead);
+      return restoreFields(
+        copy.methods ? instanceStandIn(copy.methods, onPartialRead) : {},
+        copy.fields,
+        onPartialRead,
+      );
     case "error":
       return restoreErrorObject(copy, onPartialRead);
     default:

@@ -50,7 +50,7 @@ export interface FailedTry {
   cleanups: StepRecord[];
   /**
    * The last of those, if a failed operation will run again. The next try may then succeed although the earlier work
-   * has been undone.
+   * has been undone. If none has completed, it is the last step that failed there, which may still have had its effect.
    */
   possibleUndo: StepRecord | undefined;
 }
@@ -136,7 +136,8 @@ export class Failures {
     else if (!outer.isReplaying) this.#records.marks.delete(outer.key);
     this.#lastWrites.delete(outer.key);
     this.recordMarks(movedScopes);
-    return { failed, cleanups, possibleUndo: failed.every(isFailedChild) ? undefined : cleanups.at(-1) };
+    const possibleUndo = cleanups.at(-1) ?? this.#lastFailedAfter([...unhandled], inside);
+    return { failed, cleanups, possibleUndo: failed.every(isFailedChild) ? undefined : possibleUndo };
   }
 
   /** Sets `cleanup` on the records. The server then refuses a retry that would keep their effects. */
@@ -182,6 +183,22 @@ export class Failures {
       if (followsFailure && this.#hasDoneWork(record) && !failedLoopIds.has(loopIdOf(record))) cleanups.push(record);
     }
     return cleanups;
+  }
+
+  /** Returns the last failed step that began after an unhandled failure of another name in the same scope. */
+  #lastFailedAfter(unhandled: Failure[], failures: Failure[]): StepRecord | undefined {
+    const firstByParent = new Map<Scope | undefined, { endedAt: number; key: string }>();
+    for (const { scope, endedAt = Infinity } of unhandled) {
+      const isFirst = endedAt < (firstByParent.get(scope.parent)?.endedAt ?? Infinity);
+      if (isFirst) firstByParent.set(scope.parent, { endedAt, key: scope.key });
+    }
+
+    const last = failures.findLast(({ scope: { parent, operation, key } }) => {
+      const first = firstByParent.get(parent);
+      if (!first || operation.kind !== "step") return false;
+      return Number(this.#indexByKey.get(key)) >= first.endedAt && keyPrefixOf(key) !== keyPrefixOf(first.key);
+    });
+    return last && this.#records.get(last.scope.key);
   }
 
   /** Whether the record is of a completed step or call, or of a completed race that contains one. */
