@@ -129,7 +129,10 @@ pub const TABLES: &[CatalogTable] = &[
     table("budget_usage", &[of_task(Keep)], NotCounted),
     table("paid_budgets", &[of_task(Keep)], NotCounted),
     table("handled_messages", &[of_task(Keep)], NotCounted),
-    table("deal_waits", &[of_task(Keep)], NotCounted),
+    // A wait without a result outlives its task, because the server must still end the open
+    // negotiation or vote. The server then deletes the row.
+    table("deal_waits", &[WithTask("task = ANY(?1) AND result IS NOT NULL", Keep),
+        WithAccount("deal, team", OF_AGENT)], NotCounted),
     table("timeline", &[of_task(Clear("message"))], NotCounted),
     table("notes", &[of_task(Delete), WithAccount("task, id", "coalesce(from_agent, from_user) = ANY(?1)")],
         PerTask(&["content"])),

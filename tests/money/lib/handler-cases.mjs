@@ -157,6 +157,22 @@ export const HANDLER_CASES = {
     assert.equal(await until("the negotiation has ended", reason), "its task has ended");
   },
 
+  async "erasing an end user rejects the negotiations that their tasks were waiting for"(market) {
+    const { planner, seller, backend } = market;
+    const ids = range(1, 10).map(() => randomUUID());
+    const plan = await market.plan({ external_client: "ada" });
+    for (const id of ids) {
+      const opening = { to_agent_id: seller.id, session_id: id, waiting_task_id: plan.task.id };
+      await market.ok(planner, "POST /negotiations", { ...opening, ...offer(id, planner, 1, "2") });
+    }
+
+    await market.ok(backend, "DELETE /external-clients/ada");
+    for (const id of ids) {
+      const reason = () => market.ok(seller, `GET /negotiations/${id}`).then((shown) => shown.reason);
+      assert.equal(await until("the negotiation has ended", reason), "its task has ended");
+    }
+  },
+
   async "a block stops the offer tasks of a negotiation that is already open"(market) {
     const [id, { planner, seller }] = [randomUUID(), market];
     await declare(market, { "on:offer": {} });

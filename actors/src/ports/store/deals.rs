@@ -43,6 +43,7 @@ pub struct DueDealWait {
     pub revision: u64,
     /// Set once the deal has ended.
     pub result: Option<Json>,
+    /// Also set if the task has been deleted.
     pub has_task_ended: bool,
 }
 

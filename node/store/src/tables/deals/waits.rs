@@ -103,7 +103,7 @@ fn read_due_wait(row: &mut Row<'_>) -> Result<DueDealWait, SqlFailure> {
 impl DealStore for SqlStore {
     async fn due_deal_waits(&self, now: Timestamp, limit: usize) -> StoreResult<Vec<DueDealWait>> {
         const DUE: &str = "SELECT deal, team, task, agent, ends_at, revision, result,
-                (SELECT ended_at FROM tasks WHERE tasks.id = deal_waits.task) IS NOT NULL
+                (SELECT ended_at IS NULL FROM tasks WHERE tasks.id = deal_waits.task) IS NOT TRUE
             FROM deal_waits WHERE due_at <= ?1 ORDER BY due_at LIMIT ?2";
         self.read(transaction!(|sql| sql
             .many(DUE, &values![now, limit], read_due_wait)
