@@ -153,7 +153,7 @@ describe("why a task has no worker", () => {
     await world.advance(1_000);
     for (const task of waiting) assert.equal(codesOf(await fleet.show(task)), "");
 
-    await fleet.ok(poller, `POST /${claim.task.id}/complete`, { attempt: claim.attempt });
+    await fleet.ok(poller, `PUT /${claim.task.id}/complete`, { output: 1 });
     for (const task of waiting) await explains(fleet, task, "no_worker");
   });
 
