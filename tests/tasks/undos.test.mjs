@@ -244,6 +244,17 @@ describe("undos and ordered cleanups", () => {
     await warned(saga, task, "cleanup_started_early");
   });
 
+  test("a cleanup does not wait for a lost worker if another worker has completed the task", async () => {
+    const { saga, task } = await lostDuringCharge();
+    await saga.worker.push("work.ready", { slots: 1 });
+    const claim = await saga.worker.next();
+    await saga.finish(claim, 1, "charge");
+    await saga.post(claim, "cleanups", { step: record(1, "charge").key, capability: UNDO });
+    await act(saga.worker, "complete", claim);
+    await saga.undo();
+    assert.deepEqual(await saga.warnings(task), []);
+  });
+
   test("an undo does not wait for a lost worker that comes back and fails the task", async () => {
     const { saga, task, claim } = await lostDuringCharge();
     await failByRest(saga, claim);

@@ -110,11 +110,14 @@ pub async fn running_work(sql: &Sql<'_>, task: TaskId) -> Result<RunningWork, Sq
         });
     }
 
+    // A completed task has finished the steps that a lost worker was running, under the same keys.
+    // Only a step that its worker has announced is then awaited.
     let query = format!(
         "{TREE} SELECT max(a.since + CASE WHEN a.will_report = true
                 OR EXISTS (SELECT 1 FROM steps s WHERE s.task = a.task AND s.kind = 'step' AND s.status = 'running')
             THEN {STOP_WAIT_MS} ELSE {UNREPORTED_STOP_WAIT_MS} END)
-        FROM stopping_attempts a WHERE a.task = ANY(ARRAY(SELECT id FROM tree))"
+        FROM stopping_attempts a WHERE a.task = ANY(ARRAY(SELECT id FROM tree))
+            AND (a.is_self_reported = true OR (SELECT status FROM tasks WHERE id = a.task) <> 'completed')"
     );
     Ok(RunningWork {
         has_open_cancelled_child: false,
