@@ -8,7 +8,8 @@ import { until } from "../harness/server.mjs";
 import { record } from "../harness/step-records.mjs";
 import { UNDO, sagaOf } from "../harness/undos.mjs";
 
-const DAY_MS = 86_400_000;
+const HOUR_MS = 3_600_000;
+const DAY_MS = 24 * HOUR_MS;
 const namesOf = (claim) => (claim.records?.records ?? []).map(({ name }) => name);
 
 describe("undos and ordered cleanups", () => {
@@ -246,11 +247,12 @@ describe("undos and ordered cleanups", () => {
 
   test("a cleanup does not wait for a lost worker if another worker has completed the task", async () => {
     const { saga, task } = await lostDuringCharge();
-    await saga.worker.push("work.ready", { slots: 1 });
-    const claim = await saga.worker.next();
+    const { fleet, agent } = saga;
+    const worker = await fleet.worker({ agent, capabilities: [fleet.capability], records: { reports_stops: true } });
+    const claim = await worker.next();
     await saga.finish(claim, 1, "charge");
     await saga.post(claim, "cleanups", { step: record(1, "charge").key, capability: UNDO });
-    await act(saga.worker, "complete", claim);
+    await act(worker, "complete", claim);
     await saga.undo();
     assert.deepEqual(await saga.warnings(task), []);
   });
@@ -384,8 +386,8 @@ describe("undos and retention", () => {
       /** Lets the next undo sleep for some days, purges near the end of the sleep, and returns its next claim. */
       async function sleepThroughPurge(days) {
         await act(saga.undoer, "release", await saga.undoer.next(), { sleep_ms: days * DAY_MS });
-        await world.server.advanceClock((days - 0.1) * DAY_MS, { purge: true });
-        await world.advance(0.1 * DAY_MS);
+        await world.server.advanceClock(days * DAY_MS - HOUR_MS, { purge: true });
+        await world.advance(HOUR_MS);
         return saga.undoer.next();
       }
 
