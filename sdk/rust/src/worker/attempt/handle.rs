@@ -25,7 +25,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::assignment::{AssignedTask, AttemptOptions, RecordPage, SavedProgress};
-use super::interruptions::halt_if_outliving;
 use super::language::check_language;
 use super::signing::WorkerAgent;
 use super::state::AttemptState;
@@ -59,6 +58,13 @@ tokio::task_local! {
     /// A token for a thread that `Task::run_blocking` started. It is cancelled when the handler
     /// stops waiting for that thread's result.
     pub static ABANDONED: CancellationToken;
+    /// Whether the handler has outlived its attempt, so that a step with an undo can finish. It is
+    /// set only in the handler's own future. See `attempt::interruptions`.
+    pub static IS_OUTLIVING: bool;
+}
+
+pub fn is_outliving() -> bool {
+    matches!(IS_OUTLIVING.try_with(Clone::clone), Ok(true))
 }
 
 /// A function that runs a step inside the worker's middleware. It takes the attempt, the step's
@@ -274,8 +280,26 @@ impl Attempt {
         if let Some(value) = self.ended.run_until_cancelled(work).await {
             return Ok(value);
         }
-        halt_if_outliving(self).await;
+        self.halt_if_outliving().await;
         Err(ended())
+    }
+
+    /// Call this before returning an error that says that the attempt has ended. In a handler that
+    /// has outlived its attempt, this never returns, except to a protected step that is doing its
+    /// own work. The handler would otherwise react to the error, and `try_join!` would drop the
+    /// protected steps.
+    pub async fn halt_if_outliving(&self) {
+        if !is_outliving() {
+            return;
+        }
+
+        let is_protected_work = CURRENT_SCOPE.try_with(|(_, key)| {
+            let state = self.state.lock();
+            state.interruptions.protected.contains(key) && state.replay.working.contains(key)
+        });
+        if !is_protected_work.unwrap_or(false) {
+            std::future::pending::<()>().await;
+        }
     }
 
     pub fn check_running(&self) -> Result {

@@ -10,35 +10,19 @@
 //! For the same reason, a step cannot go on after its timeout, or after the handler has dropped the
 //! step. The worker tells the server about such a cut instead.
 
-use std::collections::HashSet;
-use std::future::{pending, poll_fn};
+use std::future::poll_fn;
 use std::pin::{Pin, pin};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use super::handle::{Attempt, CURRENT_SCOPE};
+use super::handle::{Attempt, IS_OUTLIVING, is_outliving};
 use super::state::AttemptState;
 use crate::worker::replay::records::ROOT;
 
 /// How long a handler may outlive its attempt. The server waits only a minute for the steps.
 const OUTLIVE_MAX: Duration = Duration::from_secs(90);
-
-tokio::task_local! {
-    /// Whether the handler has outlived its attempt. It is set only in the handler's own future.
-    static IS_OUTLIVING: bool;
-}
-
-#[derive(Default)]
-pub struct Interruptions {
-    /// The keys of the protected steps whose functions have begun and have not ended.
-    protected: HashSet<String>,
-    /// For each blocking thread that is being awaited, the key of the scope that started it.
-    awaited_threads: Vec<String>,
-    /// When a step was last cut short.
-    pub last_cut: Option<Instant>,
-}
 
 /// Returns whether a protected step at or below `scope` is doing its own work. A step that waits
 /// for an operation, such as a call, has no request of its own to finish.
@@ -52,10 +36,6 @@ fn has_protected_work(state: &AttemptState, scope: &str) -> bool {
 /// Returns whether the handler's future must be kept after the attempt has ended.
 pub fn must_outlive(attempt: &Attempt) -> bool {
     has_protected_work(&attempt.state.lock(), ROOT)
-}
-
-pub fn is_outliving() -> bool {
-    matches!(IS_OUTLIVING.try_with(Clone::clone), Ok(true))
 }
 
 /// Polls the handler of an attempt that has not ended.
@@ -74,24 +54,6 @@ pub async fn outlive<F: Future>(attempt: &Attempt, handler: Pin<&mut F>) {
         biased;
         _ = timeout(OUTLIVE_MAX, finished) => {}
         _ = IS_OUTLIVING.scope(true, handler) => {}
-    }
-}
-
-/// Call this before returning an error that says that the attempt has ended. In a handler that has
-/// outlived its attempt, this never returns, except to a protected step that is doing its own work.
-///
-/// The handler would otherwise react to the error, and `try_join!` would drop the protected steps.
-pub async fn halt_if_outliving(attempt: &Attempt) {
-    if !is_outliving() {
-        return;
-    }
-
-    let is_protected_work = CURRENT_SCOPE.try_with(|(_, key)| {
-        let state = attempt.state.lock();
-        state.interruptions.protected.contains(key) && state.replay.working.contains(key)
-    });
-    if !is_protected_work.unwrap_or(false) {
-        pending::<()>().await;
     }
 }
 

@@ -9,10 +9,10 @@ use std::task::Waker;
 
 use serde::Deserialize;
 use serde_json::Value;
+use tokio::time::Instant;
 
 use super::children::{ChildTask, ChildTracker};
 use super::event_queues::EventInboxes;
-use super::interruptions::Interruptions;
 use super::outcomes::{Outcomes, WaitOutcome};
 use super::warnings::ReportedWarnings;
 use crate::amount::Amount;
@@ -37,6 +37,17 @@ struct RecordOutcomeFields {
     question: Option<String>,
     #[serde(deserialize_with = "or_default")]
     answered_at: String,
+}
+
+/// The facts from which `attempt::interruptions` decides whether a step may be dropped.
+#[derive(Default)]
+pub struct Interruptions {
+    /// The keys of the protected steps whose functions have begun and have not ended.
+    pub protected: HashSet<String>,
+    /// For each blocking thread that is being awaited, the key of the scope that started it.
+    pub awaited_threads: Vec<String>,
+    /// When a step was last cut short.
+    pub last_cut: Option<Instant>,
 }
 
 pub struct AttemptState {

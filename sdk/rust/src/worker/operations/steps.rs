@@ -29,10 +29,8 @@ use super::usage::check_budget;
 use crate::client::transport::api::random_key;
 use crate::error::{Error, Result};
 use crate::time::milliseconds;
-use crate::worker::attempt::handle::{Attempt, StepWrapper, ended};
-use crate::worker::attempt::interruptions::{
-    halt_if_outliving, is_outliving, until_interrupted, watch_step,
-};
+use crate::worker::attempt::handle::{Attempt, StepWrapper, ended, is_outliving};
+use crate::worker::attempt::interruptions::{until_interrupted, watch_step};
 use crate::worker::replay::race_clocks::StepBackoff;
 use crate::worker::replay::records::{ROOT, RecordKind, RecordStatus};
 use crate::worker::replay::scope::{MatchBy, OperationIdentity, UsageReports, Wait};
@@ -316,7 +314,7 @@ impl Step {
                 let outcome = self.try_once(&operation, work).await;
                 self.keep_for_undo(&operation, &outcome);
                 drop(running);
-                halt_if_outliving(attempt).await;
+                attempt.halt_if_outliving().await;
 
                 match outcome {
                     Ok(value) => {

@@ -1,5 +1,6 @@
 //! Polls handlers by hand, so that no test depends on time.
 
+use std::future::pending;
 use std::sync::Arc;
 
 use futures_util::FutureExt;
