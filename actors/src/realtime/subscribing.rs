@@ -333,14 +333,18 @@ impl ChannelSubscriber<'_> {
 
         self.services.barrier.wait().await;
         socket.acknowledge_at(request_id, plan.map(|plan| plan.position));
-        if !has_joined {
+        if has_joined {
+            socket.pause_for_reader().await;
+        }
+
+        let is_current = self.table.lock().current_entry(name, generation).is_some();
+        if !is_current {
             // The client has cancelled or replaced this request. Skip `send_backlog`, because a
             // newer subscription may be using the same member id and could be sent an incomplete
             // member list.
             return;
         }
 
-        socket.pause_for_reader().await;
         room.send_backlog(member_id);
         drop(pause);
         self.table.lock().set_slots(name, options.slots);
