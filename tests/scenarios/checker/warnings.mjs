@@ -2,6 +2,9 @@
 
 import { hasWarning, violation } from "./history.mjs";
 
+/** The operations whose body runs inside a step. */
+const STEPS = ["group", "race"];
+
 const hasDate = ({ reference }) => reference === "date";
 /** For each warning that stops a strict worker: whether an operation can cause it. */
 const CAUSES = {
@@ -9,7 +12,8 @@ const CAUSES = {
   child_input_changed: hasDate,
   // A child with an earlier date is never replayed again.
   step_not_replayed: hasDate,
-  cleanup_withdrawn: () => false,
+  // A step's function runs again after every wait, so it can defer a cleanup that it has withdrawn.
+  cleanup_withdrawn: ({ kind, around }) => kind === "hold" && around.some((outer) => STEPS.includes(outer.kind)),
 };
 
 const operationsOf = (history, task) => history.operations.filter(({ handler }) => handler === task.handler);

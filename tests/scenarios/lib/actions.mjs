@@ -299,8 +299,14 @@ function cannotKeepItsInput(run, task) {
   return hasChangedInput(task) && stopped.some(({ id, handler }) => handler === ROOT && id !== task.id);
 }
 
+/** A strict worker stops each run of a step that defers a cleanup, withdraws it and then waits. */
+const defersAfterWithdrawing = ({ error }) => /an earlier try of this step withdrew it/.test(error?.message);
+
 const isHopeless = (run, task) =>
-  cannotPay(run, task) || cannotFinishInOneRun(run, task) || cannotKeepItsInput(run, task);
+  cannotPay(run, task) ||
+  cannotFinishInOneRun(run, task) ||
+  cannotKeepItsInput(run, task) ||
+  defersAfterWithdrawing(task);
 
 /** Does the next thing that the work needs from outside. Returns false if there is none. */
 async function advance(run) {
