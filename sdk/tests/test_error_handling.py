@@ -408,6 +408,21 @@ class Children(HandlerTest):
 
         await self.each_way(test)
 
+    async def test_a_caught_invalid_option_does_not_stop_a_strict_replay(self):
+        for create in (call, map_one):
+
+            async def buy(task, create=create):
+                try:
+                    await create(task, "dear", 1, metadata={"unserializable": object()})
+                except Fatal:
+                    await task.step("note", self.effect, "note")
+                await self.pause(task)
+
+            with self.subTest(create.__name__):
+                self.setUp()
+                self.assertEqual(await self.endings(buy, 2, is_strict=True), ["release", "complete"])
+                self.assertEqual((self.task.children, self.task.warnings), ([], []))
+
     async def test_an_uncaught_rejection_is_asked_again_in_the_next_try(self):
         async def test(create):
             async def buy(task):

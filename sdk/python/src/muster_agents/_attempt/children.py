@@ -107,9 +107,8 @@ class PendingChild:
     # Whether the child is still needed.
     is_needed: Callable[[], bool]
 
-    def __post_init__(self) -> None:
-        # Validate the request now. It is sent later in a batch, where an error could not be traced to this
-        # call.
+    def validate(self) -> None:
+        """Checks the request before it joins a batch, where an error could not be traced to this call."""
         try:
             self.request = copy_json(self.request)
         except (TypeError, ValueError, RecursionError) as error:
@@ -154,6 +153,12 @@ class ChildCreator:
             self._attempt.spawn(self._watch())
 
     def create(self, pending: PendingChild) -> None:
+        try:
+            pending.validate()
+        except Fatal as error:
+            pending.on_result(error)
+            return
+
         self._queue.append(pending)
         self._start_sending()
 

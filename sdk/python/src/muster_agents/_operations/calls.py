@@ -28,7 +28,7 @@ from .._rest.targets import Callee, callee_of
 from .._shared.class_paths import pin_class_paths
 from .._shared.documents import Child, ChildRequest, TaskRequest
 from .._shared.encoding import checked_json
-from .._shared.errors import ChildFailed, Fatal, MusterError, ReplayDiverged, TaskFailed, TypeMismatch
+from .._shared.errors import ChildFailed, Fatal, ReplayDiverged, TaskFailed, TypeMismatch
 from .._shared.file_values import Files, identity_of
 from .._shared.marketplace import Target
 from .._shared.parts import Part
@@ -147,11 +147,10 @@ async def _create_child(attempt: Attempt, scope: Scope, request: ChildRequest) -
 
     attempt.children.create(PendingChild(request, done, lambda: not scope.is_aborted))
     await attempt.wait(scope, Wait(), lambda: created)
-    if isinstance(created[0], MusterError):
+    if isinstance(created[0], Exception):
         record_rejection(
             attempt, scope, created[0], {"key": request["task"]["key"], "record": request["record"]}
         )
-    if isinstance(created[0], Exception):
         raise created[0]
     return created[0]
 
@@ -455,10 +454,9 @@ class _MapRun:
             await self._attempt.commit(scope, lambda: [write(*pair) for pair in children])
 
         for _, outcome in created:
-            if isinstance(outcome, MusterError):
+            if isinstance(outcome, Exception):
                 scope.operation = dataclasses.replace(scope.operation, kind="call", label=self._label)
                 record_rejection(self._attempt, scope, outcome, {})
-            if isinstance(outcome, Exception):
                 raise outcome
 
     async def _await_race_turn(self, scope: Scope) -> None:
