@@ -41,7 +41,8 @@ export class History {
     for (const task of log.flatMap(({ tasks = [] }) => tasks)) {
       const earlier = this.tasks.get(task.id);
       const isEmptied = earlier?.handler !== undefined && task.handler === undefined;
-      this.tasks.set(task.id, isEmptied ? { ...task, handler: earlier.handler, warnings: earlier.warnings } : task);
+      const kept = isEmptied ? { handler: earlier.handler, warnings: earlier.warnings, isEmptied } : {};
+      this.tasks.set(task.id, { ...task, ...kept });
     }
     /** Each cleanup task as it was last seen. Retention deletes cleanups, so no single snapshot has them all. */
     this.cleanups = this.cleanupsUpTo({ index: log.length });

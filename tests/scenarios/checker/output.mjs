@@ -29,7 +29,9 @@ function wordsOf(history, op) {
 
 export function* streamedText(history) {
   for (const entry of history.all("output")) {
-    const { handler = "" } = history.tasks.get(entry.task);
+    const { handler = "", isEmptied } = history.tasks.get(entry.task);
+    // A conversation can expire as soon as its last turn has ended, which may be before the text was read.
+    if (isEmptied && entry.text === "") continue;
     const body = handler === ROOT ? history.scenario.handler : (history.operation(handler)?.body ?? []);
     const expected = body.flatMap((op) => wordsOf(history, op));
     const words = entry.text.split(" ").filter(Boolean);

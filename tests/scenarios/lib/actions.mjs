@@ -286,7 +286,9 @@ function cannotFinishInOneRun(run, task) {
   // Retention can delete a cleanup before its task, so the log is the only complete list of cleanups.
   const cleanups = run.log.flatMap((entry) => entry.cleanups ?? []);
   const followsUndo = task.retry_of && cleanups.some(({ outcome }) => outcome?.undoing);
-  const hasStartedOver = followsUndo || run.log.some(({ created, from }) => created === task.id && from === "start");
+  const chain = [...(task.earlier_task_ids ?? []), task.id];
+  const hasStartedOver =
+    followsUndo || run.log.some(({ created, from }) => chain.includes(created) && from === "start");
   const wasCleanedUp = cleanups.some(({ of }) => endedWithIt(run.tasks.find(({ id }) => id === of)));
   const hasExpired = task.error?.type === "deadline_exceeded";
   const hasSpentBudget = task.error?.type === "budget_spent" && hasUsedWholeBudget(run, task);
