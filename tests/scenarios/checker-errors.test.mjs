@@ -148,7 +148,7 @@ test("G17: a step that has begun is undone once after an unsuccessful ending, wi
 
   const landing = (language) =>
     undoing("k", null, [...CHARGED.slice(0, -1), line("landed", "A", "step2", "b", { language })]);
-  assert.equal(landing("rust"), "");
+  assert.match(landing("rust"), /^G17 an undo did not get the result/);
   assert.match(landing("python"), /^G17 an undo did not get the result/);
 });
 

@@ -60,6 +60,14 @@ function areWorkersAway(history, { index }) {
   return last?.kind === "away";
 }
 
+/** Whether a worker that had run a task, or a task below it, was killed before an entry. */
+function lostWorkerBefore(history, id, { index }) {
+  const lines = history.all("begun").filter(({ task }) => history.ancestry(task).includes(id));
+  const workers = new Set(lines.map(({ worker }) => worker));
+  const kills = history.all("signalled").filter((entry) => entry.signal === "SIGKILL" && entry.index < index);
+  return kills.some(({ worker }) => workers.has(worker));
+}
+
 /** A cleanup has the default deadline, so a cleanup rightly expires if no worker is there for that whole time. */
 function expiredWithoutWorker(history, cleanup) {
   if (cleanup.error?.type !== "deadline_exceeded") return false;
@@ -69,8 +77,7 @@ function expiredWithoutWorker(history, cleanup) {
     const seen = snapshot.cleanups?.find(({ id }) => id === cleanup.id);
     if (!seen) continue;
     // A cleanup that waits for a killed worker's report cannot use the workers that are there.
-    const isKill = ({ signal, index }) => signal === "SIGKILL" && index < snapshot.index;
-    if (isOpen(seen) && seen.attempt === 0 && history.all("signalled").some(isKill)) continue;
+    if (isOpen(seen) && seen.attempt === 0 && lostWorkerBefore(history, cleanup.of, snapshot)) continue;
     if (!areWorkersAway(history, snapshot)) return false;
     if (!isOpen(seen)) return true;
   }

@@ -2,7 +2,7 @@
 // cleanups.mjs checks that each undo is submitted once, and that undos run in reverse order.
 
 import { isOpen } from "../lib/scenario.mjs";
-import { hasWarning, violation } from "./history.mjs";
+import { hasWarning, PARALLEL, violation } from "./history.mjs";
 
 /** A cleanup waits this long for the steps of its task. */
 const PATIENCE_MS = 60_000;
@@ -27,8 +27,10 @@ export function* undoArguments(history) {
     const { key, result } = report.value;
     if (effects.some((effect) => effect.key !== key)) yield violation("G17 an undo got a wrong key", report, op);
 
-    // Rust drops a step that loses a race, so the value of the step's thread may never become the step's result.
-    const isReported = (line) => line.language !== "rust" && !wasCutOff(history, line, report);
+    // Rust drops a step when a parallel branch wins or fails, so the step's value may never become its result.
+    const isParallel = history.operation(op).around.some(({ kind }) => PARALLEL.has(kind));
+    const mayBeDropped = (line) => line.language === "rust" && isParallel;
+    const isReported = (line) => !mayBeDropped(line) && !wasCutOff(history, line, report);
     const landed = linesOf(history, "landed", of, op).find(isReported);
     const finished = linesOf(history, "returned", of, op)[0] ?? landed;
     if (result !== null && result !== effects.at(-1).value)
