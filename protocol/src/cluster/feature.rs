@@ -46,4 +46,7 @@ pub enum Feature {
     /// Steps that name their undo. An older node would give an undo no idempotency key, and would
     /// let a retry skip a step that was undone.
     Undos,
+    /// Refunds and disputes of paid tasks. An older node would pay out a task that is disputed, and
+    /// could not read the ledger entry of a refund.
+    Refunds,
 }

@@ -131,6 +131,7 @@ const STORE_MIGRATIONS: &[Migration] = &[
     step!("58_cleanups"),
     step!("59_members", postgres),
     step!("60_undos"),
+    step!("61_owners"),
 ];
 
 /// Migrations of the embedded analytics database, which is a separate file.
