@@ -21,6 +21,7 @@ use muster_protocol::messages::message::{MessageVerdict, SettledMessage};
 use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::hiring::Hiring;
 use muster_protocol::tasks::notifications::TaskChangeKind;
+use muster_protocol::tasks::record::unpaid::PRICE_UNPAID;
 use muster_protocol::tasks::record::{NOBODY, Task};
 use muster_protocol::wire::topic::{event, messages_topic};
 
@@ -98,6 +99,11 @@ impl TaskAnnouncer {
 
     pub(crate) fn notify_submitted(&self, task: &Task, hiring: Option<&Hiring>) {
         self.analytics.record(AnalyticsEvent::TaskCreated(task));
+        if task.is_unpaid() {
+            let warnings = &self.context.metrics.task_warnings;
+            warnings.get_or_create(&[("code", PRICE_UNPAID)]).inc();
+        }
+
         self.notifications.publish_change(
             task,
             hiring,

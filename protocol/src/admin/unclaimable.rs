@@ -49,6 +49,8 @@ pub enum ClaimObstacle {
     NotAllowed,
     OwnKey,
     Price,
+    /// The workers are strict, and the task's price is not in escrow.
+    Unpaid,
     Version,
 }
 
@@ -111,6 +113,9 @@ fn agent_obstacle(
     };
     if version.is_some_and(|version| !pool.versions.contains(&version)) {
         return Some(ClaimObstacle::Version);
+    }
+    if pool.is_strict && task.is_unpaid_work_for(&candidate.agent) {
+        return Some(ClaimObstacle::Unpaid);
     }
     let price = task.fixed_price().unwrap_or(Amount::ZERO);
     (task.cleanup().is_none() && price < pool.min_price).then_some(ClaimObstacle::Price)
@@ -183,6 +188,14 @@ impl ClaimObstacle {
                     "The task's price is lower than the online workers for {capability:?} accept."
                 ),
                 "Submit the task again with a higher `price`, or lower the worker's price.",
+            ),
+            Self::Unpaid => (
+                "no_worker_unpaid",
+                format!(
+                    "The online workers for {capability:?} are strict, and take a task of another owner \
+                     only if its price is in escrow."
+                ),
+                "Cancel the task, fund the client's balance, and submit the task again.",
             ),
             Self::Version => (
                 "no_worker_version",

@@ -460,6 +460,7 @@ pub fn without_backend_fields(mut task: Task) -> Task {
         record.schedule = None;
         record.warnings.clear();
     }
+    task.payment.hides_warning = true;
 
     let input = if task.has_chat_input() {
         let mut input = TurnInput::from_task(&task);

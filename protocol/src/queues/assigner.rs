@@ -351,6 +351,28 @@ impl<'a> Assigner<'a> {
                 .is_none_or(|task| self.is_eligible(free_worker.worker, task, &free_worker.filter))
     }
 
+    /// Marks a job to be failed if this worker is strict and another owner's price is not in escrow.
+    /// Returns whether the job was marked. Only a task that is addressed to the worker's agent gets
+    /// this far, and no other agent could run it, so its client must not keep waiting.
+    fn reject_if_unpaid(&self, job: &mut Job, worker_id: u64) -> bool {
+        let Some(task) = job.task().filter(|task| task.is_unpaid()) else {
+            return false;
+        };
+        let Some(free_worker) = self.batch.workers.get(&worker_id) else {
+            return false;
+        };
+
+        let candidate = self.candidates.get(&free_worker.worker.agent);
+        let is_rejected = free_worker.filter.is_strict()
+            && candidate.is_some_and(|candidate| task.is_unpaid_work_for(&candidate.agent));
+        if is_rejected {
+            // Ending a task requires the lock on its stream, so a later batch ends the task.
+            let error = task.unpaid_outcome().document;
+            job.state.cancellation = Some((self.batch.now, error));
+        }
+        is_rejected
+    }
+
     /// Assigns a job to the first worker that can take it, and moves that worker to the back of the
     /// rotation. Returns the worker's id.
     fn assign(&mut self, job: &mut Job, rotation: &mut WorkerRotation) -> Option<u64> {
@@ -394,6 +416,10 @@ impl<'a> Assigner<'a> {
                 && self.can_take_job(*worker_id, job)
         };
         let index = rotation.workers.iter().position(is_suitable)?;
+        if self.reject_if_unpaid(job, *rotation.workers.get(index)?) {
+            return None;
+        }
+
         let worker_id = rotation.workers.remove(index)?;
         let chosen_worker = batch.workers.get(&worker_id)?;
         job.enter_era(self.failover);
@@ -406,7 +432,7 @@ impl<'a> Assigner<'a> {
 
         let replay_support = chosen_worker.filter.records.as_ref();
         job.state.version = replay_support.and_then(|reader| reader.version);
-        job.state.is_strict = replay_support.is_some_and(|reader| reader.strict);
+        job.state.is_strict = chosen_worker.filter.is_strict();
         job.state.reports_stops = replay_support.map(|reader| reader.reports_stops);
         if let Some(name) = &chosen_worker.filter.name {
             job.record_worker_change(chosen_worker.worker.agent, name, previous_worker.as_ref());

@@ -76,6 +76,12 @@ impl WorkFilter {
         })
     }
 
+    /// Returns whether the worker avoids every effect that may be repeated, skipped or unpaid.
+    #[must_use]
+    pub fn is_strict(&self) -> bool {
+        self.records.as_ref().is_some_and(|reader| reader.strict)
+    }
+
     fn allows_capability(&self, capability: &str) -> bool {
         self.capabilities
             .as_ref()
@@ -213,6 +219,9 @@ impl CandidateAgent {
         }
         if is_cleanup {
             return true;
+        }
+        if filter.is_strict() && task.is_unpaid_work_for(agent) {
+            return false;
         }
 
         let meets_agent_price =

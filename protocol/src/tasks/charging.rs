@@ -9,6 +9,7 @@ use super::record::payment::EscrowState;
 use super::record::{Task, TaskRequest};
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::money::ledger::{LedgerAccount, LedgerEntry, LedgerEntryKind, task_entry};
 
@@ -91,7 +92,9 @@ impl Task {
     /// Reconstructs the payment fields of the original request, which a retry needs.
     #[must_use]
     pub fn payment_request(&self) -> TaskRequest {
+        let audience = self.queue.as_ref().map(|record| record.options.audience);
         TaskRequest {
+            audience: audience.map(|audience| Json::from_value(&audience.api_name())),
             capability: self.capability.clone(),
             price: self.fixed_price(),
             up_to: self

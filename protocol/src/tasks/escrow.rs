@@ -7,7 +7,7 @@
 //!
 //! Income from other agents does not count as funding. Otherwise, anyone could turn on escrow for
 //! an agent by paying it a cent, and that agent's priced tasks would then be rejected for lack of
-//! funds.
+//! funds. Instead, a client pays another owner from its earnings whenever they cover the price.
 //!
 //! The platform fee is fixed when the task is created, so a configuration change does not affect
 //! existing tasks.
@@ -21,7 +21,7 @@
 
 use super::record::charges::Charges;
 use super::record::payment::EscrowState;
-use super::record::{Task, TaskStatus};
+use super::record::{NOBODY, Task, TaskStatus};
 use crate::agents::agent::Agent;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -144,8 +144,9 @@ impl Task {
         }
 
         // An agent that ran its own task should pay no fee. Settle such a task as if it had been
-        // cancelled, which gives a full refund.
-        let final_status = if self.provider == self.client {
+        // cancelled, which gives a full refund. The client is also refunded if no provider is left
+        // to pay, because an older release erased the provider during the review period.
+        let final_status = if self.provider == self.client || self.provider == NOBODY {
             TaskStatus::Cancelled
         } else {
             final_status

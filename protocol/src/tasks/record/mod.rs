@@ -35,6 +35,7 @@ mod task_message;
 mod task_outcome;
 mod timeline;
 pub mod trigger;
+pub mod unpaid;
 mod view;
 pub mod waits;
 pub mod warnings;

@@ -139,6 +139,16 @@ impl QueueRecord {
     }
 }
 
+impl TaskRequest {
+    /// Returns whether only the agents of the client's owner may claim the task from a queue.
+    #[must_use]
+    pub fn is_for_own_agents(&self) -> bool {
+        self.audience
+            .as_ref()
+            .is_none_or(|audience| normalized_keyword(audience) == "owner")
+    }
+}
+
 impl QueueAudience {
     fn parse(value: Option<&Json>, owner: Option<UserId>) -> Result<Self, Refusal> {
         let keyword = value.map_or_else(|| "owner".into(), normalized_keyword);

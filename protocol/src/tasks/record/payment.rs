@@ -45,6 +45,13 @@ pub struct Payment {
     /// subtract the price from the totals, and the totals would stay too high. This field is
     /// written to the store, but is not loaded from it.
     pub is_unmetered: bool,
+    /// Whether the task may also run without escrow. This is set for a new task that a never-funded
+    /// client pays from its earnings, because another task may spend them first. This field is not
+    /// stored.
+    pub is_escrow_optional: bool,
+    /// Whether this copy of the task is for an end user, who must not see the warning about an
+    /// unpaid price. This field is not stored.
+    pub hides_warning: bool,
 }
 
 impl Payment {
@@ -121,6 +128,12 @@ impl Payment {
         }
         let price = self.price?;
         Amount::from_micros(price.micros().saturating_sub(self.fee.micros()))
+    }
+
+    /// Gives up an optional escrow, because the client's balance no longer covers the price.
+    pub const fn waive_escrow(&mut self) {
+        self.escrow = EscrowState::None;
+        self.is_escrow_optional = false;
     }
 
     /// Marks any money in escrow as refunded. This is used for a new task that fails immediately.

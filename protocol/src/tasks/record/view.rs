@@ -180,11 +180,17 @@ impl Task {
         }
     }
 
-    /// Returns the stored warnings. `may_read` says whether the reader may see an author's text.
+    /// Returns the task's warnings. `may_read` says whether the reader may see an author's text.
     #[must_use]
     pub fn warnings(&self, may_read: impl Fn(WarningAuthor) -> bool) -> Vec<WarningView> {
+        let mut warnings = Vec::new();
+        if self.is_unpaid() && !self.payment.hides_warning {
+            warnings.push(self.unpaid_warning().view(&may_read));
+        }
+
         let stored = self.queue.iter().flat_map(|record| &record.warnings);
-        stored.map(|warning| warning.view(&may_read)).collect()
+        warnings.extend(stored.map(|warning| warning.view(&may_read)));
+        warnings
     }
 
     /// Returns the view for the client and the client's owner.

@@ -39,6 +39,7 @@ pub const KNOWN_CODES: &[&str] = &[
     "output_not_replayed",
     "output_not_taken_back",
     "possible_loss",
+    "price_unpaid",
     "run_state_changed",
     "step_after_failure",
     "step_not_replayed",

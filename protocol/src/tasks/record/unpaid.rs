@@ -1,0 +1,77 @@
+//! Tasks that have a price which Muster will not pay, because nothing is in escrow.
+//!
+//! A client that was never funded may pay outside Muster, so such a task is allowed. The provider
+//! must not mistake it for a paid task, so both sides see a warning. A *strict* worker, which never
+//! risks an unpaid effect, does not take such a task from another owner.
+
+use serde::Deserialize;
+
+use super::payment::EscrowState;
+use super::warnings::{STRICT_STOP, TaskWarning};
+use super::{Task, TaskOutcome};
+use crate::agents::agent::Agent;
+use crate::base::json::Json;
+
+/// The code of the warning about a price that is not in escrow.
+pub const PRICE_UNPAID: &str = "price_unpaid";
+
+impl Task {
+    /// Returns whether the task has a price that is not in escrow. An agent owes itself nothing.
+    #[must_use]
+    pub fn is_unpaid(&self) -> bool {
+        self.payment.is_priced()
+            && self.payment.escrow == EscrowState::None
+            && self.provider != self.client
+    }
+
+    /// Returns whether a strict worker of this agent must leave the task alone. The agent may
+    /// finish a task that it began before its workers became strict.
+    #[must_use]
+    pub fn is_unpaid_work_for(&self, agent: &Agent) -> bool {
+        let has_begun = || {
+            self.queue
+                .as_ref()
+                .is_some_and(|record| record.recent_workers.contains(&agent.id))
+        };
+        self.is_unpaid() && !agent.shares_owner_with(self.client, self.client_owner) && !has_begun()
+    }
+
+    /// Returns the warning about an unpaid price. The warning is derived instead of stored, because
+    /// a task that bypasses the queues has no record in which to store warnings.
+    pub(super) fn unpaid_warning(&self) -> TaskWarning {
+        let price = self.payment.price.unwrap_or_default();
+        TaskWarning::from_server(
+            PRICE_UNPAID,
+            format!(
+                "The price of {price} is not in escrow, so Muster pays nothing for this task. The \
+                 client had never been funded."
+            ),
+            "Fund the client's balance and submit the task again, or settle the price outside Muster.",
+            self.created_at,
+        )
+    }
+
+    /// Returns the outcome of an unpaid task that is addressed to an agent with a strict worker.
+    #[must_use]
+    pub fn unpaid_outcome(&self) -> TaskOutcome {
+        TaskOutcome::failed(self.unpaid_warning().strict_stop_error())
+    }
+}
+
+/// Returns whether this is the error of [`Task::unpaid_outcome`].
+#[must_use]
+pub fn is_unpaid_error(error: &Json) -> bool {
+    #[derive(Deserialize)]
+    struct StopError {
+        r#type: String,
+        details: StopDetails,
+    }
+    #[derive(Deserialize)]
+    struct StopDetails {
+        warning: String,
+    }
+
+    error
+        .parse::<StopError>()
+        .is_ok_and(|error| error.r#type == STRICT_STOP && error.details.warning == PRICE_UNPAID)
+}
