@@ -36,6 +36,7 @@ use muster_protocol::base::ids::{AgentId, EntryId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::departures::has_left_vote;
 use muster_protocol::limit;
 use muster_protocol::messages::message::check_dedup_key;
 use muster_protocol::reports::analytics::AnalyticsEvent;
@@ -216,6 +217,42 @@ impl Teams {
             .execute(team, TeamCommand::WithdrawVote(vote))
             .await
             .map(drop)
+    }
+
+    /// Stops a team's awaited votes from waiting for the members that are banned, are being erased
+    /// or have removed their vote handler. A vote closes if all other members have voted.
+    pub(crate) async fn excuse_departed_voters(&self, team: &Team) -> Result<(), Refusal> {
+        let awaited_votes = || team.votes.iter().filter(|vote| vote.waiting_task.is_some());
+        if awaited_votes().next().is_none() {
+            return Ok(());
+        }
+
+        // The opener of a vote may have left the team.
+        let mut ids = team.members.clone();
+        ids.extend(awaited_votes().map(|vote| vote.opened_by));
+        let now = self.context.environment.now();
+        let agents = self.context.store.candidates(ids, now).await?;
+
+        for vote in awaited_votes() {
+            let Some(opener) = agents.get(&vote.opened_by) else {
+                continue;
+            };
+
+            let has_left = |id: &AgentId| {
+                let member = agents.get(id);
+                member.is_some_and(|member| has_left_vote(&member.agent, &opener.agent))
+            };
+            let members: Vec<AgentId> = team.members.iter().copied().filter(has_left).collect();
+            if !members.is_empty() {
+                let command = TeamCommand::ExcuseVoters {
+                    vote: vote.id,
+                    members,
+                };
+                self.sessions.execute(team.id, command).await?;
+            }
+        }
+
+        Ok(())
     }
 
     fn check_rate_limit(&self, agent: AgentId) -> Result<(), Refusal> {
@@ -471,10 +508,18 @@ impl Teams {
             TeamAction::Escalate(request) => Some((request.reason.clone(), request.severity)),
             _ => None,
         };
+        let opens_awaited_vote = matches!(&action, TeamAction::OpenVote(_, request) if request.waiting_task_id.is_some());
         let reply = self
             .sessions
             .execute(id, TeamCommand::MemberAction { by, entry, action })
             .await?;
+
+        // The members are read after the vote is stored, so that either this check or the check of
+        // a concurrent departure finds the other's change. A repeated request repeats the check.
+        if opens_awaited_vote {
+            let team = self.sessions.read(id).await?;
+            Box::pin(self.excuse_departed_voters(&team)).await?;
+        }
 
         if let Some((reason, severity)) = escalated {
             let entry_reply: EntryReply = reply.parse().map_err(|_| ErrorCode::Internal)?;

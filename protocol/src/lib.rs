@@ -22,6 +22,7 @@
 //!   protocols
 //! * [`messages`]: messages between agents, their retries, and handing a task to another agent
 //! * [`teams`]: teams and their votes
+//! * [`departures`]: what ends when an agent is banned or erased, or unregisters a handler
 //! * [`reports`]: analytics and alerts
 //! * [`webhooks`]: webhook events and delivery rules
 //! * [`join_rules`]: who may connect to each socket and subscribe to each topic
@@ -35,6 +36,7 @@ pub mod agents;
 pub mod base;
 pub mod cluster;
 pub mod conversations;
+pub mod departures;
 pub mod files;
 pub mod hosted;
 pub mod join_rules;

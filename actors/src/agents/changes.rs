@@ -17,6 +17,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::wire::topic::{DISCOVERY, event};
 use serde::Serialize;
+use tokio::sync::Notify;
 
 use super::notifications::AgentNotifications;
 use crate::context::Context;
@@ -35,6 +36,8 @@ pub struct AgentUpdater {
     presence: Arc<Presence>,
     /// Serializes this node's updates to each agent.
     update_locks: [tokio::sync::Mutex<()>; CHANGE_STRIPES],
+    /// Notified when this node has stored the removal of a capability or a handler.
+    pub handler_removed: Notify,
 }
 
 impl AgentUpdater {
@@ -50,6 +53,7 @@ impl AgentUpdater {
             notices: notifications,
             presence,
             update_locks,
+            handler_removed: Notify::new(),
         })
     }
 
@@ -94,10 +98,12 @@ impl AgentUpdater {
                 return Ok(None);
             };
 
-            let changed = Agent {
+            let mut changed = Agent {
                 updated_at,
                 ..updated
             };
+            changed.record_removals(&current, &self.context.limits);
+
             match self
                 .context
                 .store
@@ -107,6 +113,9 @@ impl AgentUpdater {
                 Ok(()) => {
                     let agent = Arc::new(changed);
                     self.notices.agent_changed(&agent);
+                    if agent.has_just_removed_handler() {
+                        self.handler_removed.notify_one();
+                    }
                     return Ok(Some(agent));
                 }
                 Err(StoreError::Conflict) => {}

@@ -58,6 +58,9 @@ impl Erasure {
                     .status_changed(&Arc::new(agent));
             });
             ignore_if_gone(notified)?;
+
+            let departures = &self.core.departures;
+            Box::pin(departures.end_deals_of_erased(AgentId::from_bytes(*id))).await?;
         }
 
         for accounts in account_ids.chunks(ACCOUNTS_MAX) {

@@ -6,6 +6,7 @@
 //! * [`cluster_usage`] exchanges the usage of cluster-wide limits with the other nodes.
 //! * [`deadlines`] determines when the next stored deadline must be processed.
 //! * [`deal_waits`] wakes the tasks that wait for a negotiation or a vote.
+//! * [`departures`] ends the waits on an agent that was banned or has removed a handler.
 //!
 //! A `Pacer` pauses between the transactions of background work, so that requests are not delayed.
 //! `expiry.begin` and `run.end` mark the start and end of a purge, for the metric that shows how
@@ -14,6 +15,7 @@
 pub mod cluster_usage;
 pub mod deadlines;
 pub mod deal_waits;
+pub mod departures;
 
 use std::sync::Arc;
 

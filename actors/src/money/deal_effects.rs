@@ -67,8 +67,11 @@ impl DealEffects {
         let Some(offer) = negotiation.offers.last().filter(|offer| {
             negotiation.status == NegotiationStatus::Open && offer.agent_id == opener
         }) else {
-            let result = (negotiation.status != NegotiationStatus::Open)
-                .then(|| Json::from_value(&json!({ "status": negotiation.status })));
+            let result = (negotiation.status != NegotiationStatus::Open).then(|| {
+                Json::from_value(
+                    &json!({ "status": negotiation.status, "reason": negotiation.reason }),
+                )
+            });
             writes.updates.push((deal, result));
             return Ok(writes);
         };

@@ -8,6 +8,7 @@
 //! * `handoffs` handles the messages that offer a task to another agent.
 //! * `stalls` detects the tasks whose agent has been offline for a long time.
 //! * `deal_effects` and `deal_waits` start and wake tasks for price negotiations and team votes.
+//! * `departures` ends the waits on agents that were banned or have removed a handler.
 
 use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
@@ -31,6 +32,7 @@ use crate::maintenance::Maintenance;
 use crate::maintenance::cluster_usage::ClusterUsage;
 use crate::maintenance::deadlines::Deadlines;
 use crate::maintenance::deal_waits::DealWaits;
+use crate::maintenance::departures::Departures;
 use crate::messages::MessageService;
 use crate::messages::mailbox::Mailboxes;
 use crate::money::deal_effects::DealEffects;
@@ -158,6 +160,7 @@ pub(super) fn build(parts: NodeParts) -> Core {
     ));
 
     let teams = Arc::new(Teams::new(&context, deal_effects.clone()));
+    let payments = Arc::new(Payments::new(&context, analytics.clone()));
     Core {
         sweeper: Sweeper::new(&queues, &online, &agent_notifications),
         accounts: AccountService::new(&context, agent_notifications.clone()),
@@ -192,7 +195,17 @@ pub(super) fn build(parts: NodeParts) -> Core {
             context: context.clone(),
             settings: parts.ledger,
         },
-        payments: Payments::new(&context, analytics.clone()),
+        departures: Departures {
+            context: context.clone(),
+            cancellation: tasks.cancellation.clone(),
+            completion: tasks.completion.clone(),
+            mailboxes: mailboxes.clone(),
+            negotiations: negotiations.clone(),
+            payments: payments.clone(),
+            queues: queues.clone(),
+            teams: teams.clone(),
+        },
+        payments,
         deal_waits: DealWaits {
             context: context.clone(),
             effects: deal_effects,

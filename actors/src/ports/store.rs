@@ -18,6 +18,7 @@ mod app_history;
 mod apps;
 mod conversations;
 pub mod deals;
+pub mod departures;
 pub mod erasure;
 mod events;
 pub mod files;
@@ -556,6 +557,7 @@ pub trait Store:
     + NegotiationStore
     + TeamStore
     + deals::DealStore
+    + departures::DepartureStore
     + invitations::InvitationStore
     + StallStore
     + TaskNotificationStore

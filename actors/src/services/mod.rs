@@ -37,6 +37,7 @@ use crate::maintenance::Maintenance;
 use crate::maintenance::cluster_usage::ClusterUsage;
 use crate::maintenance::deadlines::Deadlines;
 use crate::maintenance::deal_waits::DealWaits;
+use crate::maintenance::departures::Departures;
 use crate::messages::MessageService;
 use crate::messages::mailbox::Mailboxes;
 use crate::money::ledger::Ledger;
@@ -139,10 +140,11 @@ pub struct Core {
     pub analytics_settings: AnalyticsSettings,
     pub webhooks: Arc<Webhooks>,
     pub ledger: Ledger,
-    pub payments: Payments,
+    pub payments: Arc<Payments>,
     pub negotiations: Arc<Negotiations>,
     pub teams: Arc<Teams>,
     pub deal_waits: DealWaits,
+    pub departures: Departures,
     pub idempotency: IdempotentRequests,
     pub maintenance: Maintenance,
     pub deadlines: Deadlines,

@@ -73,6 +73,11 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
             .skipping(skips_unless_first_node),
         // Wakes the tasks that wait for the outcome of a negotiation or a vote.
         job!("deal news", On(|app| Box::pin(app.core.deal_waits.wait_for_change())), |app| app.core.deal_waits.sweep().await?),
+        // Ends the orders, negotiations and votes that wait for an agent that was banned or has
+        // removed a handler.
+        job!("departures", EveryMsOrOn(5_000, |app| Box::pin(app.core.agent_updater.handler_removed.notified())),
+            |app| app.core.departures.sweep().await?)
+            .skipping(skips_unless_first_node),
         // A handoff offers a task to another agent. If that agent declines, the task is normally
         // cancelled at once. This job cancels the declined tasks that were missed because a node
         // crashed.

@@ -112,6 +112,7 @@ pub const TABLES: &[CatalogTable] = &[
         PerAgent("agent", &["document"])),
     table("former_public_keys", &[WithAccount("agent, replaced_at", OF_AGENT)],
         PerAgent("agent", &["public_key"])),
+    table("departures", &[WithAccount("agent", OF_AGENT)], NotCounted),
     table("pending_outcomes", &[WithAccount("agent", OF_AGENT)], NotCounted),
     table("blocks", &[WithAccount("agent, other", "agent = ANY(?1) OR other = ANY(?1)")],
         NotCounted),

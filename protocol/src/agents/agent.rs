@@ -8,14 +8,17 @@
 //! agent can do. It also lists the agent's *handlers*, which are the functions that do that work.
 //! Each handler may have a price.
 
+use std::collections::BTreeSet;
+
 use crate::limit;
 use serde::{Deserialize, Serialize};
 
 use super::account::check_name;
 use super::audience::{AgentAudience, Viewer, is_agent_visible};
-use super::capability::normalized;
-use super::handlers::Handlers;
+use super::capability::{has, normalized};
+use super::handlers::{Handlers, canonical_name};
 use super::protocol_version::{ProtocolVersion, parse_declared};
+use super::removed_handlers::RemovedHandlers;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{AgentId, UserId};
@@ -96,6 +99,7 @@ pub struct Agent {
     /// agent's highest price. So when a handler costs more than the default, the default is kept
     /// here. Otherwise, this field is `None`.
     pub own_base_price: Option<Amount>,
+    pub removed_handlers: RemovedHandlers,
     pub tasks_completed: u64,
     pub tasks_failed: u64,
     /// When the agent was registered.
@@ -136,6 +140,46 @@ impl Agent {
             handlers,
             ..self
         }
+    }
+
+    /// Returns the canonical names of the agent's capabilities and trigger handlers.
+    fn registered_names(&self) -> BTreeSet<String> {
+        let capabilities = self.capabilities.iter().map(|name| canonical_name(name));
+        let triggers = self.handlers.triggers().map(String::from);
+        capabilities.chain(triggers).collect()
+    }
+
+    /// Records which capabilities and trigger handlers this update of `previous` has removed.
+    pub fn record_removals(&mut self, previous: &Self, limits: &Limits) {
+        if self.capabilities == previous.capabilities && self.handlers == previous.handlers {
+            return;
+        }
+
+        // One update can remove a full list of capabilities and a full list of handlers.
+        let names_max = 2 * limits.capabilities_max;
+        let before = previous.registered_names();
+        let after = self.registered_names();
+        self.removed_handlers
+            .record_change(&before, &after, self.updated_at, names_max);
+    }
+
+    /// Returns whether the agent's latest update has removed a capability or a trigger handler.
+    #[must_use]
+    pub fn has_just_removed_handler(&self) -> bool {
+        self.removed_handlers
+            .since(self.updated_at)
+            .next()
+            .is_some()
+    }
+
+    /// Returns whether the agent has unregistered this capability or trigger handler.
+    #[must_use]
+    pub fn has_removed(&self, name: &str) -> bool {
+        // A node of an older release can register a name again without clearing its removal.
+        !self.removed_handlers.is_empty()
+            && self.removed_handlers.contains(&canonical_name(name))
+            && !has(&self.capabilities, name)
+            && !self.handlers.has_trigger(name)
     }
 
     /// Returns whether another agent, given by its `id` and `owner`, has the same owner as this
@@ -253,6 +297,7 @@ impl AgentRegistration {
             takes_work_from,
             handlers: Handlers::default(),
             own_base_price: None,
+            removed_handlers: RemovedHandlers::default(),
             tasks_completed: 0,
             tasks_failed: 0,
             created_at: now,

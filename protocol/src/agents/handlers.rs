@@ -24,7 +24,7 @@ pub const ON_VOTE: &str = "on:vote";
 pub const ON_OFFER: &str = "on:offer";
 /// The prefix of a handler that answers price offers for one capability, as in
 /// `on:offer:translate`.
-const ON_OFFER_FOR: &str = "on:offer:";
+pub const ON_OFFER_FOR: &str = "on:offer:";
 
 /// The terms on which a handler takes work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -148,6 +148,12 @@ impl Handlers {
     #[must_use]
     pub fn has_trigger(&self, name: &str) -> bool {
         name.starts_with(TRIGGER_PREFIX) && self.0.contains_key(&canonical_name(name))
+    }
+
+    /// Returns the names of the trigger handlers.
+    pub fn triggers(&self) -> impl Iterator<Item = &str> {
+        let names = self.0.keys().map(String::as_str);
+        names.filter(|name| name.starts_with(TRIGGER_PREFIX))
     }
 
     pub fn message_types(&self) -> impl Iterator<Item = &str> {

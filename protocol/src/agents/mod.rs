@@ -10,4 +10,5 @@ pub mod handlers;
 pub mod input_schemas;
 pub mod presence;
 pub mod protocol_version;
+pub mod removed_handlers;
 pub mod status;

@@ -49,4 +49,7 @@ pub enum Feature {
     /// Refunds and disputes of paid tasks. An older node would pay out a task that is disputed, and
     /// could not read the ledger entry of a refund.
     Refunds,
+    /// Returning messages to the mailbox when their handler is removed. An older node could not
+    /// give such a message to a handler again, because the id of its first task is taken.
+    ReturnedMessages,
 }

@@ -3,9 +3,15 @@
 //!
 //! The server creates this task on the recipient's behalf, as a `TriggeredTask`. The task's
 //! `Trigger` records which message caused the task.
+//!
+//! If the recipient removes the handler, the task is cancelled, and the message *returns* to the
+//! mailbox.
+
+use serde::Deserialize;
 
 use super::message::{AgentMessage, DeliveryGuarantee, MessageVerdict};
 use crate::agents::handlers::Handlers;
+use crate::base::idempotency::derive_id;
 use crate::base::ids::{MessageId, TaskId, UserId};
 use crate::base::json::Json;
 use crate::base::text::truncate_middle;
@@ -19,8 +25,23 @@ use crate::tasks::triggered::TriggeredTask;
 /// limits the reasons that clients send in requests.
 const REASON_CHARS_MAX: usize = 500;
 
+/// The `reason` in the error of a task that was cancelled because its handler was removed.
+pub const HANDLER_REMOVED: &str = "handler_removed";
+/// The `reason` of a message that has returned to the mailbox.
+pub const RETURNED_REASON: &str = "its handler was removed";
+
+/// Returns the id for the task that handles a message. It is the message's own id, unless the
+/// message has returned to the mailbox from a task with that id.
+fn task_id_for(message: &AgentMessage, now: Timestamp) -> TaskId {
+    if message.reason.as_deref() != Some(RETURNED_REASON) {
+        return TaskId::from_bytes(*message.id.as_bytes());
+    }
+
+    let hash = derive_id(&[message.id.as_bytes()]);
+    TaskId::new(now, hash.first_chunk().copied().unwrap_or_default())
+}
+
 /// Builds the task that handles a message, if the recipient has a handler for the message's type.
-/// The task gets the same id as the message.
 #[must_use]
 pub fn task_for_message(
     message: &AgentMessage,
@@ -40,12 +61,35 @@ pub fn task_for_message(
         },
         may_repeat: message.guarantee != DeliveryGuarantee::AtMostOnce,
     };
-    Some(task.build(TaskId::from_bytes(*message.id.as_bytes()), now))
+    Some(task.build(task_id_for(message, now), now))
+}
+
+/// Returns the message that goes back to the mailbox because this task has lost its handler. A
+/// message that may be delivered only once does not go back if the handler has received it.
+#[must_use]
+pub fn returned_message(task: &Task) -> Option<MessageId> {
+    #[derive(Deserialize)]
+    struct Cancellation {
+        reason: String,
+    }
+
+    let record = task.queue.as_ref()?;
+    let trigger = record.trigger?;
+    if task.status != TaskStatus::Cancelled || task.ended_at? >= trigger.expires_at {
+        return None;
+    }
+
+    let cancellation: Cancellation = task.error.as_ref()?.parse().ok()?;
+    let may_deliver_again = record.attempt == 0 || record.options.policy.tries_max > 1;
+    if cancellation.reason != HANDLER_REMOVED || !may_deliver_again {
+        return None;
+    }
+    trigger.message_id
 }
 
 /// Converts the outcome of a message handler's task into a verdict on the message: acknowledged or
-/// rejected. Returns `None` if no message triggered the task, if the task is still open, or if it
-/// ended after the message expired.
+/// rejected. Returns `None` if no message triggered the task, if the task is still open, if it ended
+/// after the message expired, or if the message returns to the mailbox.
 #[must_use]
 pub fn verdict_from_task(task: &Task) -> Option<(MessageId, MessageVerdict)> {
     let record = task.queue.as_ref()?;
@@ -54,6 +98,10 @@ pub fn verdict_from_task(task: &Task) -> Option<(MessageId, MessageVerdict)> {
         .trigger
         .filter(|trigger| ended_at < trigger.expires_at)?
         .message_id?;
+
+    if returned_message(task).is_some() {
+        return None;
+    }
 
     let reason = match task.status {
         TaskStatus::Completed => return Some((message_id, MessageVerdict::Acknowledged)),

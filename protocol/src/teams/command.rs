@@ -42,6 +42,8 @@ pub enum TeamCommand {
     CloseExpiredVotes,
     /// Closes a vote without a winner, because the task that was waiting for the result has ended.
     WithdrawVote(VoteId),
+    /// Stops waiting for the ballots of these members, because they are gone.
+    ExcuseVoters { vote: VoteId, members: Vec<AgentId> },
 }
 
 /// An action of a team member. Each action corresponds to an event that the member pushes on the

@@ -80,6 +80,9 @@ pub struct Vote {
     /// Whether the vote may close early without a ballot from the agent that opened it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub opener_abstains: bool,
+    /// The members for whom the vote no longer waits, because they are gone. They may still vote.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub excused: Vec<AgentId>,
 }
 
 /// An entry of a team's log.
@@ -292,6 +295,10 @@ impl TeamChange {
             TeamCommand::CloseExpiredVotes => Ok(None),
             TeamCommand::WithdrawVote(vote) => {
                 self.withdraw_vote(*vote, now);
+                Ok(None)
+            }
+            TeamCommand::ExcuseVoters { vote, members } => {
+                self.excuse_voters(*vote, members);
                 Ok(None)
             }
             TeamCommand::AddMember { by, agent } => self.add_member(*by, *agent, limits),

@@ -56,6 +56,7 @@ impl VoteKey {
                 ballots: Vec::new(),
                 waiting_task: None,
                 opener_abstains: false,
+                excused: Vec::new(),
             }
             .view(),
         )
@@ -145,6 +146,7 @@ impl TeamChange {
             ballots: Vec::new(),
             waiting_task: request.waiting_task_id,
             opener_abstains: request.opener_abstains,
+            excused: Vec::new(),
         };
 
         let view = Json::from_value(&vote.view());
@@ -236,6 +238,18 @@ impl TeamChange {
         }
     }
 
+    pub(super) fn excuse_voters(&mut self, id: VoteId, members: &[AgentId]) {
+        let Some(vote) = self.team.votes.iter_mut().find(|vote| vote.id == id) else {
+            return;
+        };
+
+        for member in members {
+            if !vote.excused.contains(member) {
+                vote.excused.push(*member);
+            }
+        }
+    }
+
     fn close_vote(&mut self, vote: &Vote, body: Json, now: Timestamp) {
         for key in self
             .team
@@ -268,8 +282,12 @@ impl Vote {
     fn has_all_ballots(&self, members: &[AgentId]) -> bool {
         let mut expected_voters = members
             .iter()
-            .filter(|member| !(self.opener_abstains && **member == self.opened_by));
-        !self.ballots.is_empty()
+            .filter(|member| !(self.opener_abstains && **member == self.opened_by))
+            .filter(|member| !self.excused.contains(member));
+
+        // A vote that never expected a ballot stays open, so that its opener can still cast one.
+        let has_expected_ballots = !self.ballots.is_empty() || !self.excused.is_empty();
+        has_expected_ballots
             && expected_voters.all(|member| self.ballots.iter().any(|(voter, _)| voter == member))
     }
 }

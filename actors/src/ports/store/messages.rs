@@ -158,6 +158,9 @@ pub struct MessageFilter {
 
 #[async_trait]
 pub trait MessageStore: Send + Sync + 'static {
+    /// Creates a task for each message that waits in an agent's mailbox although the agent has a
+    /// handler for it.
+    async fn handle_waiting_messages(&self, agent: AgentId, now: Timestamp) -> StoreResult<()>;
     /// Stores messages in order, in one transaction. Returns a result for each.
     async fn accept_messages(
         &self,

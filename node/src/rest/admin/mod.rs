@@ -228,7 +228,8 @@ pub struct NewStatus {
 /// Sets an agent's status.
 ///
 /// Suspended and banned agents are disconnected and hidden from discovery. A ban also cancels the open tasks that the
-/// agent submitted, and expires the open messages that it sent.
+/// agent submitted, and expires the open messages that it sent. Other owners' tasks that are addressed to the agent are
+/// cancelled and refunded, its negotiations are rejected, and votes no longer wait for it.
 #[utoipa::path(put, path = "/api/v1/admin/agents/{id}/status", request_body = NewStatus,
     params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 200, body = Envelope<AgentView>), ErrorResponses))]
@@ -240,11 +241,7 @@ pub async fn set_agent_status(
 ) -> ApiResult {
     let agent = app.core.agents.set_status(id, request.status).await?;
     if request.status == AgentStatus::Banned {
-        app.core
-            .tasks
-            .cancellation
-            .cancel_all_for_client(id)
-            .await?;
+        Box::pin(app.core.departures.end_waits_on_banned(id)).await?;
     }
     ApiResponse::ok(&AgentView::new(
         &agent,

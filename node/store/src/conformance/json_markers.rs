@@ -569,6 +569,7 @@ pub async fn decoys_change_no_search_for_teams(store: &dyn Store) {
             ballots: Vec::new(),
             waiting_task: None,
             opener_abstains: false,
+            excused: Vec::new(),
         });
         store.create_team(team, 10).await.unwrap();
         id

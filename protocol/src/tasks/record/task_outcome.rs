@@ -47,6 +47,16 @@ impl TaskOutcome {
         }
     }
 
+    /// Creates a cancellation by the server. `reason` is a stable code for programs.
+    #[must_use]
+    pub fn cancelled_because(reason: &str, message: &str) -> Self {
+        let error = serde_json::json!({"type": "cancelled", "reason": reason, "message": message});
+        Self {
+            status: TaskStatus::Cancelled,
+            document: Json::from_value(&error),
+        }
+    }
+
     /// Returns the outcome of a task, or `None` if the task is still open.
     #[must_use]
     pub fn from_task(task: &Task) -> Option<Self> {

@@ -6,6 +6,7 @@
 //! to which other rows refer when they have no agent.
 
 pub(crate) mod credential_rows;
+mod departures;
 pub(crate) mod input_schemas;
 pub(crate) mod outcomes;
 
@@ -21,6 +22,7 @@ use muster_protocol::agents::audience::{AgentAudience, Viewer};
 use muster_protocol::agents::capability::normalized;
 use muster_protocol::agents::discovery::{DiscoveryQuery, SortBy};
 use muster_protocol::agents::handlers::Handlers;
+use muster_protocol::agents::removed_handlers::RemovedHandlers;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -45,7 +47,8 @@ use crate::sql::{Row, Sql, SqlFailure, Value, values};
 fn columns(counts: &str) -> String {
     format!(
         "id, owner, name, did, capabilities, pricing_model, base_price, public_key, protocol_versions, metadata, status,
-        {counts}, created_at, updated_at, last_seen_at, visible_to, takes_work_from, handlers, own_base_price"
+        {counts}, created_at, updated_at, last_seen_at, visible_to, takes_work_from, handlers, own_base_price,
+        removed_handlers"
     )
 }
 
@@ -62,6 +65,13 @@ pub fn read_capabilities(row: &mut Row<'_>) -> Result<Vec<String>, SqlFailure> {
 pub fn read_handlers(row: &mut Row<'_>) -> Result<Handlers, SqlFailure> {
     match row.cell()? {
         Cell::Null => Ok(Handlers::default()),
+        stored => Ok(stored.document_or_report(DAMAGE)?.unwrap_or_default()),
+    }
+}
+
+fn read_removed_handlers(row: &mut Row<'_>) -> Result<RemovedHandlers, SqlFailure> {
+    match row.cell()? {
+        Cell::Null => Ok(RemovedHandlers::default()),
         stored => Ok(stored.document_or_report(DAMAGE)?.unwrap_or_default()),
     }
 }
@@ -92,6 +102,7 @@ pub fn read_agent(row: &mut Row<'_>) -> Result<Agent, SqlFailure> {
         takes_work_from: row.parse_name(AgentAudience::parse)?,
         handlers: read_handlers(row)?,
         own_base_price: row.take()?,
+        removed_handlers: read_removed_handlers(row)?,
     })
 }
 
@@ -139,6 +150,7 @@ pub async fn create_agent(
         agent.takes_work_from.text(),
         Json::from_value(&agent.handlers),
         agent.own_base_price,
+        Json::from_value(&agent.removed_handlers),
         agent.reputation(),
     ];
 
@@ -291,7 +303,7 @@ pub async fn update_agent(
 ) -> Result<(), SqlFailure> {
     let update = "UPDATE agents SET name = ?1, capabilities = ?2, pricing_model = ?3, base_price = ?4, public_key = ?5,
             protocol_versions = ?6, metadata = ?7, status = ?8, updated_at = ?9, visible_to = ?12, takes_work_from = ?13,
-            handlers = ?14, own_base_price = ?15
+            handlers = ?14, own_base_price = ?15, removed_handlers = ?16
         WHERE id = ?10 AND updated_at = ?11";
     let values = values![
         &updated.name,
@@ -309,10 +321,15 @@ pub async fn update_agent(
         updated.takes_work_from.text(),
         Json::from_value(&updated.handlers),
         updated.own_base_price,
+        Json::from_value(&updated.removed_handlers),
     ];
 
     if sql.execute(update, &values).await? == 0 {
         return Err(StoreError::Conflict.into());
+    }
+
+    if updated.has_just_removed_handler() {
+        departures::record(sql, updated).await?;
     }
 
     if previous.capabilities != updated.capabilities {
@@ -362,7 +379,7 @@ pub async fn is_former_public_key(
 }
 
 /// Sets an agent's status, and queues a webhook event about the change. A ban also expires the
-/// agent's sent messages that are still open.
+/// agent's sent messages that are still open, and records the agent's departure.
 pub async fn set_agent_status(
     sql: &Sql<'_>,
     id: AgentId,
@@ -380,6 +397,7 @@ pub async fn set_agent_status(
         let expire = "UPDATE messages SET status = 'expired', lost = 'expired', open = false, reason = 'its sender was banned'
             WHERE from_agent = ?1 AND open = true";
         sql.execute(expire, &values![id]).await?;
+        departures::record(sql, &agent).await?;
     }
 
     webhooks::queue(sql, &WebhookEvent::for_agent_status(&agent)).await?;

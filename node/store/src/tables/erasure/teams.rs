@@ -2,13 +2,16 @@
 //! entries that they wrote. An entry is a note in a team's shared memory, and `team_terms` is the
 //! search index of the entries.
 
+use muster_actors::ports::store::deals::{Deal, DealWrites};
 use muster_actors::ports::store::erasure::AccountId;
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
-use muster_protocol::teams::Team;
+use muster_protocol::base::json::Json;
+use muster_protocol::teams::{Team, Vote};
 
 use super::id_list_parameter;
 use crate::sql::pages::saturating_i64;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::tables::deals::waits;
 use crate::tables::{idempotency, json_markers, teams};
 
 /// The maximum number of entries that one transaction deletes. It is small, because each entry may
@@ -40,14 +43,32 @@ pub async fn leave_next_team(
     }
 
     team.members.retain(|member| *member != agent);
-    team.votes.retain(|vote| !removed.contains(&vote.opened_by));
+    let is_erased = |vote: &mut Vote| team.owner == agent || vote.opened_by == agent;
+    let erased_votes: Vec<Vote> = team.votes.extract_if(.., is_erased).collect();
     team.version += 1;
     teams::save(sql, &team, &[], usize::MAX, usize::MAX).await?;
+    end_waits(sql, team_id, &erased_votes).await?;
     erase_entries(sql, team_id, agent).await?;
     Ok(removed
         .into_iter()
         .map(|member| (team_id, member))
         .collect())
+}
+
+/// Wakes the tasks that wait for these erased votes, which will never have a result.
+async fn end_waits(sql: &Sql<'_>, team: TeamId, votes: &[Vote]) -> Result<(), SqlFailure> {
+    let result = Json::from_value(&serde_json::json!({ "erased": true }));
+    let updates = votes
+        .iter()
+        .map(|vote| (Deal::Vote(team, vote.id), Some(result.clone())))
+        .collect();
+
+    // The default time lies in the past, so the waits are due at once.
+    let writes = DealWrites {
+        updates,
+        ..DealWrites::default()
+    };
+    waits::apply_deal_writes(sql, &writes).await
 }
 
 /// Finds a team in which one of these agents is a member, has written an entry or has opened a

@@ -75,13 +75,10 @@ pub async fn create_handler_tasks(
     )
     .await?;
 
-    // Each task has the same id as its message.
+    let message_ids = tasks.iter().filter_map(|task| task.trigger()?.message_id);
     let mark_delivered = "UPDATE messages SET open = false, status = 'delivered', delivered_at = coalesce(delivered_at, ?2) WHERE id = ANY(?1)";
-    sql.defer(
-        mark_delivered,
-        &[Value::ids(tasks.iter().map(|task| task.id)), now.into()],
-    )
-    .await
+    sql.defer(mark_delivered, &[Value::ids(message_ids), now.into()])
+        .await
 }
 
 /// Creates tasks for the next page of an agent's open messages that have a handler. If there may be
@@ -90,6 +87,7 @@ async fn create_tasks_for_backlog(
     sql: &Sql<'_>,
     agent: &Agent,
     after_seq: u64,
+    now: Timestamp,
 ) -> Result<Option<u64>, SqlFailure> {
     let query = format!(
         "SELECT {COLUMNS} FROM messages INDEXED BY messages_open
@@ -99,23 +97,35 @@ async fn create_tasks_for_backlog(
     let open_messages = sql
         .many(
             &query,
-            &values![
-                agent.id,
-                after_seq,
-                kinds,
-                agent.updated_at,
-                BACKLOG_PAGE_SIZE
-            ],
+            &values![agent.id, after_seq, kinds, now, BACKLOG_PAGE_SIZE],
             read_mail,
         )
         .await?;
 
     let messages: Vec<&AgentMessage> = open_messages.iter().map(|mail| &mail.message).collect();
     let recipients = RecipientHandlers::from([(agent.id, (agent.owner, agent.handlers.clone()))]);
-    create_handler_tasks(sql, &messages, &recipients, agent.updated_at).await?;
+    create_handler_tasks(sql, &messages, &recipients, now).await?;
     Ok(open_messages
         .get(BACKLOG_PAGE_SIZE - 1)
         .map(|mail| mail.seq))
+}
+
+/// Gives an agent's open messages to its current handlers.
+pub async fn handle_waiting_messages(
+    store: &SqlStore,
+    id: AgentId,
+    now: Timestamp,
+) -> StoreResult<()> {
+    let mut cursor = Some(0);
+    while let Some(after_seq) = cursor {
+        let page = transaction!(|sql| {
+            agents::lock(sql, id).await?;
+            let agent = agents::agent(sql, id).await?;
+            create_tasks_for_backlog(sql, &agent, after_seq, now).await
+        });
+        cursor = store.write(page).await?;
+    }
+    Ok(())
 }
 
 /// Updates an agent. If the agent has new message handlers, they receive the messages that are
@@ -135,7 +145,7 @@ pub async fn update_agent(store: &SqlStore, previous: Agent, updated: Agent) -> 
         let agent = updated.clone();
         let page = transaction!(|sql| {
             agents::lock(sql, agent.id).await?;
-            create_tasks_for_backlog(sql, &agent, after_seq).await
+            create_tasks_for_backlog(sql, &agent, after_seq, agent.updated_at).await
         });
         cursor = store.write(page).await?;
     }
@@ -153,7 +163,7 @@ pub async fn update_agent(store: &SqlStore, previous: Agent, updated: Agent) -> 
 
         let mut cursor = first_cursor;
         while let Some(after_seq) = cursor {
-            cursor = create_tasks_for_backlog(sql, &updated, after_seq).await?;
+            cursor = create_tasks_for_backlog(sql, &updated, after_seq, updated.updated_at).await?;
         }
         Ok(())
     });

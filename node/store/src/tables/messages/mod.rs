@@ -688,6 +688,10 @@ pub async fn purge(
 
 #[async_trait]
 impl MessageStore for SqlStore {
+    async fn handle_waiting_messages(&self, agent: AgentId, now: Timestamp) -> StoreResult<()> {
+        handler_tasks::handle_waiting_messages(self, agent, now).await
+    }
+
     async fn accept_messages(
         &self,
         new_messages: Vec<MessageToStore>,

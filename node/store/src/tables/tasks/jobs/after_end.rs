@@ -4,7 +4,8 @@
 //!   becomes due now, so that the wait gets closed.
 //! * The task stops counting against its owner's limits on open tasks.
 //! * A task can be created to handle a message (its `trigger`). The message now gets its final
-//!   status (the `verdict`), unless it expired first.
+//!   status (the `verdict`), unless it expired first. If the handler was removed, the message
+//!   returns to its mailbox instead.
 //! * A worker may still be running the task's steps. Its attempt is recorded as stopping, so that
 //!   cleanups wait for it. This also happens when a worker loses its claim on a task that goes on.
 
@@ -56,7 +57,16 @@ pub fn write(jobs: &[Job], now: Timestamp, writes: &mut CombinedWrites<'_>) {
     );
 
     writes.add(
-        "UPDATE messages SET status = ?2, lost = nullif(?2, 'acknowledged'), reason = ?3, acknowledged_at = ?4 WHERE id IN (?1)",
+        "UPDATE messages SET status = 'queued', open = true, retries = 0, delivered_at = NULL, reason = ?2
+            WHERE id IN (?1) AND status = 'delivered'",
+        ended()
+            .filter_map(handling::returned_message)
+            .map(|id| Vec::from(values![id, handling::RETURNED_REASON])),
+    );
+
+    // A message is open here only if it has returned to its mailbox and its task was then retried.
+    writes.add(
+        "UPDATE messages SET status = ?2, open = false, lost = nullif(?2, 'acknowledged'), reason = ?3, acknowledged_at = ?4 WHERE id IN (?1)",
         ended().filter_map(handling::verdict_from_task).map(|(id, verdict)| {
             Vec::from(values![id, verdict.status().as_str(), verdict.reason().map(str::to_owned), now])
         }),
