@@ -1,5 +1,6 @@
 //! Wakes the tasks that wait for a deal, which is a negotiation or a team vote. A task receives an
-//! event when its deal changes. If the task ends first, the deal is ended too.
+//! event when its deal changes. If the task ends first, the deal is ended too. So is a
+//! negotiation whose latest offer was given to a handler that then failed.
 //!
 //! A waiting task has a row in the table `deal_waits`. The transaction that changes the task or the
 //! deal marks that row as due, and a periodic job processes the due rows. Every step can safely be
@@ -12,9 +13,11 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::base::ids::{NegotiationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::money::negotiation::NegotiationCommand;
 use muster_protocol::tasks::events::event::NewEvent;
+use serde::Deserialize;
 use serde_json::json;
 
 use crate::context::Context;
@@ -27,11 +30,20 @@ use crate::teams::Teams;
 /// The reason for rejecting a negotiation whose task has ended. The libraries recognize this text,
 /// and open a new negotiation when the task is retried.
 const TASK_ENDED_REASON: &str = "its task has ended";
+/// The handler's own error may quote the seller's private data, so the buyer does not get it.
+const HANDLER_FAILED_REASON: &str = "the seller's offer handler has failed";
 const WAITS_PER_PAGE: usize = 8;
 const PAGES_MAX: usize = 100;
 /// A row that cannot be processed is postponed by this long, so that it does not block the other
 /// rows.
 const RETRY_MS: i64 = 2_000;
+
+/// The part of an offer handler's input that identifies the offer.
+#[derive(Deserialize)]
+struct HandledOffer {
+    negotiation_id: NegotiationId,
+    round: usize,
+}
 
 pub struct DealWaits {
     pub(crate) context: Arc<Context>,
@@ -109,6 +121,7 @@ impl DealWaits {
         use ErrorCode::{NotFound, SessionExpired, SessionNotOpen};
         let ended = match wait.deal {
             Deal::Vote(team, vote) => self.teams.end_vote(team, vote).await,
+            Deal::FailedOffer(task) => self.reject_unanswered_offer(task).await,
             Deal::Negotiation(id) => {
                 let reject = NegotiationCommand::Reject {
                     by: wait.agent,
@@ -124,6 +137,27 @@ impl DealWaits {
             }
             ended => ended,
         }
+    }
+
+    /// Rejects the negotiation whose offer this task handled, unless another offer has followed.
+    async fn reject_unanswered_offer(&self, task: TaskId) -> Result<(), Refusal> {
+        let input = self.context.store.task(task).await?.input;
+        let Some(offer) = input.and_then(|input| input.parse::<HandledOffer>().ok()) else {
+            return Ok(());
+        };
+        let negotiation = self.negotiations.stored(offer.negotiation_id).await?;
+        if negotiation.offers.len() != offer.round {
+            return Ok(());
+        }
+
+        let reject = NegotiationCommand::Reject {
+            by: negotiation.provider.agent,
+            reason: Some(HANDLER_FAILED_REASON.into()),
+        };
+        self.negotiations
+            .apply_command(negotiation.id, reject)
+            .await
+            .map(drop)
     }
 
     async fn wake(&self, due: &DueDealWait) -> Result<(), Refusal> {

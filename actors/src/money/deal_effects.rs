@@ -15,6 +15,7 @@ use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
+use muster_protocol::money::negotiation::routing::route_offer;
 use muster_protocol::money::negotiation::{Negotiation, NegotiationSide, NegotiationStatus};
 use muster_protocol::tasks::agreements::agreed_capability;
 use muster_protocol::tasks::position::quota_key;
@@ -78,9 +79,13 @@ impl DealEffects {
 
         if negotiation.opened_by == NegotiationSide::Client {
             let provider = self.context.store.agent(negotiation.provider.agent).await?;
-            if let Some((handler, is_for_capability)) = provider
-                .handlers
-                .for_offer(agreed_capability(&negotiation.terms).as_deref())
+            let capability = agreed_capability(&negotiation.terms);
+            let route = route_offer(
+                &provider.handlers,
+                provider.pricing_model,
+                capability.as_deref(),
+            );
+            if let Some(route) = route
                 && !self
                     .context
                     .store
@@ -88,14 +93,17 @@ impl DealEffects {
                     .await?
                     .contains_key(&provider.id)
             {
-                let input = json!({
+                let mut input = json!({
                     "negotiation_id": negotiation.id, "round": offer.round, "amount": offer.amount, "terms": negotiation.terms,
-                    "is_for_capability": is_for_capability && negotiation.task.is_none(),
+                    "is_for_capability": route.is_for_capability && negotiation.task.is_none(),
                 });
+                if let Some(price) = route.fixed_price {
+                    input["fixed_price"] = json!(price);
+                }
                 writes.tasks.push(
                     self.build_handler_task(
                         &provider,
-                        handler,
+                        route.handler,
                         Json::from_value(&input),
                         opener,
                         negotiation.expires_at,

@@ -457,6 +457,7 @@ impl Negotiations {
         id: Option<NegotiationId>,
     ) -> Result<Negotiation, Refusal> {
         let now = self.context.environment.now();
+        let settings = request.apply_timeout(&self.sessions.rules().settings)?;
         let acquaintance = if request.task_id.is_some() {
             Acquaintance::SharedTask
         } else {
@@ -507,8 +508,7 @@ impl Negotiations {
             amount: request.amount,
             signature: request.signature,
         };
-        let negotiation =
-            opening.open(&self.sessions.rules().settings, &self.context.limits, now)?;
+        let negotiation = opening.open(&settings, &self.context.limits, now)?;
 
         self.context
             .quotas

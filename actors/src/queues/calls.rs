@@ -20,7 +20,7 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::streams::chunk::ChunkClaim;
 use muster_protocol::tasks::lifecycle::era::{LostCommit, TaskLoss};
 use muster_protocol::tasks::lifecycle::event::{
-    JobEffect, JobEvent, ProgressReport, WaitRequest, WorkerAction,
+    JobEffect, JobEvent, ProgressReport, Signal, WaitRequest, WorkerAction,
 };
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::NOBODY;
@@ -449,6 +449,13 @@ impl TaskCalls {
 impl WorkClaims for TaskCalls {
     fn chunk_refused(&self, principal: &Principal, task_id: TaskId, refusal: &Refusal) {
         self.record_rejection(principal, task_id, refusal);
+    }
+
+    fn wake_relaying_parent(&self, parent: TaskId) {
+        // This signal only wakes a task, and no budget has changed. If the signal is lost, the
+        // parent relays the output when the child ends.
+        let signal = JobEvent::Signal(Signal::BudgetRaised);
+        self.try_submit(parent, signal, Reply::NOBODY);
     }
 
     async fn commit_lost(

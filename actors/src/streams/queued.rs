@@ -43,6 +43,9 @@ pub(crate) trait WorkClaims: Send + Sync {
     /// Records on the claim why a chunk was rejected.
     fn chunk_refused(&self, principal: &Principal, task: TaskId, refusal: &Refusal);
 
+    /// Wakes a parent that relays a child's output, because the child has written again.
+    fn wake_relaying_parent(&self, parent: TaskId);
+
     /// Restarts or ends a task that has lost chunks or its ending in a database failover.
     /// `attempt` is the latest attempt known to have written, or 0 for a direct task.
     async fn commit_lost(

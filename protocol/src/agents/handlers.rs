@@ -25,6 +25,8 @@ pub const ON_OFFER: &str = "on:offer";
 /// The prefix of a handler that answers price offers for one capability, as in
 /// `on:offer:translate`.
 pub const ON_OFFER_FOR: &str = "on:offer:";
+/// The handler with which a library answers offers for all capabilities that are not negotiable.
+pub const ON_OFFER_FIXED: &str = "on:offer:*";
 
 /// The terms on which a handler takes work.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
@@ -63,10 +65,16 @@ pub fn canonical_name(name: &str) -> String {
 /// Returns the message type that the handler `name` receives, such as `ping` for `on:ping`. Returns
 /// `None` if the handler is not a message handler.
 fn message_type(name: &str) -> Option<&str> {
-    if [ON_VOTE, ON_OFFER].contains(&name) || name.starts_with(ON_OFFER_FOR) {
+    if name == ON_VOTE || is_offer_handler(name) {
         return None;
     }
     name.strip_prefix(TRIGGER_PREFIX)
+}
+
+/// Returns whether the handler `name` answers price offers.
+#[must_use]
+pub fn is_offer_handler(name: &str) -> bool {
+    name == ON_OFFER || name.starts_with(ON_OFFER_FOR)
 }
 
 impl Handlers {
@@ -119,7 +127,9 @@ impl Handlers {
         }
 
         let limit = limit!(limits, capabilities_max);
-        if handlers.len() > limit.value {
+        // The libraries add this handler themselves, so it must not put an agent over the limit.
+        let added_count = usize::from(handlers.contains_key(ON_OFFER_FIXED));
+        if handlers.len() - added_count > limit.value {
             return Err(limit.too_large_error(ErrorCode::InvalidPayload, FIELD, "items"));
         }
         Ok(Self(handlers))
@@ -180,6 +190,12 @@ impl Handlers {
         Some(name.as_str())
     }
 
+    /// Returns whether any capability is for sale, so that a worker may serve [`ON_OFFER_FIXED`].
+    #[must_use]
+    pub fn has_fixed_terms(&self) -> bool {
+        self.0.values().any(|options| options.price.is_some())
+    }
+
     /// Chooses the handler that answers a price offer. Returns the handler's name and a flag. The
     /// flag is `true` if the handler was declared specifically for the offer's capability.
     ///
@@ -190,18 +206,20 @@ impl Handlers {
     ///
     /// If no handler matches the offer, this function still picks one of the agent's offer
     /// handlers, so that the handler can reject the offer. Otherwise, the buyer would wait for an
-    /// answer that never comes.
+    /// answer that never comes. The result is never [`ON_OFFER_FIXED`], which does not negotiate.
     #[must_use]
     pub fn for_offer(&self, capability: Option<&str>) -> Option<(&str, bool)> {
         let capability = capability
             .or_else(|| self.only_priced_capability())
             .map(normalized);
-        let names = || self.0.keys().map(String::as_str);
+        let names = || {
+            let all_names = self.0.keys().map(String::as_str);
+            all_names.filter(|name| *name != ON_OFFER_FIXED)
+        };
         let exact_match = names().find(|name| {
             capability.is_some() && name.strip_prefix(ON_OFFER_FOR) == capability.as_deref()
         });
-        let any_offer_handler =
-            || names().find(|name| *name == ON_OFFER || name.starts_with(ON_OFFER_FOR));
+        let any_offer_handler = || names().find(|name| is_offer_handler(name));
         exact_match
             .or_else(any_offer_handler)
             .map(|name| (name, exact_match.is_some()))

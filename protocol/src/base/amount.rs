@@ -7,22 +7,34 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::value::RawValue;
 
 /// A non-negative amount in millionths of the currency unit. It is deserialized from a decimal
-/// string or a JSON number with at most six fraction digits, and is always serialized as a decimal
+/// string or a JSON number, as [`Amount::parse`] describes, and is always serialized as a decimal
 /// string.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Amount(i64);
 
 const MICROS_PER_UNIT: i64 = 1_000_000;
 const FRACTION_DIGITS_MAX: usize = 6;
+/// How far a float may be from the amount that it stands for. The libraries use the same numbers.
+const FLOAT_ERROR_MAX: f64 = 1e-9;
+/// Large floats are less precise, so their error may also be this fraction of their value.
+const FLOAT_RELATIVE_ERROR_MAX: f64 = 1e-14;
+/// Zero allows a smaller error, so that a very low price is rejected instead of becoming free.
+const FLOAT_ERROR_AT_ZERO_MAX: f64 = 1e-12;
+/// Above this value, a float cannot tell neighbouring amounts apart.
+const FLOAT_MAX: f64 = 1e9;
 
-/// The text is not a valid amount. For example, it is negative or too large, or has an exponent or
-/// more than six fraction digits.
+/// The text is not a valid amount. For example, it is negative or too large, or has more than
+/// six fraction digits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "an amount must be a non-negative decimal number such as 1020.50, with at most six decimal places \
      and no comma or currency symbol"
 )]
 pub struct InvalidAmount;
+
+fn all_digits(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
 
 impl Amount {
     pub const ZERO: Self = Self(0);
@@ -61,13 +73,40 @@ impl Amount {
         Self(self.0.saturating_mul(2))
     }
 
-    /// Parses a plain decimal number such as `12`, `12.5` or `0.000001`.
+    /// Parses a plain decimal number such as `12`, `12.5` or `0.000001`. Also accepts a printed
+    /// float that is within rounding error of an amount, such as `0.30000000000000004` or `5e-05`.
     ///
     /// # Errors
-    /// Fails if the text has any other format, including an exponent or a sign.
+    /// Fails if the text has any other format, or if its value would have to be rounded.
     pub fn parse(text: &str) -> Result<Self, InvalidAmount> {
+        Self::parse_exact(text).or_else(|error| Self::parse_float(text).ok_or(error))
+    }
+
+    fn parse_float(text: &str) -> Option<Self> {
+        let is_decimal = text
+            .split_once('.')
+            .is_some_and(|(units, fraction)| all_digits(units) && all_digits(fraction));
+        // Programs print small floats with a negative exponent.
+        if !is_decimal && !text.contains("e-") {
+            return None;
+        }
+
+        let value: f64 = text.parse().ok()?;
+        let micros = (value * MICROS_PER_UNIT as f64).round();
+        let error = (value - micros / MICROS_PER_UNIT as f64).abs();
+        let error_max = if micros == 0.0 {
+            FLOAT_ERROR_AT_ZERO_MAX
+        } else {
+            FLOAT_ERROR_MAX.max(value * FLOAT_RELATIVE_ERROR_MAX)
+        };
+        if value.abs() > FLOAT_MAX || error >= error_max {
+            return None;
+        }
+        Self::from_micros(micros as i64)
+    }
+
+    fn parse_exact(text: &str) -> Result<Self, InvalidAmount> {
         let (units, fraction) = text.split_once('.').unwrap_or((text, "0"));
-        let all_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());
         if !all_digits(units) || !all_digits(fraction) || fraction.len() > FRACTION_DIGITS_MAX {
             return Err(InvalidAmount);
         }
@@ -149,6 +188,33 @@ mod tests {
                     .to_string(),
                 text
             );
+        }
+    }
+
+    #[test]
+    fn a_float_within_rounding_error_is_that_amount() {
+        let many_dimes: f64 = [0.1; 10_000].iter().sum();
+        for (float, micros) in [
+            (3.0 * 0.1, 300_000),
+            (100.1 - 100.0, 100_000),
+            (0.3 - 0.1 - 0.2, 0),
+            (0.000_005, 5),
+            (many_dimes, 1_000_000_000),
+            (1e8 * 1.1, 110_000_000_000_000),
+        ] {
+            let json = serde_json::to_string(&float).unwrap();
+            let parsed = serde_json::from_str::<Amount>(&json).ok();
+            assert_eq!(parsed, Some(Amount(micros)), "{json}");
+        }
+
+        for text in [
+            "0.3333333333333333",
+            "1e-07",
+            "1e-10",
+            "-1e-05",
+            "0.30000001",
+        ] {
+            assert_eq!(Amount::parse(text), Err(InvalidAmount), "{text}");
         }
     }
 

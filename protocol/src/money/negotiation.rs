@@ -20,6 +20,7 @@
 pub mod agreement;
 mod opening;
 pub mod request;
+pub mod routing;
 mod view;
 
 use crate::limit;

@@ -13,6 +13,8 @@ use super::StoreResult;
 pub enum Deal {
     Negotiation(NegotiationId),
     Vote(TeamId, VoteId),
+    /// The negotiation whose offer this task has failed to answer. The buyer is still waiting.
+    FailedOffer(TaskId),
 }
 
 impl Deal {
@@ -21,6 +23,7 @@ impl Deal {
         match self {
             Self::Negotiation(id) => *id.as_bytes(),
             Self::Vote(_, id) => *id.as_bytes(),
+            Self::FailedOffer(task) => *task.as_bytes(),
         }
     }
 }

@@ -38,6 +38,9 @@ const LOOKUP_FAILED: u64 = u64::MAX;
 /// model. Faster acknowledgements would not speed it up, so its chunks are committed with less
 /// urgency.
 const PACED_GAP_MS: u64 = 8;
+/// A pause of this length counts as silence. The libraries park a parent only after its streamed
+/// child has been silent for five seconds, so this must be shorter.
+const SILENCE_MS: u64 = 3_000;
 
 /// What the next append will write.
 #[derive(Default)]
@@ -104,6 +107,12 @@ impl ChunkWriter {
         } else {
             CommitUrgency::Urgent
         }
+    }
+
+    /// Returns whether the stream has had no recent append on this node.
+    pub fn has_been_silent(&self, now_ms: u64) -> bool {
+        self.appended_at_ms
+            .is_none_or(|at_ms| now_ms >= at_ms + SILENCE_MS)
     }
 
     /// Records an append that starts at `first_seq`. Returns the append's acknowledgements for

@@ -76,6 +76,18 @@ impl LoadedStream {
         let context = &registry.context;
         context.quotas.add(task.client_owner, append.weight());
 
+        // A parent that relays this output may have left its worker during the silence.
+        if task
+            .queue
+            .as_ref()
+            .is_some_and(|record| record.wakes_parent)
+            && self.writer.has_been_silent(self.active_at_ms)
+            && let Some(parent) = task.parent()
+            && let Some(queues) = registry.queues()
+        {
+            queues.wake_relaying_parent(parent);
+        }
+
         self.ownership.record_append();
         let local_acks = self.writer.record_append(first_seq, self.active_at_ms);
         let on_stored = commit_callback(self.io.clone(), last_seq, local_acks);

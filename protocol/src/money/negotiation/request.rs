@@ -6,7 +6,7 @@
 
 use serde::Deserialize;
 
-use super::{Negotiation, NegotiationCommand, check_reason};
+use super::{Negotiation, NegotiationCommand, NegotiationSettings, check_reason};
 use crate::agents::agent::Agent;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -34,6 +34,9 @@ pub struct OpenNegotiationRequest {
     /// task receives the event `muster:deal:<id>` whenever the other agent responds, and when the
     /// negotiation ends. If the task ends before the negotiation does, the negotiation is rejected.
     pub waiting_task_id: Option<TaskId>,
+    /// How long the negotiation may stay open before it expires. The setting
+    /// `negotiation.timeout_ms` is the default and the maximum.
+    pub timeout_ms: Option<u64>,
     /// The id for the new negotiation, which must be an unused UUID. The id is part of the signed
     /// text, so a caller that signs the first proposal must choose the id and send it here.
     pub session_id: Option<String>,
@@ -83,6 +86,26 @@ impl OpenNegotiationRequest {
             && self.task_id == negotiation.task
             && has_same_counterparty()
             && has_same_terms()
+    }
+
+    /// Returns the server's settings, with the shorter timeout that this request may ask for.
+    ///
+    /// # Errors
+    /// Fails if the timeout is zero.
+    pub fn apply_timeout(
+        &self,
+        settings: &NegotiationSettings,
+    ) -> Result<NegotiationSettings, Refusal> {
+        if self.timeout_ms == Some(0) {
+            let error = Refusal::field(ErrorCode::InvalidPayload, "timeout_ms", "must be positive");
+            return Err(error);
+        }
+
+        let requested_ms = self.timeout_ms.and_then(|ms| i64::try_from(ms).ok());
+        Ok(NegotiationSettings {
+            timeout_ms: settings.timeout_ms.min(requested_ms.unwrap_or(i64::MAX)),
+            ..settings.clone()
+        })
     }
 
     /// The negotiation id, if the caller chose one.

@@ -8,7 +8,7 @@
 use async_trait::async_trait;
 use muster_actors::ports::store::deals::{Deal, DealStore, DealWait, DealWrites, DueDealWait};
 use muster_actors::ports::store::{StoreError, StoreResult};
-use muster_protocol::base::ids::{NegotiationId, TeamId, VoteId};
+use muster_protocol::base::ids::{NegotiationId, TaskId, TeamId, VoteId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::tasks::damage::PLACEHOLDER;
@@ -17,6 +17,7 @@ use muster_protocol::tasks::worker_check::check_worker;
 use crate::SqlStore;
 use crate::damage::Damage;
 use crate::sql::{Row, Sql, SqlFailure, transaction, values};
+use crate::tables::tasks::jobs::after_end::FAILED_OFFER_TEAM;
 use crate::tables::tasks::jobs::locks;
 use crate::tables::tasks::writes;
 
@@ -28,10 +29,10 @@ const NO_TEAM: [u8; 16] = [0; 16];
 /// negotiation. A negotiation and a vote can have the same id, because an agent may choose any id
 /// for a new negotiation. `team` is part of the primary key, which keeps their rows apart.
 fn team_key(deal: Deal) -> [u8; 16] {
-    if let Deal::Vote(team, _) = deal {
-        *team.as_bytes()
-    } else {
-        NO_TEAM
+    match deal {
+        Deal::Negotiation(_) => NO_TEAM,
+        Deal::Vote(team, _) => *team.as_bytes(),
+        Deal::FailedOffer(_) => FAILED_OFFER_TEAM,
     }
 }
 
@@ -82,6 +83,7 @@ pub async fn apply_deal_writes(sql: &Sql<'_>, writes: &DealWrites) -> Result<(),
 fn read_due_wait(row: &mut Row<'_>) -> Result<DueDealWait, SqlFailure> {
     let deal = match (row.take::<[u8; 16]>()?, row.take::<[u8; 16]>()?) {
         (id, NO_TEAM) => Deal::Negotiation(NegotiationId::from_bytes(id)),
+        (id, FAILED_OFFER_TEAM) => Deal::FailedOffer(TaskId::from_bytes(id)),
         (id, team) => Deal::Vote(TeamId::from_bytes(team), VoteId::from_bytes(id)),
     };
     Ok(DueDealWait {
