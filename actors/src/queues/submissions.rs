@@ -20,7 +20,7 @@ use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::conversations::conversation::{NewTurn, TurnPlacement};
 use muster_protocol::queues::batch::Batch;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
-use muster_protocol::tasks::lifecycle::job::Job;
+use muster_protocol::tasks::lifecycle::job::{Job, JobSubject};
 use muster_protocol::tasks::position;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::tasks::record::payment::EscrowState;
@@ -72,6 +72,15 @@ impl Submission {
             .and_then(|record| record.steering_limits.clone());
         job.state.steered_by = (!self.steering.is_empty()).then(|| limits.unwrap_or_default());
         job
+    }
+
+    /// See [`Task::without_escrow_after`].
+    pub fn without_escrow_after(&self, refusal: &Refusal) -> Option<Self> {
+        Some(Self {
+            task: Arc::new(self.task.without_escrow_after(refusal.code)?),
+            inheritance: self.inheritance.clone(),
+            steering: self.steering.clone(),
+        })
     }
 }
 
@@ -278,7 +287,26 @@ impl Submissions {
     }
 
     /// Adds a turn to its conversation.
-    pub async fn submit_turn(&self, mut turn: NewTurn) -> Result<AddedTurn, Refusal> {
+    pub async fn submit_turn(&self, turn: NewTurn) -> Result<AddedTurn, Refusal> {
+        let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
+        if !task.payment.is_escrow_optional {
+            return self.store_turn(turn).await;
+        }
+
+        let refusal = match Box::pin(self.store_turn(turn.clone())).await {
+            Ok(added) => return Ok(added),
+            Err(refusal) => refusal,
+        };
+        let unpaid_task = task.without_escrow_after(refusal.code).ok_or(refusal)?;
+        let job = Job {
+            as_created: Some(Arc::new(unpaid_task.clone())),
+            subject: JobSubject::Task(Box::new(unpaid_task)),
+            ..turn.job
+        };
+        Box::pin(self.store_turn(NewTurn { job, ..turn })).await
+    }
+
+    async fn store_turn(&self, mut turn: NewTurn) -> Result<AddedTurn, Refusal> {
         let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
         self.streams.prepare_new_stream(&mut turn.job);
         let added = if turn.poster.is_none() && may_join_batch(&turn.job) {

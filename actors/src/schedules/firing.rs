@@ -320,6 +320,12 @@ impl Schedules {
             return Err(refusal);
         };
 
+        // Another task has spent the client's earnings. The run stays due, and its task is then
+        // built again without escrow.
+        if refusal.code == ErrorCode::InsufficientBalance && start.has_optional_escrow() {
+            return Ok(None);
+        }
+
         schedule.record_run(
             ScheduleRun::refused(start.due_at(), &refusal),
             self.context.environment.now(),

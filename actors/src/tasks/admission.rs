@@ -113,22 +113,38 @@ impl TaskAdmission {
     }
 
     /// Builds a task's payment. The price is held in escrow if the client's account has ever been
-    /// funded, or if the setting `ledger.required` is on.
+    /// funded, or if the setting `ledger.required` is on. A client that was never funded pays
+    /// another owner from its earnings, if they cover the price.
     async fn payment(
         &self,
+        provider: Option<&Agent>,
         client: &Agent,
+        request: &TaskRequest,
         price: Option<Amount>,
-        price_max: Option<Amount>,
     ) -> Result<Payment, Refusal> {
-        let uses_escrow = match price {
-            None => false,
-            Some(_) if self.ledger.required => true,
-            Some(_) => {
-                let account = LedgerAccount::Agent(client.id);
-                self.context.store.balance(account).await?.is_funded
-            }
+        let Some(amount) = price.filter(|_| !self.ledger.required) else {
+            return self.escrow_payment(price, request.max_price).await;
         };
-        self.new_payment(price, price_max, uses_escrow).await
+
+        let account = LedgerAccount::Agent(client.id);
+        let balance = self.context.store.balance(account).await?;
+        if balance.is_funded {
+            return self.escrow_payment(price, request.max_price).await;
+        }
+
+        let stays_with_owner = match provider {
+            Some(provider) => provider.shares_owner_with(client.id, client.owner),
+            None => request.is_for_own_agents(),
+        };
+        let pays_from_earnings = !stays_with_owner && balance.available >= amount;
+        let is_escrow_demanded = self.settings.require_base_price
+            && provider.is_some_and(|provider| provider.default_price() > Amount::ZERO);
+
+        let mut payment = self
+            .new_payment(price, request.max_price, pays_from_earnings)
+            .await?;
+        payment.is_escrow_optional = pays_from_earnings && !is_escrow_demanded;
+        Ok(payment)
     }
 
     /// Builds the payment for a task request. The money always goes into escrow if the request has
@@ -161,7 +177,7 @@ impl TaskAdmission {
         if has_handler_price || request.agreement_id.is_some() || request.up_to.is_some() {
             return self.escrow_payment(price, request.max_price).await;
         }
-        self.payment(client, price, request.max_price).await
+        self.payment(provider, client, request, price).await
     }
 
     /// Builds a payment that is held in escrow even if the client was never funded. Handoffs and

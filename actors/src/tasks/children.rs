@@ -208,21 +208,44 @@ impl ChildTasks {
                     task: *task,
                     existed: true,
                 }),
-                Ok(PreparedChild::New(new)) => match results.next().ok_or(ErrorCode::Internal)? {
-                    Ok(()) => Ok(CreatedTask {
-                        task: Arc::unwrap_or_clone(new.task),
-                        existed: false,
-                    }),
-                    Err(refusal) => {
-                        self.recover_from_refusal(key, Some(&new.task), refusal)
-                            .await
-                    }
-                },
+                Ok(PreparedChild::New(new)) => {
+                    let stored = results.next().ok_or(ErrorCode::Internal)?;
+                    self.finish_creation(parent.id, new, key, stored).await
+                }
                 Err(refusal) => self.recover_from_refusal(key, None, refusal).await,
             });
         }
 
         Ok(children)
+    }
+
+    /// Interprets the result of storing a new child. If the child's siblings have spent the worker's
+    /// earnings, the child is stored without escrow.
+    async fn finish_creation(
+        &self,
+        parent: TaskId,
+        mut child: Submission,
+        key: Option<RequestHash>,
+        mut stored: Result<(), Refusal>,
+    ) -> Result<CreatedTask, Refusal> {
+        if let Err(refusal) = &stored
+            && let Some(unpaid_child) = child.without_escrow_after(refusal)
+        {
+            child = unpaid_child;
+            let mut results = Box::pin(self.submissions.submit_children(parent, &[&child])).await;
+            stored = results.pop().ok_or(ErrorCode::Internal)?;
+        }
+
+        match stored {
+            Ok(()) => Ok(CreatedTask {
+                task: Arc::unwrap_or_clone(child.task),
+                existed: false,
+            }),
+            Err(refusal) => {
+                self.recover_from_refusal(key, Some(&child.task), refusal)
+                    .await
+            }
+        }
     }
 
     /// Makes the new task of a hiring or a handoff a child of `parent`. The new task's client must
@@ -243,7 +266,7 @@ impl ChildTasks {
             child.tags = std::mem::take(&mut child.tags).inherit_from(&parent.tags)?;
         }
         let mut record = QueueRecord::for_named_provider(child.provider, child.created_at, None);
-        record.links = self.links_for_child(worker, &parent)?;
+        record.links = self.links_for_child(worker, &parent).await?;
         self.factory.set_queue_record(child, record).await
     }
 
@@ -491,10 +514,11 @@ impl ChildTasks {
     }
 
     /// Builds the links from a new child to its ancestors, its conversation and its budget.
-    fn links_for_child(&self, worker: &Agent, parent: &Task) -> Result<TaskLinks, Refusal> {
+    async fn links_for_child(&self, worker: &Agent, parent: &Task) -> Result<TaskLinks, Refusal> {
         let TaskLinks {
             conversation,
             mut ancestors,
+            mut outer_payers,
             ..
         } = parent
             .queue
@@ -508,6 +532,11 @@ impl ChildTasks {
             return Err(limit
                 .refusal(ErrorCode::LimitReached)
                 .for_field(PARENT_FIELD));
+        }
+
+        let upgrades = &self.context.upgrades;
+        if !outer_payers.is_empty() && !upgrades.allows(Feature::CleanupPurchases).await? {
+            outer_payers.clear();
         }
 
         // A child inherits the parent's budget only if the worker has the same owner as the
@@ -526,6 +555,7 @@ impl ChildTasks {
             ancestors,
             inherits_budget: has_budget,
             budget_ancestor_index: budget_depth,
+            outer_payers,
             ..TaskLinks::default()
         })
     }
@@ -539,7 +569,7 @@ impl ChildTasks {
         let ChildTaskSpec {
             mut request, key, ..
         } = spec;
-        let links = self.links_for_child(worker, parent)?;
+        let links = self.links_for_child(worker, parent).await?;
         request.external_client = parent.external_client.clone().or(request.external_client);
         if worker.shares_owner_with(parent.client, parent.client_owner) {
             request.tags = Some(

@@ -122,21 +122,12 @@ impl Hirings {
             updated_at: task.created_at,
         };
 
-        let earlier = if parent.is_some() {
-            Box::pin(
-                self.children
-                    .submit_adopted(task.clone(), ChildOrigin::Hiring(hiring.clone())),
-            )
-            .await?
-        } else {
-            let stored = self
-                .context
-                .store
-                .create_task(task.clone(), Some(hiring.clone()))
-                .await;
-            self.submitter
-                .existing_task_on_conflict(&task, stored)
-                .await?
+        let earlier = match Box::pin(self.store_hiring(&hiring, &task)).await {
+            Ok(earlier) => earlier,
+            Err(refusal) => {
+                task = task.without_escrow_after(refusal.code).ok_or(refusal)?;
+                Box::pin(self.store_hiring(&hiring, &task)).await?
+            }
         };
 
         if let Some(existing_task) = earlier {
@@ -146,6 +137,19 @@ impl Hirings {
 
         self.announcer.notify_submitted(&task, Some(&hiring));
         Ok((hiring, task))
+    }
+
+    /// Stores a new hiring with its task. Returns the earlier task instead, if a request with the
+    /// same idempotency key has created one.
+    async fn store_hiring(&self, hiring: &Hiring, task: &Task) -> Result<Option<Task>, Refusal> {
+        if task.parent().is_some() {
+            let origin = ChildOrigin::Hiring(hiring.clone());
+            return Box::pin(self.children.submit_adopted(task.clone(), origin)).await;
+        }
+
+        let store = &self.context.store;
+        let stored = store.create_task(task.clone(), Some(hiring.clone())).await;
+        self.submitter.existing_task_on_conflict(task, stored).await
     }
 
     /// Retries a failed or cancelled hiring with a new task that has the same content.
@@ -185,17 +189,22 @@ impl Hirings {
         self.admission.admit(&task).await?;
         self.fail_if_provider_offline(&mut task, may_queue);
 
-        let hiring = self
-            .context
-            .store
-            .retry_hiring(hiring.id, task.clone())
-            .await
-            .map_err(|error| match error {
-                StoreError::Conflict => Refusal::from(ErrorCode::HiringNotActive),
-                other => other.into(),
-            })?;
+        let hiring = match self.store_retry(hiring.id, &task).await {
+            Ok(hiring) => hiring,
+            Err(refusal) => {
+                task = task.without_escrow_after(refusal.code).ok_or(refusal)?;
+                self.store_retry(hiring.id, &task).await?
+            }
+        };
         self.announcer.notify_submitted(&task, Some(&hiring));
         Ok((hiring, task))
+    }
+
+    async fn store_retry(&self, hiring: HiringId, task: &Task) -> Result<Hiring, Refusal> {
+        match self.context.store.retry_hiring(hiring, task.clone()).await {
+            Err(StoreError::Conflict) => Err(ErrorCode::HiringNotActive.into()),
+            stored => Ok(stored?),
+        }
     }
 
     /// If the agent has just lost its connection, waits briefly for it to reconnect. The agent's

@@ -292,14 +292,19 @@ impl TaskRetries {
 
     async fn submit_as_child(
         &self,
-        submission: Submission,
+        mut submission: Submission,
         parent: TaskId,
     ) -> Result<Task, Refusal> {
         self.admission.admit(&submission.task).await?;
-        let result = self
-            .submissions
-            .submit_retried_child(parent, &submission)
-            .await;
+        let submissions = &self.submissions;
+        let mut result = submissions.submit_retried_child(parent, &submission).await;
+        if let Err(refusal) = &result
+            && let Some(unpaid_retry) = submission.without_escrow_after(refusal)
+        {
+            submission = unpaid_retry;
+            result = Box::pin(submissions.submit_retried_child(parent, &submission)).await;
+        }
+
         match (result, submission.task.payment.request_hash) {
             (Err(refusal), Some(key)) if refusal.code == ErrorCode::IdempotencyMismatch => {
                 Ok(self.context.store.task_of_request(key).await?)

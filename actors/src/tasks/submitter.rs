@@ -82,10 +82,23 @@ impl Submitter {
 
     /// Stores and announces a new task. Returns the task as it was created, even if a worker has
     /// already picked it up.
-    pub(crate) async fn submit(&self, submission: Submission) -> Result<Task, Refusal> {
-        let task = submission.task.clone();
+    pub(crate) async fn submit(&self, mut submission: Submission) -> Result<Task, Refusal> {
         // Check the storage quota, and attach the files that the input refers to.
-        self.admission.admit(&task).await?;
+        self.admission.admit(&submission.task).await?;
+
+        let earlier = match self.store_and_announce(&submission).await {
+            Ok(earlier) => earlier,
+            Err(refusal) => {
+                submission = submission.without_escrow_after(&refusal).ok_or(refusal)?;
+                Box::pin(self.store_and_announce(&submission)).await?
+            }
+        };
+        Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(submission.task)))
+    }
+
+    /// Returns the earlier task instead, if a request with the same idempotency key has created one.
+    async fn store_and_announce(&self, submission: &Submission) -> Result<Option<Task>, Refusal> {
+        let task = &submission.task;
         let notify = {
             let announcer = self.announcer.clone();
             let task = task.clone();
@@ -93,18 +106,16 @@ impl Submitter {
         };
 
         let stored = match task.queue {
-            Some(_) => self.submissions.submit(&submission, notify).await,
+            Some(_) => self.submissions.submit(submission, notify).await,
             None => self
                 .context
                 .store
-                .create_task(Task::clone(&task), None)
+                .create_task(Task::clone(task), None)
                 .await
                 .map(|()| notify()),
         };
 
-        drop(submission);
-        let earlier = self.existing_task_on_conflict(&task, stored).await?;
-        Ok(earlier.unwrap_or_else(|| Arc::unwrap_or_clone(task)))
+        self.existing_task_on_conflict(task, stored).await
     }
 
     /// Interprets the result of storing a task. Storing fails if an earlier request had the same

@@ -112,11 +112,18 @@ impl UsageService {
     /// Handles a child that was rejected because its price exceeds a budget. Returns how long the
     /// parent should sleep before it tries again, or `None` if the parent should get the error.
     pub(crate) async fn stop_for_price(&self, child: &Arc<Task>) -> Result<Option<i64>, Refusal> {
+        // Only a budget in the child's own tree makes the parent wait. A cleanup must not be held up
+        // by the budget of the task that registered it.
+        let is_ancestor = |task: &Task| {
+            let record = child.queue.as_ref();
+            record.is_some_and(|record| record.links.ancestors.contains(&task.id))
+        };
+
         match self.context.store.exceeded_budget(child.clone()).await? {
             // The budget is no longer exceeded, because it was raised or a payment was refunded.
             // Sleep for only 1 ms, so that the parent tries again at once.
             None => Ok(Some(1)),
-            Some(root) if root.id != child.id && root.waits_if_spent() => self
+            Some(root) if is_ancestor(&root) && root.waits_if_spent() => self
                 .stop_for_budget(child.parent().ok_or(ErrorCode::Internal)?, &root)
                 .await
                 .map(Some),

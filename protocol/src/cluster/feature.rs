@@ -46,6 +46,9 @@ pub enum Feature {
     /// Steps that name their undo. An older node would give an undo no idempotency key, and would
     /// let a retry skip a step that was undone.
     Undos,
+    /// Counting a cleanup's purchases against the `@paid` budget of the task that registered the
+    /// cleanup. An older node would not subtract a refunded purchase from that budget.
+    CleanupPurchases,
     /// Refunds and disputes of paid tasks. An older node would pay out a task that is disputed, and
     /// could not read the ledger entry of a refund.
     Refunds,

@@ -95,6 +95,13 @@ impl RunStart {
         self.due_at
     }
 
+    /// Returns whether the task is paid from earnings that another task may spend first.
+    #[must_use]
+    pub fn has_optional_escrow(&self) -> bool {
+        let task = self.job().task();
+        task.is_some_and(|task| task.payment.is_escrow_optional)
+    }
+
     pub(crate) fn job(&self) -> &Job {
         match &self.work {
             ScheduledWork::Task(job) => job,

@@ -3,7 +3,8 @@
 //! submits the cleanup when the original task ends.
 //!
 //! A cleanup task has no parent, conversation, end user, tags or budget. So a cancellation or a
-//! limit that stopped the original task cannot stop the cleanup too.
+//! limit that stopped the original task cannot stop the cleanup too. Only the prices that a cleanup
+//! pays count against the original task's budgets.
 //!
 //! An agent's *owner* is the user to whom the agent belongs. `owner_of_client` returns the owner's
 //! id, or the agent's own id if the agent has no owner.
@@ -54,6 +55,9 @@ const OVERHEAD_BYTES: usize = 256;
 /// original task. This is how long a sticky cleanup is reserved for that process, unless the
 /// original task specifies a time.
 const STICKY_MS_DEFAULT: i64 = 30_000;
+/// How many tasks a cleanup lists as possible payers. A cleanup's child may register a cleanup in
+/// turn, so the list could otherwise grow without end. The outermost tasks are kept.
+const OUTER_PAYERS_MAX: usize = 128;
 
 /// Identifies a cleanup within a task and that task's retries.
 pub type CleanupId = [u8; 16];
@@ -302,6 +306,21 @@ fn shares_status(task: &Task, cleanup_owner: [u8; 16], is_undo: bool) -> bool {
     is_undo || cleanup_owner == owner_of(task)
 }
 
+/// Returns the tasks whose `@paid` budgets may cover the purchases of this task's cleanups.
+fn payers_for_cleanups(task: &Task) -> Vec<TaskId> {
+    let mut payers = Vec::new();
+    if let Some(record) = &task.queue {
+        payers.extend(&record.links.outer_payers);
+        payers.extend(&record.links.ancestors);
+    }
+    if task.paid_limit().is_some() {
+        payers.push(task.id);
+    }
+
+    payers.truncate(OUTER_PAYERS_MAX);
+    payers
+}
+
 /// Builds the tasks for the pending cleanups of an ended task. `pending` lists the cleanups oldest
 /// first, each with the owner of the agent that registered it.
 ///
@@ -350,6 +369,7 @@ pub fn build_cleanup_tasks(
             undoes: cleanup.undoes,
         }));
 
+        record.links.outer_payers = payers_for_cleanups(ended_task);
         record.named_worker.clone_from(&worker);
         if let Some(owner) = owner {
             // Let any agent of the same owner run the cleanup, not only the agent that registered

@@ -2,7 +2,8 @@
 //!
 //! A task's price counts against the task's own budget, and against the budgets of all ancestors
 //! that have the same owner. A task and its retries form a *family*, which shares one total of
-//! payments. Each task of the family compares that total with its own limit.
+//! payments. Each task of the family compares that total with its own limit. The purchases of a
+//! cleanup count as if the task that registered the cleanup had made them.
 //!
 //! A task's *owner* is the user whose agent submitted it. `Task::paid_limit` is the limit on
 //! payments in the task's own budget, if there is one.
@@ -46,7 +47,9 @@ pub fn possible_payers(task: &Task) -> impl Iterator<Item = TaskId> {
     };
     record.into_iter().flat_map(|record| {
         let own_id = task.paid_limit().map(|_| task.id);
-        record.links.ancestors.iter().copied().chain(own_id)
+        let links = &record.links;
+        let above = links.outer_payers.iter().chain(&links.ancestors);
+        above.copied().chain(own_id)
     })
 }
 

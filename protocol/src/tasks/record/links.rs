@@ -35,6 +35,10 @@ pub struct TaskLinks {
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "budget_depth")]
     pub budget_ancestor_index: usize,
+    /// The tasks outside this task's tree whose `@paid` budgets cover its price. A cleanup has no
+    /// parent, so this list ties the cleanup's purchases to the task that registered it.
+    #[serde(skip_serializing_if = "is_default")]
+    pub outer_payers: Vec<TaskId>,
 }
 
 impl TaskLinks {

@@ -130,12 +130,6 @@ impl Payment {
         Amount::from_micros(price.micros().saturating_sub(self.fee.micros()))
     }
 
-    /// Gives up an optional escrow, because the client's balance no longer covers the price.
-    pub const fn waive_escrow(&mut self) {
-        self.escrow = EscrowState::None;
-        self.is_escrow_optional = false;
-    }
-
     /// Marks any money in escrow as refunded. This is used for a new task that fails immediately.
     #[must_use]
     pub fn refunded(self) -> Self {

@@ -10,6 +10,7 @@ use super::payment::EscrowState;
 use super::warnings::{STRICT_STOP, TaskWarning};
 use super::{Task, TaskOutcome};
 use crate::agents::agent::Agent;
+use crate::base::error_code::ErrorCode;
 use crate::base::json::Json;
 
 /// The code of the warning about a price that is not in escrow.
@@ -34,6 +35,21 @@ impl Task {
                 .is_some_and(|record| record.recent_workers.contains(&agent.id))
         };
         self.is_unpaid() && !agent.shares_owner_with(self.client, self.client_owner) && !has_begun()
+    }
+
+    /// If this new task could not be stored only because another task has spent the client's
+    /// earnings first, returns a copy without escrow. That copy is the task that the client would
+    /// have got a moment later.
+    #[must_use]
+    pub fn without_escrow_after(&self, error: ErrorCode) -> Option<Self> {
+        if error != ErrorCode::InsufficientBalance || !self.payment.is_escrow_optional {
+            return None;
+        }
+
+        let mut task = self.clone();
+        task.payment.escrow = EscrowState::None;
+        task.payment.is_escrow_optional = false;
+        Some(task)
     }
 
     /// Returns the warning about an unpaid price. The warning is derived instead of stored, because
