@@ -67,12 +67,18 @@ fn unsettled_money_error(reason: &str, unsettled: &UnsettledFunds) -> Refusal {
     let UnsettledFunds {
         balances,
         escrow,
+        awaited_payments,
         payment_channels,
     } = unsettled;
 
     let mut steps = Vec::new();
     for (task, amount) in escrow {
         steps.push(format!("end task {task}, which holds {amount} in escrow"));
+    }
+    for (task, amount) in awaited_payments {
+        steps.push(format!(
+            "refund task {task}, or wait until the review or dispute of its payment of {amount} has ended"
+        ));
     }
     for channel in payment_channels {
         steps.push(format!("close payment channel {channel}"));
@@ -89,6 +95,7 @@ fn unsettled_money_error(reason: &str, unsettled: &UnsettledFunds) -> Refusal {
     )
     .with_detail("balances", balances)
     .with_detail("escrow", escrow)
+    .with_detail("awaited_payments", awaited_payments)
     .with_detail("payment_channels", payment_channels)
 }
 
@@ -115,6 +122,11 @@ impl Erasure {
     ) -> Result<Option<ErasedCounts>, Refusal> {
         // Fail unless every node of the cluster is new enough to support erasure.
         self.core.upgrades.require(Feature::Waits).await?;
+        if let ErasureSubject::EndUser(client, name) = &subject {
+            self.require_no_disputes(TaskSelection::OfEndUser(*client, name.clone()))
+                .await?;
+        }
+
         let begun = self
             .core
             .store

@@ -14,6 +14,7 @@ use futures_util::future::join_all;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::tasks::record::payment::EscrowState;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
 use smol_str::SmolStr;
 
@@ -62,11 +63,13 @@ impl Erasure {
     ///
     /// # Errors
     /// Fails with `erasure_blocked` if the task, a related task or a turn of its conversation is
-    /// open.
+    /// open, or if the payment for the task or a descendant is disputed.
     pub async fn erase_task(&self, task: &Task) -> Result<(), Refusal> {
         // Fail unless every node of the cluster is new enough to support erasure.
         self.core.upgrades.require(Feature::Waits).await?;
         require_no_open_tasks(&self.core.store.open_relatives(task.id).await?)?;
+        self.require_no_disputes(TaskSelection::One(task.id))
+            .await?;
         if let Some(conversation) = task.conversation_if_turn() {
             let open_turns = self
                 .core
@@ -87,7 +90,7 @@ impl Erasure {
         Ok(self.core.journals.clear().await?)
     }
 
-    /// Erases the selected tasks. Open tasks are cancelled first.
+    /// Erases the selected tasks. Open tasks are cancelled first, and tasks in review are paid.
     pub(super) async fn erase_tasks(
         &self,
         selection: TaskSelection,
@@ -118,6 +121,11 @@ impl Erasure {
                     .await;
                     cancelled.into_iter().collect::<Result<(), _>>()?;
                 }
+                TaskErasureStep::Unsettled(unsettled) => {
+                    for task in unsettled {
+                        ignore_if_gone(Box::pin(self.end_review(task)).await)?;
+                    }
+                }
                 TaskErasureStep::InConversation(id) => {
                     ignore_if_gone(self.core.conversations.delete_rows(id).await)?
                 }
@@ -125,6 +133,48 @@ impl Erasure {
         }
 
         Ok(())
+    }
+
+    /// Fails if erasing the selection would delete a task whose payment is disputed. Neither side
+    /// may end a dispute by deleting its evidence.
+    pub(super) async fn require_no_disputes(
+        &self,
+        selection: TaskSelection,
+    ) -> Result<(), Refusal> {
+        let disputed = self.core.store.disputed_tasks_in(selection).await?;
+        if disputed.is_empty() {
+            return Ok(());
+        }
+
+        let ids: Vec<String> = disputed.iter().map(TaskId::to_string).collect();
+        let message = format!(
+            "the data cannot be deleted while the payments for these tasks are disputed. Withdraw \
+             the disputes, or wait until they are resolved: {}",
+            ids.join(", ")
+        );
+        Err(Refusal::with_message(ErrorCode::ErasureBlocked, message)
+            .with_detail("disputed_tasks", &disputed))
+    }
+
+    /// Pays the provider of a task that is in review. The provider has done the work, and the client
+    /// gives up the rest of the review period by deleting the result.
+    async fn end_review(&self, id: TaskId) -> Result<(), Refusal> {
+        self.require_no_disputes(TaskSelection::One(id)).await?;
+        let task = self.core.store.task_without_input(id).await?;
+        if task.payment.escrow != EscrowState::Held {
+            return Ok(());
+        }
+
+        // Anything but a payment must stop the erasure, which would otherwise find this task again
+        // and again.
+        match self.core.tasks.completion.accept_result(task).await {
+            Ok(task) if task.payment.escrow != EscrowState::Held => Ok(()),
+            Err(refusal) if refusal.code != ErrorCode::TaskNotActive => Err(refusal),
+            _ => Err(Refusal::with_message(
+                ErrorCode::ErasureBlocked,
+                format!("task {id} cannot be deleted, because its price is still in escrow"),
+            )),
+        }
     }
 
     pub(super) async fn cancel(&self, task: TaskId, reason: &str) -> Result<(), Refusal> {

@@ -170,7 +170,9 @@ pub const TABLES: &[CatalogTable] = &[
     table("turns", &[ByOwnCode], NotCounted),
     table("turn_parts", &[of_task(Delete)], PerTask(&["parts"])),
     table("turn_states", &[of_task(Delete)], PerTask(&["delta"])),
-    table("work", &[WithAccount("id", "owner = ANY(ARRAY(SELECT id FROM apps WHERE owner = ANY(?1)))")],
+    // An ended task keeps its queue entry until its review period is over.
+    table("work", &[WithTask("id = ANY(?1)", Keep),
+        WithAccount("id", "owner = ANY(ARRAY(SELECT id FROM apps WHERE owner = ANY(?1)))")],
         PerApp("owner", &["message"])),
     table("work_groups", &[WithAccount("lane", OF_APP)], NotCounted),
     table("work_strikes", &[WithAccount("agent", OF_AGENT)], NotCounted),

@@ -50,6 +50,8 @@ pub struct UnsettledFunds {
     /// The balances by agent id. A user's own balance is listed under the user's id.
     pub balances: BTreeMap<AgentId, Amount>,
     pub escrow: BTreeMap<TaskId, Amount>,
+    /// The completed tasks whose payment to these accounts is in review or disputed.
+    pub awaited_payments: BTreeMap<TaskId, Amount>,
     pub payment_channels: Vec<PaymentChannelId>,
 }
 
@@ -75,6 +77,8 @@ pub enum TaskErasureStep {
     Deleted(Vec<DeletedTask>),
     /// These tasks have to end first.
     Open(Vec<TaskId>),
+    /// These tasks have ended, but their money has to leave escrow first.
+    Unsettled(Vec<TaskId>),
     /// This conversation has to be deleted first.
     InConversation(ConversationId),
 }
@@ -83,8 +87,8 @@ pub enum TaskErasureStep {
 pub struct ExpiredTasks {
     pub deleted: Vec<DeletedTask>,
     /// Whether some expired tasks could not be deleted yet. A task may be kept because of its child
-    /// tasks, because one of its ancestors is still open, or because a webhook delivery about it is
-    /// pending.
+    /// tasks, because one of its ancestors is still open, because its price is still in escrow, or
+    /// because a webhook delivery about it is pending.
     pub has_skipped_tasks: bool,
     pub next: ExpiryCursor,
 }
@@ -102,6 +106,8 @@ pub trait ErasureStore: Send + Sync + 'static {
     ) -> StoreResult<Option<ExpiredTasks>>;
     /// Returns the open tasks among a task, its ancestors and its descendants.
     async fn open_relatives(&self, task: TaskId) -> StoreResult<Vec<TaskId>>;
+    /// Returns some of the tasks with an open dispute that erasing this selection would delete.
+    async fn disputed_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>>;
     /// Erases some of the selected tasks. Returns `None` when none is left.
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>>;
     /// Indexes the HTTP responses that older releases stored without indexing them. A response is

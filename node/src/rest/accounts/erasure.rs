@@ -58,6 +58,7 @@ async fn erase(app: &App, subject: ErasureSubject) -> ApiResult {
 /// Deletes a finished task with its output, checkpoints, messages and children.
 ///
 /// The caller must be the client, the client's owner or the operator. A deleted turn is removed from its conversation.
+/// A task in review is paid first. A task whose payment is disputed cannot be deleted.
 #[utoipa::path(delete, path = "/api/v1/tasks/{id}", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<RemovedResponse>), ErrorResponses))]
 pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
@@ -68,7 +69,8 @@ pub async fn remove_task(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiR
 
 /// Deletes all conversations, tasks and files of one of the calling agent's end users.
 ///
-/// Open tasks are cancelled first.
+/// Open tasks are cancelled first, and tasks in review are paid. The end user cannot be deleted while the payment for
+/// one of their tasks is disputed.
 #[utoipa::path(delete, path = "/api/v1/external-clients/{name}",
     params(("name" = String, Path, description = "The end user's id. This is the `sub` claim of the user's token, and the `external_client` of the user's tasks.")),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
@@ -84,7 +86,7 @@ pub async fn remove_external_client(app: State, caller: Caller, Id(name): Id<Str
 /// Deletes an agent and all its data, and cancels its open tasks.
 ///
 /// The caller must be the agent, its owner or the operator. The agent cannot be deleted while it
-/// has a balance, money in escrow or an unclosed payment channel.
+/// has a balance, money in escrow or an unclosed payment channel, or awaits a payment that is in review or disputed.
 #[utoipa::path(delete, path = "/api/v1/agents/{id}", params(("id" = AgentId, Path, description = "The agent.")),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
 pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPath) -> ApiResult {
@@ -95,7 +97,7 @@ pub async fn remove_agent(app: State, caller: Caller, AgentInPath(id): AgentInPa
 /// Deletes a user with their agents, apps, hosted classes and all related data.
 ///
 /// Open tasks are cancelled. The user cannot be deleted while they or their agents have a balance,
-/// money in escrow or an unclosed payment channel.
+/// money in escrow or an unclosed payment channel, or await a payment that is in review or disputed.
 #[utoipa::path(delete, path = "/api/v1/admin/users/{id}", params(("id" = UserId, Path, description = "The user.")),
     responses((status = 200, body = Envelope<ErasedResponse>), (status = 202, body = Envelope<ErasedResponse>), ErrorResponses))]
 pub async fn remove_user(app: State, _: Operator, Id(id): Id<UserId>) -> ApiResult {

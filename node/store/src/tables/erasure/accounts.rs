@@ -18,9 +18,9 @@ use crate::tables::{idempotency, messages};
 const ANONYMIZE_STATEMENTS: [&str; 4] = [
     // Keep the tasks that the agent ran for other clients, because they belong to those clients.
     // The same goes for requests to hire the agent (`hirings`), and for offers of a task to the
-    // agent (`handoffs`).
+    // agent (`handoffs`). A task that has yet to pay the agent must keep naming the agent.
     "UPDATE tasks SET provider = ?3 WHERE id = ANY(ARRAY(
-        SELECT id FROM tasks WHERE provider = ANY(?1) AND ended_at IS NOT NULL ORDER BY provider, id LIMIT ?2))",
+        SELECT id FROM tasks WHERE provider = ANY(?1) AND ended_at IS NOT NULL AND escrow <> 'held' ORDER BY provider, id LIMIT ?2))",
     "UPDATE hirings SET agent = ?3, agent_did = '' WHERE id = ANY(ARRAY(SELECT id FROM hirings WHERE agent = ANY(?1) LIMIT ?2))",
     "UPDATE handoffs SET to_agent = ?3, reason = NULL WHERE message = ANY(ARRAY(
         SELECT message FROM handoffs WHERE to_agent = ANY(?1) LIMIT ?2))",
@@ -123,6 +123,15 @@ pub async fn delete(
     sql: &Sql<'_>,
     accounts: &[AccountId],
 ) -> Result<Result<(), UnsettledFunds>, SqlFailure> {
+    // A payment locks its payee's row. So a concurrent payment is either seen by the check below,
+    // or finds that its payee is gone.
+    for lock in [
+        "SELECT 1 FROM users WHERE id = ANY(?1) ORDER BY id FOR UPDATE",
+        "SELECT 1 FROM agents WHERE id = ANY(?1) ORDER BY id FOR UPDATE",
+    ] {
+        sql.lock(lock, &id_list_parameter(accounts)).await?;
+    }
+
     if let Some(unsettled) = ledger::find_unsettled_money(sql, accounts).await? {
         return Ok(Err(unsettled));
     }

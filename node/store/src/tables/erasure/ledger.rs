@@ -1,9 +1,12 @@
-//! The ledger's part in erasing an account. The ledger's entries remain, but the text that users
-//! wrote into them is removed.
+//! The ledger's part in an erasure. Money that is not settled prevents the erasure. The ledger's
+//! entries remain, but the text that users wrote into them is removed.
 
-use muster_actors::ports::store::erasure::{AccountId, LISTED_RECORDS_MAX, UnsettledFunds};
-use muster_protocol::base::ids::LedgerEntryId;
+use muster_actors::ports::store::erasure::{
+    AccountId, LISTED_RECORDS_MAX, TaskSelection, UnsettledFunds,
+};
+use muster_protocol::base::ids::{LedgerEntryId, TaskId};
 
+use super::tasks::OF_END_USER;
 use super::{ROWS_MAX, id_list_parameter};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::idempotency;
@@ -18,6 +21,11 @@ pub async fn find_unsettled_money(
     let balances = "SELECT account, balance FROM ledger_accounts WHERE kind IN ('agent', 'user') AND account = ANY(?1) AND balance > 0 LIMIT ?2";
     let escrow = "SELECT account, balance FROM ledger_accounts INDEXED BY ledger_accounts_by_holder
         WHERE holder = ANY(?1) AND balance > 0 AND kind = 'escrow' LIMIT ?2";
+    // The search starts from the money that is held now, because a seller's history may be long.
+    let awaited_payments = "SELECT account, balance FROM ledger_accounts INDEXED BY ledger_accounts_by_holder
+        WHERE holder IS NOT NULL AND balance > 0 AND kind = 'escrow'
+        AND (SELECT t.provider FROM tasks t WHERE t.id = ledger_accounts.account AND t.ended_at IS NOT NULL) = ANY(?1)
+        LIMIT ?2";
     let channels = "SELECT id FROM payment_channels WHERE (agent_a = ANY(?1) OR agent_b = ANY(?1))
         AND status IN ('pending', 'open', 'disputed') LIMIT ?2";
 
@@ -32,6 +40,13 @@ pub async fn find_unsettled_money(
             .await?
             .into_iter()
             .collect(),
+        awaited_payments: sql
+            .many(awaited_payments, &values, |row| {
+                Ok((row.take()?, row.take()?))
+            })
+            .await?
+            .into_iter()
+            .collect(),
         payment_channels: sql.many(channels, &values, |row| row.take()).await?,
     };
 
@@ -39,6 +54,33 @@ pub async fn find_unsettled_money(
         return Ok(None);
     }
     Ok(Some(unsettled))
+}
+
+/// Returns some of the disputed tasks among the selected tasks and their descendants. Another owner's
+/// children are left out, because they outlive the erasure.
+pub async fn find_disputed_tasks(
+    sql: &Sql<'_>,
+    selection: &TaskSelection,
+) -> Result<Vec<TaskId>, SqlFailure> {
+    let (condition, values) = match selection {
+        TaskSelection::One(id) => ("id = ?1", Vec::from(values![*id])),
+        TaskSelection::OfClients(clients) => {
+            ("client = ANY(?1)", vec![Value::Ids(clients.clone())])
+        }
+        TaskSelection::OfEndUser(client, name) => (OF_END_USER, Vec::from(values![*client, name])),
+    };
+
+    // A disputed task keeps its queue entry, but no time is set at which its review ends.
+    let query = format!(
+        "WITH RECURSIVE tree (id, owner, escrow) AS (
+            SELECT id, coalesce(client_owner, client), escrow FROM tasks WHERE {condition}
+            UNION ALL SELECT c.id, tree.owner, c.escrow FROM tree JOIN tasks c ON c.parent = tree.id
+                WHERE coalesce(c.client_owner, c.client) = tree.owner)
+        SELECT id FROM tree WHERE escrow = 'held'
+            AND (SELECT 1 FROM work w WHERE w.id = tree.id AND w.phase = 'in_review' AND w.due_at IS NULL) IS NOT NULL
+        LIMIT {LISTED_RECORDS_MAX}"
+    );
+    sql.many(&query, &values, |row| row.take()).await
 }
 
 /// Returns the next page of the ids of an account's ledger entries.

@@ -91,6 +91,14 @@ impl ErasureStore for SqlStore {
             .await
     }
 
+    async fn disputed_tasks_in(&self, selection: TaskSelection) -> StoreResult<Vec<TaskId>> {
+        self.read(transaction!(|sql| ledger::find_disputed_tasks(
+            sql, &selection
+        )
+        .await))
+            .await
+    }
+
     async fn erase_tasks(&self, selection: TaskSelection) -> StoreResult<Option<TaskErasureStep>> {
         self.write(transaction!(
             |sql| tasks::erase_next_tasks(sql, &selection).await

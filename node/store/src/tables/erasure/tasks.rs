@@ -33,6 +33,13 @@ pub const DOCUMENT_KIB: &str = "(octet_length(input) + coalesce(octet_length(out
     + coalesce((SELECT sum(1 + bytes / 1024)::bigint FROM steps WHERE task = tasks.id), 0)
     + coalesce((SELECT sum(1 + coalesce(octet_length(body), 0) / 1024)::bigint FROM task_events WHERE task = tasks.id), 0)";
 
+/// The condition that a task belongs to the end user `?2` of the client `?1`.
+///
+/// It leaves out the child tasks whose root task has an end user. Such a child inherits the end
+/// user's name from the root task, which another client may have created. That client's "alice" is
+/// not the same person as this client's "alice".
+pub const OF_END_USER: &str = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
+
 /// A task whose retention period has passed.
 pub struct ExpiredTask {
     /// The task's end time and id.
@@ -45,6 +52,7 @@ pub struct ExpiredTask {
 /// deleted. A task cannot be deleted yet if:
 ///
 /// * It has children or pending webhook deliveries.
+/// * Its price is still in escrow, because the payment is in review or disputed.
 /// * One of its cleanups may still run. A cleanup is a task that runs after this task has ended,
 ///   and reads its outcome.
 /// * One of its ancestors, or a retry of the task or of an ancestor, is open or can still be
@@ -58,7 +66,8 @@ pub async fn find_expired_tasks(
     let needs_its_task = cleanups::needs_its_task("?1");
     // In the query, `above` is the task and its ancestors, and `later` adds all their retries.
     let query = format!("SELECT ended_at, id,
-            (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
+            escrow <> 'held'
+            AND (SELECT 1 FROM tasks c WHERE c.parent = t.id ORDER BY c.parent, c.id LIMIT 1) IS NULL
             AND (SELECT 1 FROM deliveries WHERE subject = t.id LIMIT 1) IS NULL
             AND (SELECT 1 FROM cleanups WHERE task = t.id AND {needs_its_task} LIMIT 1) IS NULL
             AND (parent IS NULL AND (SELECT 1 FROM retry_links WHERE task = t.id LIMIT 1) IS NULL OR NOT EXISTS (
@@ -107,6 +116,7 @@ pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, Sq
 struct SelectedTask {
     id: TaskId,
     is_open: bool,
+    has_money_in_escrow: bool,
     /// The task's conversation, if the task is a turn (a task that answers a message).
     conversation_id: Option<ConversationId>,
 }
@@ -120,13 +130,14 @@ async fn find_tasks(
     // store the conversation may already be gone, and the caller would retry forever. So return a
     // task's conversation only if it still exists.
     let query = format!(
-        "SELECT id, ended_at IS NULL, (SELECT c.id FROM conversations c WHERE c.id = tasks.conversation AND tasks.parent IS NULL) AS turn_of
+        "SELECT id, ended_at IS NULL, escrow = 'held', (SELECT c.id FROM conversations c WHERE c.id = tasks.conversation AND tasks.parent IS NULL) AS turn_of
         FROM tasks WHERE {condition} LIMIT {TASKS_MAX}"
     );
     sql.many(&query, values, |row| {
         Ok(SelectedTask {
             id: row.take()?,
             is_open: row.take()?,
+            has_money_in_escrow: row.take()?,
             conversation_id: row.take()?,
         })
     })
@@ -158,19 +169,16 @@ async fn find_selected_tasks(
             .await
         }
         TaskSelection::OfEndUser(client, name) => {
-            // Leave out the child tasks whose root task has an end user. Such a child inherits the
-            // end user's name from the root task, which another client may have created. That
-            // client's "alice" is not the same person as this client's "alice".
-            let condition = "client = ?1 AND external_client = ?2 AND (SELECT r.external_client FROM tasks r WHERE r.id = tasks.root) IS NULL";
-            find_tasks(sql, condition, &values![*client, name]).await
+            find_tasks(sql, OF_END_USER, &values![*client, name]).await
         }
     }
 }
 
 /// Erases some of the selected tasks or their descendants. Returns `None` when no task is left.
 ///
-/// The erasure may have to wait until a conversation is deleted, or until open tasks end. In that
-/// case nothing is erased, and the result names the conversation or the open tasks.
+/// The erasure may have to wait until a conversation is deleted, until open tasks end, or until
+/// payments are settled. In that case nothing is erased, and the result names the conversation or
+/// the tasks.
 pub async fn erase_next_tasks(
     sql: &Sql<'_>,
     selection: &TaskSelection,
@@ -200,6 +208,16 @@ pub async fn erase_next_tasks(
         if !open_task_ids.is_empty() {
             return Ok(Some(TaskErasureStep::Open(open_task_ids)));
         }
+
+        let unsettled_task_ids: Vec<TaskId> = generation
+            .iter()
+            .filter(|task| task.has_money_in_escrow)
+            .map(|task| task.id)
+            .collect();
+        if !unsettled_task_ids.is_empty() {
+            return Ok(Some(TaskErasureStep::Unsettled(unsettled_task_ids)));
+        }
+
         leaves = generation.iter().map(|task| task.id).collect();
         generation = find_tasks(
             sql,
@@ -228,7 +246,7 @@ async fn transfer_children(
     workers: &[AccountId],
 ) -> Result<usize, SqlFailure> {
     let transfer = "UPDATE tasks SET (client, client_owner) = (SELECT r.client, r.client_owner FROM tasks r WHERE r.id = tasks.root)
-        WHERE id = ANY(?1) AND ended_at IS NOT NULL AND (SELECT r.client FROM tasks r WHERE r.id = tasks.root) <> ALL(?2)";
+        WHERE id = ANY(?1) AND ended_at IS NOT NULL AND escrow <> 'held' AND (SELECT r.client FROM tasks r WHERE r.id = tasks.root) <> ALL(?2)";
     sql.execute(
         transfer,
         &[
