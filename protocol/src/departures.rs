@@ -9,10 +9,10 @@
 //! For the same reason, a removed handler ends no negotiation or vote within one owner.
 
 use crate::agents::agent::{Agent, AgentStatus};
+use crate::agents::audience::Viewer;
 use crate::agents::capability::is_same;
 use crate::agents::handlers::{ON_OFFER, ON_OFFER_FOR, ON_VOTE};
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AgentId, UserId};
 use crate::base::time::Timestamp;
 use crate::messages::handling::HANDLER_REMOVED;
 use crate::money::negotiation::Negotiation;
@@ -45,11 +45,13 @@ pub fn next_check(departed_at: Timestamp, now: Timestamp) -> Option<Timestamp> {
 pub fn require_not_removed(
     provider: &Agent,
     capability: &str,
-    client: AgentId,
-    client_owner: Option<UserId>,
+    client: &Viewer,
     field: &'static str,
 ) -> Result<(), Refusal> {
-    if !provider.has_removed(capability) || provider.shares_owner_with(client, client_owner) {
+    let is_own_client = client
+        .agent
+        .is_some_and(|id| provider.shares_owner_with(id, client.owner));
+    if is_own_client || !provider.has_removed(capability) {
         return Ok(());
     }
 

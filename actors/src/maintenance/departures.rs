@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use muster_protocol::agents::agent::{Agent, AgentStatus};
-use muster_protocol::base::error_code::Refusal;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::departures::{self, BANNED_REASON, ERASED_REASON, HANDLER_REMOVED_REASON};
@@ -149,13 +149,16 @@ impl Departures {
             return Box::pin(self.end_waits_on_banned(id)).await;
         }
 
-        self.cancel_orders(id).await?;
-        self.reject_negotiations_of_removed_handlers(&agent).await?;
-        self.excuse_from_votes(id).await?;
+        // Each step runs even if another fails, so that a damaged record holds up nothing else.
+        let mut results = vec![
+            self.cancel_orders(id).await,
+            self.reject_negotiations_of_removed_handlers(&agent).await,
+            self.excuse_from_votes(id).await,
+        ];
         if may_return_messages {
-            self.cancel_handler_tasks(&agent).await?;
+            results.push(self.cancel_handler_tasks(id).await);
         }
-        Ok(())
+        results.into_iter().collect()
     }
 
     /// Ends everything that waits for a banned agent, and the tasks that the agent has submitted.
@@ -163,20 +166,33 @@ impl Departures {
     /// # Errors
     /// Fails if the store is unavailable. The periodic job then ends the rest.
     pub async fn end_waits_on_banned(&self, agent: AgentId) -> Result<(), Refusal> {
-        self.cancel_orders(agent).await?;
-        // The negotiations come before the agent's own tasks, whose end would reject some of them
-        // with a less helpful reason.
-        self.reject_all_negotiations(agent, BANNED_REASON).await?;
-        self.cancellation.cancel_all_for_client(agent).await?;
-        self.excuse_from_votes(agent).await?;
-        self.cancel_offered_channels(agent).await
+        // The negotiations come first, because the end of the agent's tasks would reject some of
+        // them with a less helpful reason.
+        let results = [
+            self.reject_all_negotiations(agent, BANNED_REASON).await,
+            self.cancel_orders(agent).await,
+            self.cancellation.cancel_all_for_client(agent).await,
+            self.excuse_from_votes(agent).await,
+            self.cancel_offered_channels(agent).await,
+        ];
+        results.into_iter().collect()
     }
 
     /// Ends the negotiations and votes that wait for an agent whose erasure has begun. The erasure
     /// ends the agent's tasks itself, and is resumed after a crash.
     pub(crate) async fn end_deals_of_erased(&self, agent: AgentId) -> Result<(), Refusal> {
-        self.reject_all_negotiations(agent, ERASED_REASON).await?;
-        self.excuse_from_votes(agent).await
+        let results = [
+            self.reject_all_negotiations(agent, ERASED_REASON).await,
+            self.excuse_from_votes(agent).await,
+        ];
+        for refusal in results.into_iter().filter_map(Result::err) {
+            // A damaged record must not prevent its own erasure. Its wait ends at its deadline.
+            if refusal.code != ErrorCode::Internal {
+                return Err(refusal);
+            }
+            tracing::warn!(%refusal, "cannot end the deals of an agent that is being erased");
+        }
+        Ok(())
     }
 
     async fn cancel_orders(&self, provider: AgentId) -> Result<(), Refusal> {
@@ -189,21 +205,19 @@ impl Departures {
 
     /// Cancels the tasks for messages, offers and votes that have lost their handler. The
     /// transaction that cancels a message's task also returns the message to the mailbox.
-    async fn cancel_handler_tasks(&self, agent: &Agent) -> Result<(), Refusal> {
+    async fn cancel_handler_tasks(&self, agent: AgentId) -> Result<(), Refusal> {
         let filter = TaskFilter {
-            client: Some(agent.id),
+            client: Some(agent),
             ..TaskFilter::default()
         };
-        Box::pin(self.cancel_open_tasks(agent.id, filter, departures::handler_task_outcome))
-            .await?;
+        Box::pin(self.cancel_open_tasks(agent, filter, departures::handler_task_outcome)).await?;
 
         // The agent may have registered the handler again just before a message returned.
         let now = self.context.environment.now();
         let store = &self.context.store;
-        if_found(store.handle_waiting_messages(agent.id, now).await)?;
-        self.queues.hints.agent_changed(agent.id);
-        self.mailboxes
-            .notify_new_messages(std::iter::once(agent.id));
+        if_found(store.handle_waiting_messages(agent, now).await)?;
+        self.queues.hints.agent_changed(agent);
+        self.mailboxes.notify_new_messages(std::iter::once(agent));
         Ok(())
     }
 
@@ -234,7 +248,10 @@ impl Departures {
                 let mut cancellations = Vec::new();
                 for task in &tasks {
                     if let Some(outcome) = decide(&agent, task) {
-                        cancellations.push(self.completion.finish(task.id, outcome, None, None));
+                        // Naming the provider spares a direct task that was just reassigned.
+                        let provider = Some(task.provider);
+                        cancellations
+                            .push(self.completion.finish(task.id, outcome, None, provider));
                     }
                 }
                 join_all(cancellations)

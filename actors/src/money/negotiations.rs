@@ -26,6 +26,7 @@ use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::departures::require_not_removed;
 use muster_protocol::limit;
 use muster_protocol::messages::message::check_dedup_key;
 use muster_protocol::money::negotiation::agreement::{Agreement, AgreementDocument};
@@ -35,6 +36,7 @@ use muster_protocol::money::negotiation::{
     NegotiationSettings, NegotiationSide, NegotiationView, NewNegotiation,
 };
 use muster_protocol::signing::{PublicKey, ServerKey};
+use muster_protocol::tasks::agreements::agreed_capability;
 use muster_protocol::tasks::record::payment::{EscrowState, RequestHash};
 use muster_protocol::wire::topic::{DISCOVERY, agent_topic, event, negotiation_topic, subtopic};
 use serde::Serialize;
@@ -509,6 +511,10 @@ impl Negotiations {
             signature: request.signature,
         };
         let negotiation = opening.open(&settings, &self.context.limits, now)?;
+
+        if let Some(capability) = agreed_capability(&negotiation.terms) {
+            require_not_removed(provider, &capability, &client.viewer(), "to_agent_id")?;
+        }
 
         self.context
             .quotas

@@ -17,6 +17,7 @@ use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::idempotency::KEY_RETENTION_MS;
 use muster_protocol::base::ids::{AgentId, AgreementId};
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::departures::require_not_removed;
 use muster_protocol::money::ledger::LedgerAccount;
 use muster_protocol::money::negotiation::agreement::AgreementDocument;
 use muster_protocol::tasks::record::payment::Payment;
@@ -247,7 +248,10 @@ impl TaskAdmission {
         }
     }
 
+    /// Checks that the provider still sells the task's capability, and that the task pays enough.
     pub(crate) fn require_price(&self, provider: &Agent, task: &Task) -> Result<(), Refusal> {
+        let client = task.client_viewer();
+        require_not_removed(provider, &task.capability, &client, "capability")?;
         task.require_price(provider, self.settings.require_base_price)
     }
 }

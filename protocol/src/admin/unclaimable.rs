@@ -44,6 +44,8 @@ pub struct OnlineAgents {
 pub enum ClaimObstacle {
     /// The task is addressed to one agent, which is not connected.
     ProviderOffline,
+    /// The task is addressed to one agent, whose connected workers all serve other capabilities.
+    ProviderLacksWorker,
     NoWorker,
     OtherOwner,
     NotAllowed,
@@ -62,6 +64,15 @@ pub fn record_if_overdue(task: &Task, now: Timestamp) -> Option<&QueueRecord> {
         && !task.is_blocked()
         && now.ms_since(record.available_at) >= USUAL_WAIT_MS;
     is_overdue.then_some(record)
+}
+
+/// Returns whether a direct task, which bypasses the queues, has waited for its provider for longer
+/// than is usual.
+#[must_use]
+pub fn is_overdue_direct_task(task: &Task, now: Timestamp) -> bool {
+    task.queue.is_none()
+        && task.status == TaskStatus::Pending
+        && now.ms_since(task.created_at) >= USUAL_WAIT_MS
 }
 
 impl OnlineAgents {
@@ -153,6 +164,14 @@ impl ClaimObstacle {
                 "no_worker",
                 "The agent to which the task is addressed is not online.".to_owned(),
                 "Start that agent's worker, or send the task to another agent.",
+            ),
+            Self::ProviderLacksWorker => (
+                "no_worker",
+                format!(
+                    "The agent to which the task is addressed is online, but has no worker for {capability:?}."
+                ),
+                "Wait for that worker, or cancel the task. If the agent is yours and its handler is gone for \
+                 good, unregister the handler.",
             ),
             Self::NoWorker => (
                 "no_worker",

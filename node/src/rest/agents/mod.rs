@@ -22,7 +22,7 @@ use muster_protocol::agents::agent::{
 };
 use muster_protocol::agents::audience::{AgentAudience, Viewer};
 use muster_protocol::agents::capability::has;
-use muster_protocol::agents::handlers::HandlerChanges;
+use muster_protocol::agents::handlers::{HandlerChanges, ON_OFFER_FOR};
 use muster_protocol::agents::input_schemas::{SchemaChanges, validate_changes};
 use muster_protocol::agents::protocol_version::ProtocolVersion;
 use muster_protocol::base::amount::Amount;
@@ -406,6 +406,9 @@ pub struct AgentChanges {
     capabilities: Option<Vec<String>>,
     /// Capabilities to add. Several processes that share an agent can safely add capabilities at the same time.
     add_capabilities: Option<Vec<String>>,
+    /// Capabilities to remove, together with their prices and offer handlers. When a capability leaves the agent's
+    /// list, by this field or by `capabilities`, other owners' open tasks for it are cancelled and refunded.
+    remove_capabilities: Option<Vec<String>>,
     /// Maps each capability to the JSON Schema of its input. `null` removes a schema. Protocol endpoints and the console
     /// show these schemas.
     #[schema(value_type = Option<Object>)]
@@ -413,8 +416,8 @@ pub struct AgentChanges {
     /// Declares the agent's task handlers. Each key is a capability, and its value has the
     /// handler's `price` and `handoffs` options. An agent can also receive messages, offers or
     /// votes as tasks. For that, use one of the keys `on:<message type>`, `on:offer`,
-    /// `on:offer:<capability>` or `on:vote`, with the value `{}`. The value `null` removes a
-    /// handler.
+    /// `on:offer:<capability>` or `on:vote`, with the value `{}`. The value `null` removes such a
+    /// handler. For a capability, `null` removes only its options.
     #[schema(value_type = Option<Object>)]
     handlers: Option<HandlerChanges>,
     /// How it prices its work.
@@ -444,6 +447,7 @@ impl AgentChanges {
             name: self.name.or(inner.name),
             capabilities: self.capabilities.or(inner.capabilities),
             add_capabilities: self.add_capabilities.or(inner.add_capabilities),
+            remove_capabilities: self.remove_capabilities.or(inner.remove_capabilities),
             input_schemas: self.input_schemas.or(inner.input_schemas),
             handlers: self.handlers.or(inner.handlers),
             pricing_model: self.pricing_model.or(inner.pricing_model),
@@ -468,6 +472,25 @@ impl AgentChanges {
             .unwrap_or(&agent.capabilities)
             .clone();
 
+        if let Some(removed) = &self.remove_capabilities {
+            check_capabilities(removed, limits)
+                .map_err(|refusal| refusal.for_field("remove_capabilities"))?;
+            if self
+                .add_capabilities
+                .iter()
+                .flatten()
+                .any(|added| has(removed, added))
+            {
+                let message = "must not contain a capability that is also in `add_capabilities`";
+                return Err(Refusal::field(
+                    ErrorCode::InvalidPayload,
+                    "remove_capabilities",
+                    message,
+                ));
+            }
+            capabilities.retain(|capability| !has(removed, capability));
+        }
+
         for added in self.add_capabilities.iter().flatten() {
             if !has(&capabilities, added) {
                 capabilities.push(added.clone());
@@ -477,6 +500,17 @@ impl AgentChanges {
         }
 
         Ok(capabilities)
+    }
+
+    /// Returns the changes to the handlers, including the removal of the handlers of removed
+    /// capabilities.
+    fn handler_changes(&self) -> HandlerChanges {
+        let mut changes = self.handlers.clone().unwrap_or_default();
+        for capability in self.remove_capabilities.iter().flatten() {
+            changes.insert(capability.clone(), None);
+            changes.insert(format!("{ON_OFFER_FOR}{capability}"), None);
+        }
+        changes
     }
 
     /// Parses the new values of `visible_to` and `takes_work_from`, and returns them in that order.
@@ -548,7 +582,7 @@ pub async fn update(
         None => None,
     };
 
-    let handler_changes = changes.handlers.clone().unwrap_or_default();
+    let handler_changes = changes.handler_changes();
     if handler_changes.values().any(Option::is_some) {
         // During a rolling upgrade, handlers can be declared only once every node supports them.
         app.core.upgrades.require(Feature::Handlers).await?;
