@@ -142,7 +142,7 @@ impl DealWaits {
     /// Rejects the negotiation whose offer this task handled, unless another offer has followed.
     async fn reject_unanswered_offer(&self, task: TaskId) -> Result<(), Refusal> {
         let input = self.context.store.task(task).await?.input;
-        let Some(offer) = input.and_then(|input| input.parse::<HandledOffer>().ok()) else {
+        let Ok(offer) = input.parse::<HandledOffer>() else {
             return Ok(());
         };
         let negotiation = self.negotiations.stored(offer.negotiation_id).await?;

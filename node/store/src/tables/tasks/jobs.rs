@@ -9,7 +9,7 @@
 //! that owners set on their tasks. A *direct* task is addressed to one agent and bypasses the
 //! queue.
 
-mod after_end;
+pub(crate) mod after_end;
 pub mod locks;
 pub mod paid_budgets;
 pub mod positions;
