@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use muster_protocol::admin::live::LiveRow;
 use muster_protocol::admin::unclaimable::{
-    AgentWorkers, ClaimObstacle, OnlineAgents, record_if_overdue,
+    AgentWorkers, ClaimObstacle, OnlineAgents, is_overdue_direct_task, record_if_overdue,
 };
-use muster_protocol::agents::capability::normalized;
+use muster_protocol::agents::capability::{has, normalized};
 use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::tasks::record::Task;
@@ -21,7 +21,7 @@ use muster_protocol::tasks::record::warnings::WarningView;
 
 use super::Admin;
 use super::cluster_queries::ClusterQuery;
-use crate::ports::store::StoreResult;
+use crate::ports::store::{StoreResult, if_found};
 use crate::queues::pool_topic;
 use crate::runtime::cache::Cache;
 
@@ -39,12 +39,24 @@ struct CachedAgents {
     agents: Arc<OnlineAgents>,
 }
 
-/// The recent lookups, by lane and client.
-pub(super) struct OnlineAgentsCache(Cache<(Lane, AgentId), CachedAgents>);
+#[derive(Clone)]
+struct CachedProvider {
+    expires_ms: u64,
+    lacks_worker: bool,
+}
+
+/// The recent lookups.
+pub(super) struct OnlineAgentsCache {
+    by_lane_and_client: Cache<(Lane, AgentId), CachedAgents>,
+    by_provider_and_capability: Cache<(AgentId, String), CachedProvider>,
+}
 
 impl Default for OnlineAgentsCache {
     fn default() -> Self {
-        Self(Cache::new(CACHED_MAX))
+        Self {
+            by_lane_and_client: Cache::new(CACHED_MAX),
+            by_provider_and_capability: Cache::new(CACHED_MAX),
+        }
     }
 }
 
@@ -52,7 +64,15 @@ impl Admin {
     /// Returns a warning if the task is waiting in a queue and no connected worker may claim it. The
     /// warning is based only on the agents that the task's client may see.
     pub async fn explain_unclaimed(&self, task: &Task) -> StoreResult<Option<WarningView>> {
-        let Some(record) = record_if_overdue(task, self.core.environment.now()) else {
+        let now = self.core.environment.now();
+        if is_overdue_direct_task(task, now) {
+            let obstacle = Box::pin(self.missing_worker(task.provider, &task.capability)).await?;
+            return Ok(
+                obstacle.map(|obstacle| obstacle.to_warning(&task.capability, task.created_at))
+            );
+        }
+
+        let Some(record) = record_if_overdue(task, now) else {
             return Ok(None);
         };
 
@@ -61,7 +81,11 @@ impl Admin {
                 let store = &self.core.store;
                 let is_offline = !self.core.online.contains(agent)
                     && store.agents_with_leases(vec![agent]).await?.is_empty();
-                is_offline.then_some(ClaimObstacle::ProviderOffline)
+                if is_offline {
+                    Some(ClaimObstacle::ProviderOffline)
+                } else {
+                    Box::pin(self.missing_worker(agent, &task.capability)).await?
+                }
             }
             audience => {
                 let agents = Box::pin(self.cached_online_agents(task, audience)).await?;
@@ -71,12 +95,60 @@ impl Admin {
         Ok(obstacle.map(|obstacle| obstacle.to_warning(&task.capability, record.available_at)))
     }
 
+    /// Returns an obstacle if an agent has connected workers, but none for this capability. The
+    /// worker may be restarting, or a deploy may have dropped its handler, so the task stays open.
+    async fn missing_worker(
+        &self,
+        provider: AgentId,
+        capability: &str,
+    ) -> StoreResult<Option<ClaimObstacle>> {
+        if !self.core.pubsub.has_subscribers(&pool_topic(provider)) {
+            return Ok(None);
+        }
+
+        let cache = &self.online_agents.by_provider_and_capability;
+        let key = (provider, capability.to_owned());
+        let now_ms = self.core.environment.monotonic_ms();
+        let lacks_worker = match cache.get(&key) {
+            Some(cached) if now_ms < cached.expires_ms => cached.lacks_worker,
+            _ => {
+                let lacks_worker = self.lacks_worker(provider, capability).await?;
+                let cached = CachedProvider {
+                    expires_ms: self.core.environment.monotonic_ms() + CACHE_MS,
+                    lacks_worker,
+                };
+                cache.retain(|other| now_ms < other.expires_ms);
+                cache.insert(key, cached);
+                lacks_worker
+            }
+        };
+        Ok(lacks_worker.then_some(ClaimObstacle::ProviderLacksWorker))
+    }
+
+    async fn lacks_worker(&self, provider: AgentId, capability: &str) -> StoreResult<bool> {
+        let store = &self.core.store;
+        let Some(agent) = if_found(store.agent(provider).await)? else {
+            return Ok(false);
+        };
+
+        // Pools report only the capabilities that their agent lists, and nothing is known about
+        // what a polling worker accepts.
+        let is_listed =
+            has(&agent.capabilities, capability) || agent.handlers.has_trigger(capability);
+        if !is_listed || !store.agents_with_leases(vec![provider]).await?.is_empty() {
+            return Ok(false);
+        }
+
+        let workers = self.find_workers(capability, &[provider]).await?;
+        Ok(matches!(workers.get(&provider), Some(AgentWorkers::Absent)))
+    }
+
     async fn cached_online_agents(
         &self,
         task: &Task,
         audience: QueueAudience,
     ) -> StoreResult<Arc<OnlineAgents>> {
-        let cache = &self.online_agents.0;
+        let cache = &self.online_agents.by_lane_and_client;
         let key = (audience.lane(&task.capability), task.client);
         let now_ms = self.core.environment.monotonic_ms();
         if let Some(cached) = cache.get(&key)

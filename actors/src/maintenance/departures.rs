@@ -186,8 +186,9 @@ impl Departures {
             self.excuse_from_votes(agent).await,
         ];
         for refusal in results.into_iter().filter_map(Result::err) {
-            // A damaged record must not prevent its own erasure. Its wait ends at its deadline.
-            if refusal.code != ErrorCode::Internal {
+            // A damaged record causes this error, and must not prevent its own erasure. Its wait
+            // ends at its deadline. In a real outage, the erasure's next step fails too.
+            if refusal.code != ErrorCode::StoreUnavailable {
                 return Err(refusal);
             }
             tracing::warn!(%refusal, "cannot end the deals of an agent that is being erased");

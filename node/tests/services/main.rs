@@ -9,6 +9,7 @@
 
 mod chats;
 mod clock;
+mod departures;
 mod endings;
 mod fixtures;
 mod guarantees;

@@ -387,3 +387,41 @@ fn a_members_key_opens_one_vote_until_a_day_after_its_end() {
         3
     );
 }
+
+#[test]
+fn an_awaited_vote_closes_once_every_member_has_voted_or_is_excused() {
+    let open = |world: &mut World, n| {
+        let request = VoteRequest {
+            question: "Ship it?".into(),
+            options: vec!["yes".into(), "no".into()],
+            waiting_task_id: Some(TaskId::new(at(0), [n; 10])),
+            opener_abstains: true,
+            ..VoteRequest::default()
+        };
+        world
+            .act(1, TeamAction::OpenVote(vote_id(n), request), at(0))
+            .unwrap();
+    };
+    let excuse = |world: &mut World, n, member| {
+        let command = TeamCommand::ExcuseVoters {
+            vote: vote_id(n),
+            members: vec![agent(member)],
+        };
+        world.ask(&command, at(1)).unwrap();
+    };
+
+    let mut world = World::new();
+    open(&mut world, 1);
+    excuse(&mut world, 1, 3);
+    assert_eq!(world.team.votes.len(), 1);
+    world.cast(2, 1, "no", 2).unwrap();
+    assert!(world.team.votes.is_empty());
+    assert_eq!(world.told.last().unwrap().1["winner"], "no");
+
+    // Nobody is left who could vote.
+    open(&mut world, 2);
+    excuse(&mut world, 2, 2);
+    excuse(&mut world, 2, 3);
+    assert!(world.team.votes.is_empty());
+    assert_eq!(world.told.last().unwrap().1["winner"], Value::Null);
+}
