@@ -277,6 +277,17 @@ pub struct CapabilitySearch {
     pub limit: usize,
 }
 
+/// An agent that has a certain capability.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Seller {
+    pub id: AgentId,
+    pub owner: Option<UserId>,
+    pub name: String,
+    pub reputation: f64,
+    /// The price of the capability. This is `None` if the capability is metered.
+    pub price: Option<Amount>,
+}
+
 #[derive(Clone, Copy, Debug, Default)]
 pub struct HiringFilter {
     /// Matches the user who ordered the hiring or owns the hired agent.
@@ -460,6 +471,8 @@ pub trait AccountStore: Send + Sync + 'static {
         except: &HashSet<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<Agent>>;
+    /// Lists the active agents that have a capability and that everybody may see.
+    async fn public_sellers(&self, capability: String) -> StoreResult<Vec<Seller>>;
     /// Lists the capabilities of active public agents, each with its number of agents, most common
     /// first.
     async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>>;

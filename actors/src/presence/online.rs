@@ -21,10 +21,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::audience::{AgentAudience, RestrictedVisibility, Viewer};
+use muster_protocol::agents::capability::has_all;
+use muster_protocol::agents::connection_role::{ConnectionRole, lacks_worker};
 use muster_protocol::agents::discovery::{
     Availability, DiscoveredAgent, DiscoveryQuery, PresenceFields,
 };
 use muster_protocol::agents::presence::PresenceAttributes;
+use muster_protocol::agents::ranking::best_matches;
 use muster_protocol::agents::status;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::json::Json;
@@ -71,6 +74,7 @@ struct LocalConnection {
     online_at: Timestamp,
     /// Whether the connection also appears in the presence list of the topic `agent:<id>`.
     is_on_own_topic: bool,
+    role: ConnectionRole,
     /// The connection's presence entries. If the agent is not discoverable, only other nodes see
     /// the entries, and clients do not.
     tracked: Vec<TrackedMeta>,
@@ -87,7 +91,7 @@ impl LocalAgent {
 
         for connection in &mut self.connections {
             let meta = if published {
-                published_meta(&self.agent, availability, connection.online_at)
+                published_meta(&self.agent, availability, connection)
             } else {
                 unpublished_meta()
             };
@@ -116,6 +120,35 @@ pub struct OnlineGuard {
     online: Arc<OnlineTracker>,
     agent: AgentId,
     id: u64,
+}
+
+impl OnlineGuard {
+    /// Changes what the connection does for its agent.
+    pub fn set_role(&self, role: &ConnectionRole) {
+        // A worker reports its role whenever its slots change, so avoid the write lock if possible.
+        let is_outdated =
+            |connection: &LocalConnection| connection.id == self.id && connection.role != *role;
+        let has_changed = self
+            .online
+            .agents
+            .read()
+            .get(&self.agent)
+            .is_some_and(|entry| entry.connections.iter().any(is_outdated));
+        if !has_changed {
+            return;
+        }
+
+        let mut agents = self.online.agents.write();
+        let Some(entry) = agents.get_mut(&self.agent) else {
+            return;
+        };
+        for connection in &mut entry.connections {
+            if connection.id == self.id {
+                connection.role = role.clone();
+            }
+        }
+        entry.update_presence(&self.online.presence);
+    }
 }
 
 impl Drop for OnlineGuard {
@@ -180,6 +213,7 @@ impl OnlineTracker {
         self: &Arc<Self>,
         agent: Arc<Agent>,
         is_on_own_topic: bool,
+        role: ConnectionRole,
     ) -> OnlineGuard {
         let online_at = self.environment.now();
         let id = u64::from_be_bytes(self.environment.random());
@@ -200,6 +234,7 @@ impl OnlineTracker {
             is_closed: false,
             online_at,
             is_on_own_topic,
+            role,
             tracked: Vec::new(),
         });
 
@@ -367,20 +402,59 @@ impl OnlineTracker {
         let mut found = self
             .presence
             .remote_agents()
-            .find(query, viewer, should_skip);
-        found.extend(
-            agents
-                .values()
-                .filter(|entry| required_availability.matches(entry.availability))
-                .filter(|entry| !excluded.contains(&entry.agent.id) && query.matches(&entry.agent))
-                .filter(|entry| entry.agent.is_visible_to(viewer))
-                .map(|entry| DiscoveredAgent::new(&entry.agent, entry.availability)),
-        );
+            .find(query, viewer, should_skip, limit);
+
+        let mut matches = Vec::new();
+        for entry in agents.values() {
+            if required_availability.matches(entry.availability)
+                && let Some(rank) = query.rank(&entry.agent, entry.availability)
+                && !excluded.contains(&entry.agent.id)
+                && entry.agent.is_visible_to(viewer)
+            {
+                matches.push((rank, entry));
+            }
+        }
+        for entry in best_matches(matches, query.sort_by, limit) {
+            found.push(DiscoveredAgent::new(
+                query,
+                &entry.agent,
+                entry.availability,
+            ));
+        }
 
         drop(agents);
         found.sort_by(|a, b| a.compare(b, query.sort_by));
         found.truncate(limit);
         found
+    }
+
+    /// Returns the connected agents that have a capability, but have no connected worker for it on
+    /// any node.
+    #[must_use]
+    pub fn ids_without_worker(&self, capability: &str) -> HashSet<AgentId> {
+        let agents = self.agents.read();
+        let remote_agents = self.presence.remote_agents();
+        let mut ids =
+            remote_agents.ids_without_worker(capability, |agent| agents.contains_key(&agent));
+
+        for (id, entry) in agents.iter() {
+            let agent = &entry.agent;
+            if !has_all(&agent.capabilities, capability) {
+                continue;
+            }
+
+            let remote_roles = remote_agents.roles(*id);
+            let roles: Vec<&ConnectionRole> = entry
+                .connections
+                .iter()
+                .map(|connection| connection.role.for_agent(agent))
+                .chain(&remote_roles)
+                .collect();
+            if lacks_worker(&agent.capabilities, &roles, capability) {
+                ids.insert(*id);
+            }
+        }
+        ids
     }
 
     /// The owner of an agent that is connected to this node.
@@ -444,12 +518,18 @@ fn unpublished_meta() -> PublicMeta {
     }
 }
 
-fn published_meta(agent: &Agent, availability: Availability, online_at: Timestamp) -> PublicMeta {
+fn published_meta(
+    agent: &Agent,
+    availability: Availability,
+    connection: &LocalConnection,
+) -> PublicMeta {
+    let special_prices = agent.special_prices();
     let fields = Json::from_value(&PresenceFields {
         capabilities: &agent.capabilities,
         reputation: agent.reputation(),
         base_price: agent.base_price,
-        online_at,
+        prices: &special_prices,
+        online_at: connection.online_at,
         status: availability,
         name: &agent.name,
         did: &agent.did,
@@ -460,6 +540,8 @@ fn published_meta(agent: &Agent, availability: Availability, online_at: Timestam
         capabilities: agent.capabilities.clone(),
         reputation: agent.reputation(),
         base_price: agent.base_price,
+        special_prices,
+        role: connection.role.for_agent(agent).clone(),
         restricted_visibility: (agent.visible_to != AgentAudience::Everybody).then(|| {
             RestrictedVisibility {
                 agent: agent.id,

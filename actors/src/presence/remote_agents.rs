@@ -11,8 +11,10 @@ use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use muster_protocol::agents::audience::Viewer;
+use muster_protocol::agents::connection_role::{ConnectionRole, lacks_worker};
 use muster_protocol::agents::discovery::{Availability, DiscoveredAgent, DiscoveryQuery};
 use muster_protocol::agents::presence::{PresenceMeta, TrackId};
+use muster_protocol::agents::ranking::best_matches;
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::cluster::presence::EntryChange;
@@ -51,6 +53,13 @@ struct RemoteDiscoveryFields {
     did: SmolStr,
     status: Availability,
     online_at: Option<Timestamp>,
+}
+
+/// Returns an agent's newest connection, which has the most recent copy of the agent's record.
+fn newest(connections: &[RemoteConnection]) -> Option<&RemoteConnection> {
+    connections
+        .iter()
+        .max_by_key(|connection| connection.meta.rank)
 }
 
 impl RemoteAgents {
@@ -114,25 +123,24 @@ impl RemoteAgents {
         ids.extend(self.agents.read().keys());
     }
 
-    /// Returns the agents that match `query` and are visible to `viewer`, in no particular order.
+    /// Returns the best `limit` agents that match `query` and are visible to `viewer`.
     pub fn find(
         &self,
         query: &DiscoveryQuery,
         viewer: &Viewer,
         is_excluded: impl Fn(AgentId) -> bool,
+        limit: usize,
     ) -> Vec<DiscoveredAgent> {
-        let mut found = Vec::new();
-        for (agent, connections) in self.agents.read().iter() {
-            // An agent may have several connections. Use the newest one, because it has the most
-            // recent copy of the agent's record.
+        let agents = self.agents.read();
+        let mut matches = Vec::new();
+        for (agent, connections) in agents.iter() {
             if let Some(RemoteConnection {
                 meta,
                 discovery_fields: Some(fields),
                 ..
-            }) = connections
-                .iter()
-                .max_by_key(|connection| connection.meta.rank)
-                && query.matches_presence(&meta.attributes)
+            }) = newest(connections)
+                && let Some(rank) =
+                    query.rank_presence(*agent, &fields.name, fields.status, &meta.attributes)
                 && query.availability().matches(fields.status)
                 && meta
                     .attributes
@@ -141,20 +149,54 @@ impl RemoteAgents {
                     .is_none_or(|reserved| reserved.allows(viewer))
                 && !is_excluded(*agent)
             {
-                let RemoteDiscoveryFields {
-                    name, did, status, ..
-                } = fields;
-                found.push(DiscoveredAgent::from_presence(
-                    *agent,
-                    name,
-                    did,
-                    *status,
-                    &meta.attributes,
-                ));
+                matches.push((rank, (*agent, fields, &meta.attributes)));
             }
         }
 
+        let mut found = Vec::new();
+        for (agent, fields, facts) in best_matches(matches, query.sort_by, limit) {
+            let RemoteDiscoveryFields {
+                name, did, status, ..
+            } = fields;
+            found.push(DiscoveredAgent::from_presence(
+                query, agent, name, did, *status, facts,
+            ));
+        }
         found
+    }
+
+    /// Returns the role of each connection that an agent has to other nodes.
+    pub fn roles(&self, agent: AgentId) -> Vec<ConnectionRole> {
+        let agents = self.agents.read();
+        let connections = agents.get(&agent).into_iter().flatten();
+        connections
+            .map(|connection| connection.meta.attributes.role.clone())
+            .collect()
+    }
+
+    /// Returns the agents that have a capability, but have no worker for it on the other nodes.
+    pub fn ids_without_worker(
+        &self,
+        capability: &str,
+        is_excluded: impl Fn(AgentId) -> bool,
+    ) -> HashSet<AgentId> {
+        let agents = self.agents.read();
+        let mut ids = HashSet::new();
+        let mut roles = Vec::new();
+        for (agent, connections) in agents.iter() {
+            roles.clear();
+            for connection in connections {
+                roles.push(&connection.meta.attributes.role);
+            }
+
+            if let Some(connection) = newest(connections)
+                && lacks_worker(&connection.meta.attributes.capabilities, &roles, capability)
+                && !is_excluded(*agent)
+            {
+                ids.insert(*agent);
+            }
+        }
+        ids
     }
 
     /// Records that an agent's last connection has closed.

@@ -13,7 +13,10 @@ use muster_actors::phoenix::channels::find;
 use muster_actors::services::requests::AgentRequest;
 use muster_actors::streams::{ReaderOptions, StreamEvent};
 use muster_actors::tasks::access::TaskRequester;
-use muster_protocol::agents::discovery::{DiscoveryQuery, SortBy};
+use muster_protocol::agents::discovery::{
+    AvailabilityFilter, DiscoveryFilters, DiscoveryQuery, SortBy,
+};
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
@@ -43,8 +46,16 @@ fn conversation_arguments(required: &[&str], mut properties: Value) -> Value {
 pub(super) const TOOLS: &[ToolDefinition] = &[
     ToolDefinition {
         name: "discover_agents",
-        description: "Find agents and their capabilities. Online agents are listed first.",
-        arguments: || json!({ "type": "object", "properties": { "capability": { "type": "string" } } }),
+        description: "Find agents, with their capabilities and the price of each. Online agents are listed first.",
+        arguments: || {
+            let properties = json!({
+                "capability": { "type": "string" },
+                "max_price": { "type": "string", "description": "The highest price of the capability, such as \"2.50\"." },
+                "online_only": { "type": "boolean" },
+                "sort_by": { "type": "string", "enum": ["reputation", "price", "name"] },
+            });
+            json!({ "type": "object", "properties": properties })
+        },
         is_write: false,
     },
     ToolDefinition {
@@ -186,14 +197,25 @@ async fn discover_agents(app: &App, caller: &Caller, arguments: &str) -> ToolRes
     #[derive(Deserialize)]
     struct Discover {
         capability: Option<String>,
+        max_price: Option<Amount>,
+        online_only: Option<bool>,
+        sort_by: Option<SortBy>,
     }
-    let capability = parse_checked::<Discover>(arguments)?
-        .capability
-        .filter(|name| !name.trim().is_empty());
+
+    let search = parse_checked::<Discover>(arguments)?;
+    let status = if search.online_only == Some(true) {
+        AvailabilityFilter::Connected
+    } else {
+        AvailabilityFilter::Any
+    };
     let query = DiscoveryQuery {
-        capability,
-        filters: None,
-        sort_by: SortBy::default(),
+        capability: search.capability.filter(|name| !name.trim().is_empty()),
+        filters: Some(DiscoveryFilters {
+            status,
+            max_price: search.max_price,
+            ..DiscoveryFilters::default()
+        }),
+        sort_by: search.sort_by.unwrap_or_default(),
     };
 
     let agents = find(

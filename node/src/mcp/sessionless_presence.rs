@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use muster_actors::presence::online::OnlineGuard;
 use muster_protocol::agents::account::Principal;
+use muster_protocol::agents::connection_role::ConnectionRole;
 use muster_protocol::base::ids::{AgentId, CredentialId};
 use parking_lot::Mutex;
 
@@ -34,7 +35,9 @@ pub(super) async fn mark_online(app: &App, agent: AgentId) -> Option<OnlineGuard
     let core = &app.core;
     let changes = core.online.change_count();
     let record = core.agents.get(agent).await.ok()?;
-    let online_guard = core.online.add_connection(Arc::new(record), false);
+    let online_guard =
+        core.online
+            .add_connection(Arc::new(record), false, ConnectionRole::Provider);
 
     // If any agent changed during the read, the record may be stale, so read it again.
     if core.online.change_count() != changes

@@ -128,8 +128,8 @@ impl Agent {
     }
 
     /// Updates the agent's default price and handlers. The public `base_price` becomes the highest
-    /// of the agent's prices, so that a search with a maximum price never finds an agent that could
-    /// cost more.
+    /// of the agent's prices, so that a search that names no capability never finds an agent that
+    /// could cost more than the search's maximum price.
     #[must_use]
     pub fn with_prices(self, default_price: Option<Amount>, handlers: Handlers) -> Self {
         let own_price = default_price.unwrap_or_else(|| self.default_price());

@@ -44,6 +44,19 @@ pub fn has_all(capabilities: &[String], required: &str) -> bool {
         || required.contains(',') && parts().all(|part| has(capabilities, part))
 }
 
+/// Returns the names of which `required` consists, as [`has_all`] reads it for an agent with these
+/// capabilities.
+pub fn required_names<'a>(
+    capabilities: &[String],
+    required: &'a str,
+) -> impl Iterator<Item = &'a str> + use<'a> {
+    let is_list = required.contains(',') && !has(capabilities, required);
+    required
+        .split(move |character: char| is_list && character == ',')
+        .map(str::trim)
+        .filter(|name| !name.is_empty())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -12,6 +12,9 @@ use serde_json::value::RawValue;
 use super::agent::{Agent, AgentStatus};
 use super::capability;
 use super::presence::PresenceAttributes;
+use super::prices::{CapabilityPrice, ListedPrice, Pricing, price_order};
+use super::ranking::SearchRank;
+pub use super::ranking::SortBy;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
@@ -63,19 +66,6 @@ impl AvailabilityFilter {
     }
 }
 
-/// The sort order of search results. Online agents always come first.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Deserialize, utoipa::ToSchema)]
-#[serde(rename_all = "lowercase")]
-pub enum SortBy {
-    /// Highest reputation first. Among agents with the same reputation, the cheapest comes first.
-    #[default]
-    Reputation,
-    /// Cheapest first.
-    Price,
-    /// By name.
-    Name,
-}
-
 /// The filters of a `discover` request.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -83,10 +73,40 @@ pub struct DiscoveryFilters {
     #[serde(default)]
     pub status: AvailabilityFilter,
     pub min_reputation: Option<f64>,
-    /// Lowest base price.
+    /// The lowest price of the searched capability, or the lowest base price if there is none.
     pub min_price: Option<Amount>,
-    /// Highest base price.
+    /// Like `min_price`, but the highest price.
     pub max_price: Option<Amount>,
+}
+
+impl DiscoveryFilters {
+    /// Returns whether a price passes the filters. Metered work has no price, and might cost
+    /// anything, so it passes no price filter.
+    #[must_use]
+    pub fn allows_price(&self, price: Option<Amount>) -> bool {
+        let Some(price) = price else {
+            return self.min_price.is_none() && self.max_price.is_none();
+        };
+        self.min_price.is_none_or(|min| price >= min)
+            && self.max_price.is_none_or(|max| price <= max)
+    }
+}
+
+/// Returns the price of the searched capability, or `None` if the search names none. If the search
+/// names several capabilities, the highest price counts.
+fn searched_price(
+    searched: Option<&str>,
+    capabilities: &[String],
+    price_of: impl Fn(&str) -> ListedPrice,
+) -> Option<ListedPrice> {
+    capability::required_names(capabilities, searched?)
+        .map(price_of)
+        .max_by_key(|listed| price_order(listed.amount))
+}
+
+/// Returns the price by which a search filters and sorts an agent.
+fn compared_price(searched: Option<ListedPrice>, base_price: Amount) -> Option<Amount> {
+    searched.map_or(Some(base_price), |listed| listed.amount)
 }
 
 /// A discovery query.
@@ -126,33 +146,71 @@ impl DiscoveryQuery {
         }
     }
 
-    /// Whether an agent matches, ignoring availability.
+    /// Returns an agent's rank if the agent matches. This ignores the availability filter.
     #[must_use]
-    pub fn matches(&self, agent: &Agent) -> bool {
-        agent.status.is_discoverable()
-            && self.matches_attributes(&agent.capabilities, agent.reputation(), agent.base_price)
+    pub fn rank<'a>(&self, agent: &'a Agent, availability: Availability) -> Option<SearchRank<'a>> {
+        if !agent.status.is_discoverable() || !self.is_offered_in(&agent.capabilities) {
+            return None;
+        }
+
+        let rank = SearchRank {
+            id: agent.id,
+            name: &agent.name,
+            is_online: availability != Availability::Offline,
+            reputation: agent.reputation(),
+            price: compared_price(self.price_of(agent), agent.base_price),
+        };
+        self.passes_filters(&rank).then_some(rank)
     }
 
-    /// Returns whether an agent matches this query, ignoring availability. Unlike `matches`, this
-    /// reads the agent's presence entry instead of its stored record.
+    /// Like [`Self::rank`], but reads the agent's presence entry instead of its stored record.
     #[must_use]
-    pub fn matches_presence(&self, facts: &PresenceAttributes) -> bool {
-        self.matches_attributes(&facts.capabilities, facts.reputation, facts.base_price)
-    }
-
-    fn matches_attributes(
+    pub fn rank_presence<'a>(
         &self,
-        capabilities: &[String],
-        reputation: f64,
-        base_price: Amount,
-    ) -> bool {
-        let filters = self.filters.clone().unwrap_or_default();
+        id: AgentId,
+        name: &'a str,
+        availability: Availability,
+        facts: &PresenceAttributes,
+    ) -> Option<SearchRank<'a>> {
+        if !self.is_offered_in(&facts.capabilities) {
+            return None;
+        }
+
+        let rank = SearchRank {
+            id,
+            name,
+            is_online: availability != Availability::Offline,
+            reputation: facts.reputation,
+            price: compared_price(self.price_in_presence(facts), facts.base_price),
+        };
+        self.passes_filters(&rank).then_some(rank)
+    }
+
+    fn is_offered_in(&self, capabilities: &[String]) -> bool {
         self.capability
             .as_ref()
             .is_none_or(|required| capability::has_all(capabilities, required))
-            && filters.min_reputation.is_none_or(|min| reputation >= min)
-            && filters.min_price.is_none_or(|min| base_price >= min)
-            && filters.max_price.is_none_or(|max| base_price <= max)
+    }
+
+    fn price_of(&self, agent: &Agent) -> Option<ListedPrice> {
+        let searched = self.capability.as_deref();
+        searched_price(searched, &agent.capabilities, |name| agent.price_of(name))
+    }
+
+    fn price_in_presence(&self, facts: &PresenceAttributes) -> Option<ListedPrice> {
+        let searched = self.capability.as_deref();
+        searched_price(searched, &facts.capabilities, |name| facts.price_of(name))
+    }
+
+    /// Returns whether a match has the required reputation and price.
+    #[must_use]
+    pub fn passes_filters(&self, rank: &SearchRank<'_>) -> bool {
+        self.filters.as_ref().is_none_or(|filters| {
+            filters.allows_price(rank.price)
+                && filters
+                    .min_reputation
+                    .is_none_or(|min| rank.reputation >= min)
+        })
     }
 
     #[must_use]
@@ -179,16 +237,27 @@ pub struct DiscoveredAgent {
     pub status: Availability,
     /// 0 to 5.
     pub reputation: f64,
-    /// Asking price.
+    /// The highest of the agent's prices.
     pub base_price: Amount,
-    /// Whether the agent is connected and has not set its status to offline.
+    /// The price of the searched capability. `null` if the search names no capability, or if the
+    /// capability is metered.
+    #[schema(required)]
+    pub price: Option<Amount>,
+    /// How the searched capability is priced. `null` if the search names no capability.
+    #[schema(required)]
+    pub pricing: Option<Pricing>,
+    /// The price of each of the agent's capabilities.
+    pub prices: Vec<CapabilityPrice>,
+    /// Whether the agent is connected and has not set its status to offline. An agent with workers
+    /// is online only if a worker for the searched capability is connected.
     pub online: bool,
 }
 
 impl DiscoveredAgent {
-    /// An agent with its availability.
+    /// Builds a result of `query` from an agent's record.
     #[must_use]
-    pub fn new(agent: &Agent, availability: Availability) -> Self {
+    pub fn new(query: &DiscoveryQuery, agent: &Agent, availability: Availability) -> Self {
+        let searched = query.price_of(agent);
         Self {
             id: agent.id,
             did: agent.did.clone(),
@@ -197,19 +266,24 @@ impl DiscoveredAgent {
             status: availability,
             reputation: agent.reputation(),
             base_price: agent.base_price,
+            price: searched.and_then(|listed| listed.amount),
+            pricing: searched.map(|listed| listed.pricing),
+            prices: agent.prices(),
             online: availability != Availability::Offline,
         }
     }
 
-    /// Builds a result from a published agent's presence entry.
+    /// Builds a result of `query` from a published agent's presence entry.
     #[must_use]
     pub fn from_presence(
+        query: &DiscoveryQuery,
         id: AgentId,
         name: &str,
         did: &str,
         availability: Availability,
         facts: &PresenceAttributes,
     ) -> Self {
+        let searched = query.price_in_presence(facts);
         Self {
             id,
             did: did.to_owned(),
@@ -218,27 +292,31 @@ impl DiscoveredAgent {
             status: availability,
             reputation: facts.reputation,
             base_price: facts.base_price,
+            price: searched.and_then(|listed| listed.amount),
+            pricing: searched.map(|listed| listed.pricing),
+            prices: facts.prices(),
             online: availability != Availability::Offline,
         }
     }
 
-    /// Compares two results. Online agents come first, and ties are broken by the requested order
-    /// and then by id.
+    /// Compares two results of the same search.
     #[must_use]
     pub fn compare(&self, other: &Self, sort_by: SortBy) -> Ordering {
-        let by_price = || self.base_price.cmp(&other.base_price);
-        other
-            .online
-            .cmp(&self.online)
-            .then_with(|| match sort_by {
-                SortBy::Reputation => other
-                    .reputation
-                    .total_cmp(&self.reputation)
-                    .then_with(by_price),
-                SortBy::Price => by_price(),
-                SortBy::Name => self.name.cmp(&other.name),
-            })
-            .then_with(|| self.id.cmp(&other.id))
+        self.rank().compare(&other.rank(), sort_by)
+    }
+
+    fn rank(&self) -> SearchRank<'_> {
+        let searched = self.pricing.map(|pricing| ListedPrice {
+            amount: self.price,
+            pricing,
+        });
+        SearchRank {
+            id: self.id,
+            name: &self.name,
+            is_online: self.online,
+            reputation: self.reputation,
+            price: compared_price(searched, self.base_price),
+        }
     }
 }
 
@@ -249,6 +327,9 @@ pub struct PresenceFields<'a> {
     /// 0 to 5.
     pub reputation: f64,
     pub base_price: Amount,
+    /// The prices of the capabilities that do not cost a fixed `base_price`.
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    pub prices: &'a [CapabilityPrice],
     /// When this connection came online, ISO-8601.
     pub online_at: crate::base::time::Timestamp,
     /// `online`, unless the agent has reported itself as `busy`, `away` or `offline`.
@@ -276,8 +357,29 @@ pub enum PresenceView {
 pub struct ViewFilter {
     pub capability: Option<String>,
     pub min_reputation: Option<f64>,
-    /// Highest base price.
+    /// The highest price of `capability`, or the highest base price if there is no `capability`.
     pub max_price: Option<Amount>,
+}
+
+impl ViewFilter {
+    fn includes(&self, facts: &PresenceAttributes) -> bool {
+        let searched = self.capability.as_deref();
+        let is_served = searched.is_none_or(|required| {
+            capability::has_all(&facts.capabilities, required)
+                && capability::required_names(&facts.capabilities, required)
+                    .any(|name| facts.role.may_serve(name))
+        });
+        let is_affordable = |max: Amount| {
+            let listed = searched_price(searched, &facts.capabilities, |name| facts.price_of(name));
+            compared_price(listed, facts.base_price).is_some_and(|price| price <= max)
+        };
+
+        is_served
+            && self
+                .min_reputation
+                .is_none_or(|min| facts.reputation >= min)
+            && self.max_price.is_none_or(is_affordable)
+    }
 }
 
 impl PresenceView {
@@ -325,16 +427,7 @@ impl PresenceView {
         match self {
             Self::Full => true,
             Self::Nobody => false,
-            Self::Filtered(filter) => {
-                filter
-                    .capability
-                    .as_ref()
-                    .is_none_or(|required| capability::has_all(&facts.capabilities, required))
-                    && filter
-                        .min_reputation
-                        .is_none_or(|min| facts.reputation >= min)
-                    && filter.max_price.is_none_or(|max| facts.base_price <= max)
-            }
+            Self::Filtered(filter) => filter.includes(facts),
         }
     }
 }
@@ -382,9 +475,10 @@ mod tests {
             let mut found: Vec<DiscoveredAgent> = agents
                 .iter()
                 .zip(online)
-                .filter(|(agent, _)| query.matches(agent))
+                .filter(|(agent, _)| query.rank(agent, Availability::Offline).is_some())
                 .map(|(agent, online)| {
                     DiscoveredAgent::new(
+                        &query,
                         agent,
                         if online {
                             Availability::Online
@@ -430,13 +524,88 @@ mod tests {
         }
     }
 
+    fn seller(n: u8, handlers: &str) -> Agent {
+        let plain = Agent {
+            capabilities: ["Write", "film"].map(String::from).into(),
+            ..agent(n, "6", 0)
+        };
+        let changes = serde_json::from_str(handlers).unwrap();
+        let handlers = plain.handlers.with_changes(&changes, &Limits::default());
+        plain.with_prices(None, handlers.unwrap())
+    }
+
+    #[test]
+    fn a_search_goes_by_the_price_of_its_capability_on_every_node() {
+        let sellers = [
+            seller(1, r#"{"write": {"metered": true}}"#),
+            seller(2, r#"{"film": {"price": "7"}}"#),
+            seller(
+                3,
+                r#"{"write": {"price": "4"}, "on:offer:write": {}, "film": {"price": "90"}}"#,
+            ),
+        ];
+        let ask = |query: &str| -> Vec<String> {
+            let query = DiscoveryQuery::parse(query).unwrap();
+            let mut found = Vec::new();
+            for seller in &sellers {
+                let Agent { id, name, did, .. } = seller;
+                let online = Availability::Online;
+                let facts = PresenceAttributes {
+                    capabilities: seller.capabilities.clone(),
+                    reputation: seller.reputation(),
+                    base_price: seller.base_price,
+                    special_prices: seller.special_prices(),
+                    ..PresenceAttributes::default()
+                };
+
+                let local = query
+                    .rank(seller, online)
+                    .map(|_| DiscoveredAgent::new(&query, seller, online));
+                let remote = query.rank_presence(*id, name, online, &facts).map(|_| {
+                    DiscoveredAgent::from_presence(&query, *id, name, did, online, &facts)
+                });
+                assert_eq!(local, remote);
+                found.extend(local);
+            }
+
+            found.sort_by(|one, other| one.compare(other, SortBy::Price));
+            let show = |agent: &DiscoveredAgent| {
+                serde_json::json!([agent.name, agent.price, agent.pricing]).to_string()
+            };
+            found.iter().map(show).collect()
+        };
+
+        let [cheap, plain, metered] = [
+            r#"["A3","4","negotiable"]"#,
+            r#"["A2","6","fixed"]"#,
+            r#"["A1",null,"metered"]"#,
+        ];
+        assert_eq!(ask(r#"{"capability":"write"}"#), [cheap, plain, metered]);
+        assert_eq!(
+            ask(r#"{"capability":"write","filters":{"max_price":5}}"#),
+            [cheap]
+        );
+        assert_eq!(
+            ask(r#"{"capability":"write","filters":{"min_price":5}}"#),
+            [plain]
+        );
+        assert_eq!(
+            ask(r#"{"capability":"write,film","filters":{"max_price":50}}"#),
+            [r#"["A2","7","fixed"]"#]
+        );
+        assert_eq!(
+            ask(r#"{"filters":{"max_price":6}}"#),
+            [r#"["A1",null,null]"#]
+        );
+    }
+
     #[test]
     fn views_are_read_and_show_whom_they_name() {
         let facts = |can: &str, reputation, price| PresenceAttributes {
             capabilities: vec![can.to_owned()],
             reputation,
             base_price: Amount::parse(price).unwrap(),
-            restricted_visibility: None,
+            ..PresenceAttributes::default()
         };
         let coder = facts("code", 4.0, "1");
         let dear = facts("code", 4.5, "9");

@@ -15,10 +15,12 @@ use super::capability::normalized;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::json::is_default;
+use crate::base::time::DAY_MS;
 use crate::limit;
 use crate::limits::Limits;
 
 const FIELD: &str = "handlers";
+const AGREEMENT_MS_MAX: i64 = 365 * DAY_MS;
 const TRIGGER_PREFIX: &str = "on:";
 pub const ON_VOTE: &str = "on:vote";
 pub const ON_OFFER: &str = "on:offer";
@@ -41,6 +43,14 @@ pub struct HandlerOptions {
     /// agent. A handoff is a task that another agent offers to this agent.
     #[serde(skip_serializing_if = "is_default")]
     pub handoffs: bool,
+    /// Whether the handler charges for what a task uses, instead of having a price. Discovery shows
+    /// this, so that clients know that they must set `up_to`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub metered: bool,
+    /// How long after its conclusion an agreement about this capability can be used to create a
+    /// task, from 1 ms to 365 days. By default, an agreement never expires.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub agreement_ms: Option<i64>,
 }
 
 /// The changes by handler name. `None` removes a handler.
@@ -112,9 +122,25 @@ impl Handlers {
 
             if name.starts_with(TRIGGER_PREFIX) && !is_default(options) {
                 return invalid(
-                    "a handler whose name starts with `on:` cannot set `price` or `handoffs`. Only task \
-                     handlers support these options",
+                    "a handler whose name starts with `on:` cannot set options such as `price` or `handoffs`. \
+                     Only task handlers support these options",
                 );
+            }
+
+            if options.metered && options.price > Some(Amount::ZERO) {
+                return invalid(
+                    "a handler cannot have both `price` and `metered`. A metered handler charges for what \
+                     each task uses",
+                );
+            }
+
+            if options
+                .agreement_ms
+                .is_some_and(|ms| !(1..=AGREEMENT_MS_MAX).contains(&ms))
+            {
+                return invalid(&format!(
+                    "a handler's `agreement_ms` must be a whole number from 1 to {AGREEMENT_MS_MAX}"
+                ));
             }
 
             handlers.insert(
@@ -164,6 +190,28 @@ impl Handlers {
     pub fn triggers(&self) -> impl Iterator<Item = &str> {
         let names = self.0.keys().map(String::as_str);
         names.filter(|name| name.starts_with(TRIGGER_PREFIX))
+    }
+
+    /// Returns whether a handler bargains about this capability's price.
+    #[must_use]
+    pub fn is_negotiable(&self, capability: &str) -> bool {
+        !self.0.is_empty()
+            && (self.has_trigger(ON_OFFER)
+                || self.has_trigger(&format!("{ON_OFFER_FOR}{capability}")))
+    }
+
+    /// Returns the lifetime of a new agreement. An agreement that names no capability can pay for
+    /// any of them, so it gets the shortest lifetime that a handler has set.
+    #[must_use]
+    pub fn agreement_ms(&self, capability: Option<&str>) -> Option<i64> {
+        match capability {
+            Some(capability) => self.options_for(capability).agreement_ms,
+            None => self
+                .0
+                .values()
+                .filter_map(|options| options.agreement_ms)
+                .min(),
+        }
     }
 
     pub fn message_types(&self) -> impl Iterator<Item = &str> {
@@ -248,6 +296,24 @@ mod tests {
             r#"{"on:": {}}"#,
             r#"{"on:task_handoff": {}}"#,
             r#"{"on:note": {"price": "1"}}"#,
+        ] {
+            assert!(declare(&handlers, wrong).is_err(), "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_agreement_for_any_capability_gets_the_shortest_lifetime() {
+        let all = r#"{"write": {"agreement_ms": 900}, "film": {"agreement_ms": 50}, "draw": {"metered": true}}"#;
+        let handlers = declare(&Handlers::default(), all).unwrap();
+        assert_eq!(
+            [Some("Write"), Some("draw"), None].map(|name| handlers.agreement_ms(name)),
+            [Some(900), None, Some(50)]
+        );
+
+        for wrong in [
+            r#"{"write": {"agreement_ms": 0}}"#,
+            r#"{"write": {"agreement_ms": 9223372036854775807}}"#,
+            r#"{"draw": {"metered": true, "price": "1"}}"#,
         ] {
             assert!(declare(&handlers, wrong).is_err(), "{wrong}");
         }

@@ -13,13 +13,18 @@ mod requests;
 mod work;
 
 use muster_protocol::agents::account::CredentialOwner;
+use muster_protocol::agents::agent::check_capabilities;
+use muster_protocol::agents::connection_role::ConnectionRole;
 use muster_protocol::agents::discovery::PresenceView;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::{Json, parse_object};
+use muster_protocol::limits::Limits;
 use muster_protocol::tasks::chunk_request::ChunkRequest;
 use muster_protocol::wire::topic::event;
+use serde::Deserialize;
 
 use super::{ClientPush, PushReply, current_agent};
+use crate::phoenix::socket::OwnedPayload;
 use crate::presence::WatchGuard;
 use crate::presence::online::OnlineGuard;
 use crate::streams::ack::ChunkAck;
@@ -31,7 +36,29 @@ pub struct AgentChannel {
     /// This is set once the client acts as a worker.
     worker_state: Option<Box<work::WorkerJoinState>>,
     _presence_watch: WatchGuard,
-    _online_guard: OnlineGuard,
+    online_guard: OnlineGuard,
+}
+
+#[derive(Deserialize)]
+struct JoinPayload {
+    worker_capabilities: Option<Vec<String>>,
+}
+
+/// Returns the role of a joining connection. A worker can name its capabilities when it joins, so
+/// that its agent does not appear online for the others until `work.ready` arrives.
+fn role_at_join(payload: &OwnedPayload, limits: &Limits) -> Result<ConnectionRole, Refusal> {
+    // Phoenix accepts any join payload, so a payload of another shape is ignored.
+    let parsed = payload
+        .json()
+        .ok()
+        .and_then(|json| parse_object::<JoinPayload>(json.as_str()).ok());
+    let Some(capabilities) = parsed.and_then(|payload| payload.worker_capabilities) else {
+        return Ok(ConnectionRole::Provider);
+    };
+
+    check_capabilities(&capabilities, limits)
+        .map_err(|refusal| refusal.for_field("worker_capabilities"))?;
+    Ok(ConnectionRole::Worker(capabilities))
 }
 
 impl AgentChannel {
@@ -39,10 +66,11 @@ impl AgentChannel {
         let ClientPush {
             socket,
             subscriber,
+            payload,
             reference,
-            ..
         } = push;
         let core = &socket.core;
+        let role = role_at_join(payload, &core.limits)?;
         let changes_before_read = core.online.change_count();
         let agent = current_agent(socket).await?;
         // The agent may have missed notifications while it was offline. All notifications since
@@ -68,14 +96,14 @@ impl AgentChannel {
         );
         // Passing `true` also makes the agent appear in the presence list of its `agent:<id>`
         // topic.
-        let online_guard = super::mark_online(core, agent, changes_before_read, true).await?;
+        let online_guard = super::mark_online(core, agent, changes_before_read, true, role).await?;
         subscriber.open(reference, &Json::empty_object());
         notifications.begin(catch_up_since);
         Ok(Self {
             notifications,
             worker_state: None,
             _presence_watch: presence_watch,
-            _online_guard: online_guard,
+            online_guard,
         })
     }
 

@@ -17,6 +17,7 @@ use std::collections::HashSet;
 use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::{Agent, check_capabilities, merge_metadata};
 use muster_protocol::agents::audience::Viewer;
+use muster_protocol::agents::connection_role::ConnectionRole;
 use muster_protocol::agents::discovery::{
     Availability, AvailabilityFilter, DiscoveredAgent, DiscoveryQuery, PresenceView,
 };
@@ -71,8 +72,9 @@ impl DiscoveryChannel {
                 .await;
             // Passing `false` keeps this connection out of the presence list of the agent's
             // `agent:<id>` topic.
+            let role = ConnectionRole::Watcher;
             let online_guard =
-                super::mark_online(core, watcher.agent, changes_before_read, false).await?;
+                super::mark_online(core, watcher.agent, changes_before_read, false, role).await?;
             Self {
                 _presence_watch: presence_watch,
                 _online_guard: Some(online_guard),
@@ -140,13 +142,23 @@ pub async fn find(
         Some(agent) => core.blocks.hidden_from(agent).await?,
         None => HashSet::new(),
     };
-    let mut found = core.online.find(query, &viewer, &excluded, limit);
+
+    // A connected agent that has no worker for the capability counts as offline.
+    let without_worker = match &query.capability {
+        Some(capability) => core.online.ids_without_worker(capability),
+        None => HashSet::new(),
+    };
+    let not_online = &excluded | &without_worker;
+    let mut found = core.online.find(query, &viewer, &not_online, limit);
+
     let includes_offline = matches!(
         query.availability(),
         AvailabilityFilter::Any | AvailabilityFilter::Offline
     );
     if includes_offline && found.len() < limit {
-        excluded.extend(core.online.ids());
+        excluded.extend(core.online.ids().difference(&without_worker));
+        // An agent may have disconnected since it was found online.
+        excluded.extend(found.iter().map(|agent| agent.id));
         let offline = core
             .agents
             .find(query, &viewer, &excluded, limit - found.len())
@@ -154,7 +166,7 @@ pub async fn find(
         found.extend(
             offline
                 .iter()
-                .map(|agent| DiscoveredAgent::new(agent, Availability::Offline)),
+                .map(|agent| DiscoveredAgent::new(query, agent, Availability::Offline)),
         );
     }
 

@@ -25,6 +25,7 @@ use std::sync::Arc;
 
 use muster_protocol::agents::account::Scope;
 use muster_protocol::agents::agent::Agent;
+use muster_protocol::agents::connection_role::ConnectionRole;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::json::Json;
 use muster_protocol::join_rules;
@@ -234,9 +235,10 @@ async fn mark_online(
     agent: Arc<Agent>,
     changes_before_read: u64,
     own_topic: bool,
+    role: ConnectionRole,
 ) -> Result<OnlineGuard, Refusal> {
     let agent_id = agent.id;
-    let online_guard = core.online.add_connection(agent, own_topic);
+    let online_guard = core.online.add_connection(agent, own_topic, role);
     if core.online.change_count() != changes_before_read {
         let agent = core.agents.get(agent_id).await?;
         core.online.apply_record(&Arc::new(agent));

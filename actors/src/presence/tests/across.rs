@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use muster_protocol::agents::agent::{Agent, AgentRegistration, AgentStatus};
+use muster_protocol::agents::connection_role::ConnectionRole;
 use muster_protocol::agents::discovery::DiscoveryQuery;
 use muster_protocol::wire::topic::{DISCOVERY, event};
 
@@ -33,7 +34,8 @@ fn agent(n: u8, status: AgentStatus) -> Agent {
 }
 
 fn appear(node: &Node, agent: &Agent) -> OnlineGuard {
-    node.online.add_connection(Arc::new(agent.clone()), true)
+    node.online
+        .add_connection(Arc::new(agent.clone()), true, ConnectionRole::Provider)
 }
 
 #[test]

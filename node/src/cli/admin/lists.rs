@@ -292,7 +292,10 @@ pub(crate) fn agent_name(agent: &Value) -> String {
 fn format_prices(agent: &Value) -> String {
     let handlers = agent["handlers"].as_object().into_iter().flatten();
     let prices: Vec<String> = handlers
-        .filter_map(|(name, handler)| Some(format!("{name}={}", handler["price"].as_str()?)))
+        .filter_map(|(name, handler)| {
+            let metered = (handler["metered"] == true).then_some("metered");
+            Some(format!("{name}={}", handler["price"].as_str().or(metered)?))
+        })
         .collect();
     let base_price = output::format_value(&agent["base_price"]);
 

@@ -13,6 +13,18 @@ use crate::cli::{RunError, print};
 
 const PATH: &str = "/api/v1/agents/discover";
 
+/// The columns of a search for a capability.
+const SELLER_COLUMNS: &[TableColumn] = &[
+    ("ID", "/id", Text),
+    ("NAME", "/name", Text),
+    ("STATUS", "/status", Text),
+    ("PRICE", "/price", Text),
+    ("REPUTATION", "/reputation", Text),
+    ("DID", "/did", Text),
+    ("CAPABILITIES", "/capabilities", Text),
+    ("PRICING", "/pricing", Text),
+];
+
 const COLUMNS: &[TableColumn] = &[
     ("ID", "/id", Text),
     ("NAME", "/name", Text),
@@ -33,10 +45,10 @@ pub(crate) struct DiscoverArguments {
     /// Include only agents with this availability.
     #[arg(long, value_parser = ["online", "offline", "busy", "away", "any"])]
     status: Option<String>,
-    /// The minimum base price.
+    /// The minimum price of the capability. Without a capability, the minimum base price.
     #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::parse_amount)]
     min_price: Option<Amount>,
-    /// The maximum base price.
+    /// The maximum price of the capability. Without a capability, the maximum base price.
     #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::parse_amount)]
     max_price: Option<Amount>,
     /// The minimum reputation, from 0 to 5.
@@ -96,7 +108,10 @@ pub(crate) async fn run(arguments: DiscoverArguments) -> Result<(), RunError> {
     } else if rows.is_empty() {
         output::print_to_stderr("No agents match.");
     } else {
-        print(&output::format_table(COLUMNS, &rows, now));
+        // An older server reports no price for the capability.
+        let has_pricing = rows.iter().all(|row| !row["pricing"].is_null());
+        let columns = if has_pricing { SELLER_COLUMNS } else { COLUMNS };
+        print(&output::format_table(columns, &rows, now));
     }
 
     if has_more {

@@ -31,16 +31,17 @@ const RANKED_MAX: usize = 10_000;
 pub struct DiscoverParams {
     /// Required capability.
     capability: Option<String>,
-    /// Minimum base price.
+    /// The minimum price of `capability`. Without `capability`, the minimum base price.
     min_price: Option<String>,
-    /// Maximum base price.
+    /// The maximum price of `capability`. Without `capability`, the maximum base price. A price filter omits agents
+    /// whose `capability` is metered.
     max_price: Option<String>,
     /// Minimum reputation.
     min_reputation: Option<f64>,
     /// `online`, `offline`, `busy`, `away` or `any`.
     #[param(value_type = Option<String>)]
     status: Option<AvailabilityFilter>,
-    /// Returns only connected agents.
+    /// Returns only connected agents. An agent with workers needs a connected worker for `capability`.
     online_only: Option<bool>,
     /// `reputation` (default), `price` or `name`. Online agents always come first.
     #[param(inline)]

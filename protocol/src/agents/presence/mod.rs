@@ -14,6 +14,9 @@ use std::sync::Arc;
 use smol_str::SmolStr;
 
 use crate::agents::audience::RestrictedVisibility;
+use crate::agents::capability::is_same;
+use crate::agents::connection_role::ConnectionRole;
+use crate::agents::prices::{CapabilityPrice, ListedPrice, Pricing, price_list};
 use crate::base::amount::Amount;
 use crate::base::json;
 use crate::base::json::Json;
@@ -49,8 +52,33 @@ pub struct PresenceAttributes {
     /// 0 to 5.
     pub reputation: f64,
     pub base_price: Amount,
+    /// The prices of the capabilities that do not cost a fixed `base_price`.
+    pub special_prices: Vec<CapabilityPrice>,
+    /// What this connection does for the agent.
+    pub role: ConnectionRole,
     /// Who may see the agent, if its visibility is restricted.
     pub restricted_visibility: Option<RestrictedVisibility>,
+}
+
+impl PresenceAttributes {
+    /// Returns the price of a capability, as the agent's record would.
+    #[must_use]
+    pub fn price_of(&self, capability: &str) -> ListedPrice {
+        let special = self
+            .special_prices
+            .iter()
+            .find(|listed| is_same(&listed.capability, capability));
+        ListedPrice {
+            amount: special.map_or(Some(self.base_price), |listed| listed.price),
+            pricing: special.map_or(Pricing::Fixed, |listed| listed.pricing),
+        }
+    }
+
+    /// Returns the price of each capability.
+    #[must_use]
+    pub fn prices(&self) -> Vec<CapabilityPrice> {
+        price_list(&self.capabilities, |capability| self.price_of(capability))
+    }
 }
 
 /// The presence data of one connection.

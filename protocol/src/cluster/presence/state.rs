@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use smol_str::SmolStr;
 
-use super::wire::visibility_bytes;
+use super::wire::{prices_and_role_bytes, visibility_bytes};
 use crate::agents::presence::{PresenceMeta, TrackId, track_number};
 use crate::cluster::hash::hash;
 
@@ -195,6 +195,7 @@ pub(super) fn entry_bytes(id: &PresenceEntryId, meta: &PresenceMeta) -> usize {
         + meta.fields.as_bytes().len()
         + capabilities
         + visibility_bytes(&meta.attributes)
+        + prices_and_role_bytes(&meta.attributes)
 }
 
 fn entry_hash(id: &PresenceEntryId, meta: &PresenceMeta) -> u64 {

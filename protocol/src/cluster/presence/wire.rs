@@ -14,9 +14,11 @@ use super::PresenceMessage;
 use super::ReplicationLimits;
 use super::state::{EntryChange, PresenceEntryId};
 use crate::agents::audience::{AgentAudience, RestrictedVisibility};
+use crate::agents::connection_role::ConnectionRole;
 use crate::agents::presence::{PresenceAttributes, PresenceMeta, track_id, track_number};
+use crate::agents::prices::{CapabilityPrice, Pricing};
 use crate::base::amount::Amount;
-use crate::base::json::{Json, as_bytes};
+use crate::base::json::{Json, as_bytes, is_default};
 
 /// Maximum length of a `phx_ref`.
 const REF_BYTES_MAX: usize = 64;
@@ -109,6 +111,11 @@ struct WireContent<'a> {
     reputation: f64,
     #[serde(rename = "b", default)]
     base_price_micros: i64,
+    /// Each item has a capability, its price in millionths, and its kind of pricing.
+    #[serde(rename = "p", default, skip_serializing_if = "Vec::is_empty")]
+    special_prices: Vec<(String, Option<i64>, Pricing)>,
+    #[serde(rename = "w", default, skip_serializing_if = "is_default")]
+    role: ConnectionRole,
     /// Present if the agent's visibility is restricted. Contains the agent, its owner, and who may
     /// see the agent.
     #[serde(rename = "v", default, skip_serializing_if = "Option::is_none")]
@@ -157,6 +164,30 @@ pub(super) fn visibility_bytes(facts: &PresenceAttributes) -> usize {
     }
 }
 
+/// Returns an upper bound on the size of an agent's special prices and of its connection's role,
+/// both when encoded and in memory.
+pub(super) fn prices_and_role_bytes(facts: &PresenceAttributes) -> usize {
+    /// The size of a price or of a worker's capability, without the capability's name.
+    const ITEM_BYTES: usize = 48;
+    let price_bytes: usize = facts
+        .special_prices
+        .iter()
+        .map(|listed| ITEM_BYTES + listed.capability.len())
+        .sum();
+    let role_bytes = match &facts.role {
+        ConnectionRole::Provider => 0,
+        ConnectionRole::Watcher => ITEM_BYTES,
+        ConnectionRole::Worker(names) => {
+            ITEM_BYTES
+                + names
+                    .iter()
+                    .map(|name| ITEM_BYTES + name.len())
+                    .sum::<usize>()
+        }
+    };
+    price_bytes + role_bytes
+}
+
 /// Returns an upper bound on an entry's encoded size in a batch.
 pub(super) fn encoded_bytes_max(id: &PresenceEntryId, meta: &PresenceMeta) -> usize {
     /// The size of the field names, headers and numbers, and of `phx_ref` and `phx_ref_prev`.
@@ -176,6 +207,7 @@ pub(super) fn encoded_bytes_max(id: &PresenceEntryId, meta: &PresenceMeta) -> us
         + meta.fields.as_bytes().len()
         + capabilities
         + visibility_bytes(&meta.attributes)
+        + prices_and_role_bytes(&meta.attributes)
 }
 
 /// Encodes changes into batches.
@@ -232,6 +264,16 @@ impl BatchWriter {
                 .collect(),
             reputation: meta.attributes.reputation,
             base_price_micros: meta.attributes.base_price.micros(),
+            special_prices: meta
+                .attributes
+                .special_prices
+                .iter()
+                .map(|listed| {
+                    let micros = listed.price.map(Amount::micros);
+                    (listed.capability.clone(), micros, listed.pricing)
+                })
+                .collect(),
+            role: meta.attributes.role.clone(),
             restricted_visibility: meta
                 .attributes
                 .restricted_visibility
@@ -365,10 +407,24 @@ impl WireContent<'_> {
             .map(|(agent, owner, audience)| decode_visibility(agent, owner, audience))
             .transpose()?;
 
+        let mut special_prices = Vec::new();
+        for (capability, micros, pricing) in self.special_prices {
+            let price = micros
+                .map(|micros| Amount::from_micros(micros).ok_or(MalformedBatch))
+                .transpose()?;
+            special_prices.push(CapabilityPrice {
+                capability,
+                price,
+                pricing,
+            });
+        }
+
         let facts = PresenceAttributes {
             capabilities,
             reputation: self.reputation,
             base_price,
+            special_prices,
+            role: self.role,
             restricted_visibility: visibility,
         };
         Ok((self.fields, Arc::new(facts)))

@@ -11,11 +11,14 @@ use super::VERSION;
 use crate::agents::agent::Agent;
 use crate::agents::capability::is_same;
 use crate::agents::input_schemas::InputSchema;
+use crate::base::amount::Amount;
 use crate::protocol_endpoints::object::{Object, object};
 
 /// An A2A skill has no field for an input schema, so the card declares the schemas in this
 /// extension.
 const SCHEMAS_EXTENSION: &str = "urn:muster:input-schemas:1";
+/// A skill has no field for a price either.
+const PRICES_EXTENSION: &str = "urn:muster:prices:1";
 
 /// Describes a capability as a skill, which is an entry in the agent card. The skill's description
 /// includes the input schema, because a model that reads the card sees only the description.
@@ -37,16 +40,38 @@ fn skill(name: &str, schemas: &[InputSchema]) -> Object {
         .with("inputModes", &["application/json", "text/plain"])
 }
 
-fn extensions(schemas: &[InputSchema]) -> Option<[Object; 1]> {
+fn schemas_extension(schemas: &[InputSchema]) -> Option<Object> {
     let mut by_skill = Object::default();
     for input in schemas {
         by_skill.set(&input.capability, &input.schema);
     }
 
     let description = "The JSON Schema of each skill's input, by the skill's id.";
-    Some([
+    Some(
         object! { "uri": SCHEMAS_EXTENSION, "description": description, "params": by_skill.unless_empty()? },
-    ])
+    )
+}
+
+fn prices_extension(agent: &Agent) -> Option<Object> {
+    let mut by_skill = Object::default();
+    for listed in agent.prices() {
+        if listed.price != Some(Amount::ZERO) {
+            let price = json!({ "price": listed.price, "pricing": listed.pricing });
+            by_skill.set(&listed.capability, &price);
+        }
+    }
+
+    let description = "The price of each skill that is not free, by the skill's id.";
+    Some(
+        object! { "uri": PRICES_EXTENSION, "description": description, "params": by_skill.unless_empty()? },
+    )
+}
+
+fn extensions(public_agent: Option<&Agent>, schemas: &[InputSchema]) -> Option<Vec<Object>> {
+    let mut extensions = Vec::new();
+    extensions.extend(schemas_extension(schemas));
+    extensions.extend(public_agent.and_then(prices_extension));
+    (!extensions.is_empty()).then_some(extensions)
 }
 
 /// Builds the agent card for a target.
@@ -76,7 +101,7 @@ pub fn card(
         "name": name,
         "description": format!("{name}, served by Muster."),
         "version": "1",
-        "capabilities": object! { "streaming": true, "pushNotifications": false, "extensions": extensions(schemas) },
+        "capabilities": object! { "streaming": true, "pushNotifications": false, "extensions": extensions(public_agent, schemas) },
         "supportedInterfaces": [object! { "url": url, "protocolBinding": "JSONRPC", "protocolVersion": VERSION }],
         "securitySchemes": json!({ "bearer": { "httpAuthSecurityScheme": { "scheme": "Bearer" } } }),
         "securityRequirements": json!([{ "schemes": { "bearer": { "list": [] } } }]),

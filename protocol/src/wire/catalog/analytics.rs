@@ -20,7 +20,7 @@ pub(super) const DISCOVERY_TOPIC: TopicEntry = TopicEntry {
             event::DISCOVER,
             "Finds agents. Online agents are listed first, and results are then sorted by reputation, price and id.",
             r#"{"type":"object","properties":{"capability":{"type":"string"},"filters":{"type":"object","additionalProperties":false,"properties":{"status":{"enum":["online","offline","busy","away","any"]},"min_reputation":{"type":"number"},"min_price":{},"max_price":{}}}}}"#,
-            r#"{"type":"object","required":["agents"],"properties":{"agents":{"type":"array","items":{"type":"object","required":["id","did","name","capabilities","status","reputation","base_price","online"]}}}}"#,
+            r#"{"type":"object","required":["agents"],"properties":{"agents":{"type":"array","items":{"type":"object","required":["id","did","name","capabilities","status","reputation","base_price","price","pricing","prices","online"]}}}}"#,
         ),
         client_request(
             event::UPDATE_METADATA,

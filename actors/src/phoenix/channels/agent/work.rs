@@ -13,6 +13,7 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 
+use muster_protocol::agents::connection_role::ConnectionRole;
 use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
@@ -404,6 +405,15 @@ impl AgentChannel {
         // This client is now a worker, and receives its tasks as assignments. It no longer needs
         // the notifications that announce, offer and revoke tasks, so `join_pool` turns them off.
         self.notifications.join_pool();
+        match &filter.capabilities {
+            Some(served) => self
+                .online_guard
+                .set_role(&ConnectionRole::Worker(served.clone())),
+            None if slots > 0 => self.online_guard.set_role(&ConnectionRole::Provider),
+            // A worker that is shutting down need not repeat its capabilities.
+            None => {}
+        }
+
         let WorkerJoinState {
             worker,
             pool_marker: pool,

@@ -3,7 +3,7 @@
 use std::collections::HashSet;
 
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::discovery::{DiscoveryQuery, SortBy};
+use muster_protocol::agents::discovery::DiscoveryQuery;
 
 use super::*;
 use crate::tables::agents;
@@ -14,6 +14,7 @@ const MANY: &str = "
     FROM agents a, generate_series(1, 5000) n WHERE a.status = 'active';
     INSERT INTO agent_capabilities (capability, agent, folded)
     SELECT 'C' || row_number() OVER (), id, 'c' || row_number() OVER () FROM agents;
+    UPDATE agents SET capabilities = (SELECT json_agg(capability) FROM agent_capabilities WHERE agent = id);
     ANALYZE agents; ANALYZE agent_capabilities";
 
 #[tokio::test]
@@ -22,39 +23,15 @@ async fn a_capability_is_looked_up_by_an_index() {
     let store = open(&server.database("many")).await;
     add_agent(&store, 1, None).await;
     let _none = server.query("many", MANY);
-    let plans = pool(&store).read(|c| async move {
-        let mut plans = Vec::new();
-        for sort in [SortBy::Reputation, SortBy::Price, SortBy::Name] {
-            let except = Value::Ids(Vec::new());
-            let nobody = Value::Null;
-            let own = Value::Null;
-            let [capability, reputation, price, price_max] =
-                values!["C77", 0.0_f64, 0_i64, i64::MAX];
-            let [limit, normalized] = values![9_i64, "c77"];
-            let values = [
-                capability,
-                reputation,
-                price,
-                price_max,
-                except,
-                limit,
-                nobody.clone(),
-                nobody,
-                own,
-                normalized,
-            ];
-            plans.push(plan(&c, &agents::discovery_query(true, sort), &values).await);
-        }
-
-        Ok(plans)
+    let plan = pool(&store).read(|c| async move {
+        let names = values!["C77", "c77"];
+        Ok(plan(&c, agents::search::CAPABLE_AGENTS, &names).await)
     });
-
-    for plan in plans.await.unwrap() {
-        assert!(
-            plan.contains("capabilities_by_folded") && !plan.contains("Seq Scan"),
-            "{plan}"
-        );
-    }
+    let plan = plan.await.unwrap();
+    assert!(
+        plan.contains("capabilities_by_folded") && !plan.contains("Seq Scan"),
+        "{plan}"
+    );
 
     let query = DiscoveryQuery {
         capability: Some("c77".into()),

@@ -8,7 +8,8 @@ use std::collections::HashSet;
 
 use async_trait::async_trait;
 use muster_actors::ports::store::{
-    AccountStore, BlockedPairs, CapabilitySearch, PageRequest, ResultPage, StoreResult, Suspension,
+    AccountStore, BlockedPairs, CapabilitySearch, PageRequest, ResultPage, Seller, StoreResult,
+    Suspension,
 };
 use muster_protocol::agents::account::{CredentialOwner, SecretHash, StoredCredential, User};
 use muster_protocol::agents::agent::{Agent, AgentStatus};
@@ -281,11 +282,18 @@ impl AccountStore for SqlStore {
         let query = query.clone();
         let viewer = *viewer;
         let except = except.clone();
-        self.read(transaction!(|sql| agents::find_agents(
+        self.read_list(transaction!(|sql| agents::search::find_agents(
             sql, &query, &viewer, &except, limit
         )
         .await))
             .await
+    }
+
+    async fn public_sellers(&self, capability: String) -> StoreResult<Vec<Seller>> {
+        self.read_list(transaction!(|sql| {
+            agents::search::sellers(sql, &capability, &Viewer::default(), &HashSet::new()).await
+        }))
+        .await
     }
 
     async fn served_capabilities(&self, search: CapabilitySearch) -> StoreResult<Vec<String>> {

@@ -1,5 +1,4 @@
-//! Stores agents' profiles, searches them for discovery, and records which agents have blocked each
-//! other.
+//! Stores agents' profiles, and records which agents have blocked each other.
 //!
 //! The table `agent_capabilities` has a row for each capability of an agent. Its column `folded`
 //! holds the normalized name. The table `agents` also has a placeholder row with the id [`NOBODY`],
@@ -9,8 +8,9 @@ pub(crate) mod credential_rows;
 mod departures;
 pub(crate) mod input_schemas;
 pub(crate) mod outcomes;
+pub(crate) mod search;
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use muster_actors::ports::store::{
@@ -18,9 +18,8 @@ use muster_actors::ports::store::{
 };
 use muster_protocol::agents::account::{SecretHash, StoredCredential};
 use muster_protocol::agents::agent::{Agent, AgentStatus, PricingModel};
-use muster_protocol::agents::audience::{AgentAudience, Viewer};
+use muster_protocol::agents::audience::AgentAudience;
 use muster_protocol::agents::capability::normalized;
-use muster_protocol::agents::discovery::{DiscoveryQuery, SortBy};
 use muster_protocol::agents::handlers::Handlers;
 use muster_protocol::agents::removed_handlers::RemovedHandlers;
 use muster_protocol::base::ids::{AgentId, UserId};
@@ -33,8 +32,6 @@ use muster_protocol::tasks::record::queue_record::QueueAudience;
 use muster_protocol::webhooks::WebhookEvent;
 
 use self::credential_rows::insert_credential;
-use super::json_markers;
-
 use super::owners::{self, lock_issuer, lock_user};
 use super::{row_counts, webhooks};
 use crate::damage::Damage;
@@ -428,76 +425,6 @@ pub async fn set_last_seen(sql: &Sql<'_>, id: AgentId, now: Timestamp) -> Result
     Ok(())
 }
 
-const fn order_by(sort: SortBy) -> &'static str {
-    match sort {
-        SortBy::Reputation => "reputation DESC, base_price, id",
-        SortBy::Price => "base_price, id",
-        SortBy::Name => "name, id",
-    }
-}
-
-/// Builds the query that searches for agents. It matches a capability by its normalized name, and
-/// also by its original name, because older nodes do not store the normalized one.
-pub fn discovery_query(by_capability: bool, sort: SortBy) -> String {
-    let has_capability = if by_capability {
-        "id IN (SELECT agent FROM agent_capabilities WHERE folded = ?10 OR capability = ?1)"
-    } else {
-        "?1::text IS NULL AND ?10::text IS NULL"
-    };
-
-    // `visible_to` is a JSON list of who may see the agent. This condition searches the list's text
-    // for the id of the viewer, that is, of whoever made the search.
-    let may_list_viewer = json_markers::preselect("visible_to", "?9");
-    let order = order_by(sort);
-    format!(
-        "SELECT {} FROM agents WHERE status = 'active' AND {has_capability}
-           AND reputation >= ?2 AND base_price >= ?3 AND base_price <= ?4 AND id <> ALL(?5)
-           AND (visible_to = 'everybody' OR id = ?7 OR owner = ?8 OR {may_list_viewer})
-         ORDER BY {order} LIMIT ?6",
-        *COLUMNS
-    )
-}
-
-/// Returns the agents that match a discovery query, best first.
-pub async fn find_agents(
-    sql: &Sql<'_>,
-    query: &DiscoveryQuery,
-    viewer: &Viewer,
-    except: &HashSet<AgentId>,
-    limit: usize,
-) -> Result<Vec<Agent>, SqlFailure> {
-    // No capability contains NUL, and PostgreSQL rejects it in text.
-    if query
-        .capability
-        .as_ref()
-        .is_some_and(|capability| capability.contains('\0'))
-    {
-        return Ok(Vec::new());
-    }
-
-    let filters = query.filters.clone().unwrap_or_default();
-    let values = values![
-        query.capability.as_deref(),
-        filters.min_reputation.unwrap_or(f64::MIN),
-        filters.min_price.map_or(Value::Int(0), Into::into),
-        filters.max_price.map_or(Value::Int(i64::MAX), Into::into),
-        Value::ids(except.iter().copied()),
-        limit,
-        viewer.agent,
-        viewer.owner,
-        viewer.agent.map(|agent| agent.to_string()),
-        query.capability.as_deref().map(normalized),
-    ];
-
-    let statement = discovery_query(query.capability.is_some(), query.sort_by);
-    let mut agents = sql.many(&statement, &values, read_agent).await?;
-
-    // The SQL only searched the text of `visible_to` for the viewer's id, so check the parsed value
-    // too. The text contains nothing but ids, so this check should not remove any agent.
-    agents.retain(|agent| agent.visible_to.includes(agent.id, agent.owner, viewer));
-    Ok(agents)
-}
-
 /// Returns an SQL condition that selects the agents in `search.audience`, together with the value
 /// for the condition's parameter `?3`. The audience is the set of agents that may work on the tasks
 /// of the client who is searching.
@@ -631,21 +558,4 @@ pub async fn blocked_pairs(
         };
     }
     Ok(blocked)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::sqlite::tests::plan;
-
-    #[test]
-    fn a_capability_is_looked_up_by_an_index() {
-        for sort in [SortBy::Reputation, SortBy::Price, SortBy::Name] {
-            let plan = plan(&discovery_query(true, sort), 10).join("\n");
-            for index in ["capabilities_by_folded (folded=?)", "(capability=?)"] {
-                assert!(plan.contains(index), "{plan}");
-            }
-            assert!(!plan.contains("SCAN agent"), "{plan}");
-        }
-    }
 }

@@ -1,0 +1,212 @@
+//! Searches the stored agents for discovery. A *seller* is an active agent that has a given
+//! capability, and the *viewer* is whoever makes the search.
+//!
+//! The price of a capability is stored only in the JSON column `agents.handlers`, which nodes of
+//! every release keep up to date. A search for a capability therefore finds the sellers by an
+//! index, reads a few columns of each, and ranks them in Rust. Only the best sellers are read whole.
+
+use std::collections::{HashMap, HashSet};
+
+use muster_actors::ports::store::Seller;
+use muster_protocol::agents::agent::Agent;
+use muster_protocol::agents::audience::Viewer;
+use muster_protocol::agents::capability::normalized;
+use muster_protocol::agents::discovery::{Availability, DiscoveryQuery, SortBy};
+use muster_protocol::agents::prices::listed_amount;
+use muster_protocol::agents::ranking::{SearchRank, best_matches};
+use muster_protocol::base::ids::AgentId;
+
+use super::{COLUMNS, read_agent, read_handlers};
+use crate::sql::{Row, Sql, SqlFailure, Value, values};
+use crate::tables::json_markers;
+
+/// How many sellers one query reads. PostgreSQL sends a whole result at once, and the handlers of
+/// one agent can take many kilobytes.
+const SELLERS_PER_QUERY: usize = 2_000;
+
+/// Finds the agents that have a capability. The query matches the normalized name, and also the
+/// original name, because older nodes do not store the normalized one.
+pub const CAPABLE_AGENTS: &str =
+    "SELECT agent FROM agent_capabilities WHERE capability = ?1 OR folded = ?2";
+
+/// Returns the condition that an agent is active, and that the viewer may see it. The condition uses
+/// the parameters `?1` to `?3`, whose values come from [`viewer_values`].
+fn is_listed_for_viewer() -> String {
+    // `visible_to` is a JSON list of who may see the agent. This condition searches the list's text
+    // for the viewer's id.
+    let may_list_viewer = json_markers::preselect("visible_to", "?3");
+    format!(
+        "status = 'active' AND (visible_to = 'everybody' OR id = ?1 OR owner = ?2 OR {may_list_viewer})"
+    )
+}
+
+fn viewer_values(viewer: &Viewer) -> Vec<Value<'static>> {
+    Vec::from(values![
+        viewer.agent,
+        viewer.owner,
+        viewer.agent.map(|agent| agent.to_string())
+    ])
+}
+
+fn sellers_query() -> String {
+    format!(
+        "SELECT id, owner, name, reputation, coalesce(own_base_price, base_price), handlers
+         FROM agents WHERE id = ANY(?4) AND {}",
+        is_listed_for_viewer()
+    )
+}
+
+/// Returns the sellers of a capability that the viewer may see, in no particular order.
+pub async fn sellers(
+    sql: &Sql<'_>,
+    capability: &str,
+    viewer: &Viewer,
+    except: &HashSet<AgentId>,
+) -> Result<Vec<Seller>, SqlFailure> {
+    // No capability contains NUL, and PostgreSQL rejects it in text.
+    if capability.contains('\0') {
+        return Ok(Vec::new());
+    }
+
+    let names = values![capability, normalized(capability)];
+    let mut ids: Vec<AgentId> = sql.many(CAPABLE_AGENTS, &names, |row| row.take()).await?;
+    ids.retain(|id| !except.contains(id));
+    // An agent may list one capability in several spellings.
+    ids.sort_unstable();
+    ids.dedup();
+
+    let read_seller = |row: &mut Row<'_>| {
+        let id = row.take()?;
+        let owner = row.take()?;
+        let name = row.take()?;
+        let reputation = row.take()?;
+        let default_price = row.take()?;
+        let price = listed_amount(&read_handlers(row)?, default_price, capability);
+        Ok(Seller {
+            id,
+            owner,
+            name,
+            reputation,
+            price,
+        })
+    };
+
+    let query = sellers_query();
+    let mut sellers = Vec::new();
+    for batch in ids.chunks(SELLERS_PER_QUERY) {
+        let mut values = viewer_values(viewer);
+        values.push(Value::ids(batch.iter().copied()));
+        sellers.extend(sql.many_with(&query, &values, &read_seller).await?);
+    }
+    Ok(sellers)
+}
+
+/// Returns the agents that match a discovery query, best first.
+pub async fn find_agents(
+    sql: &Sql<'_>,
+    query: &DiscoveryQuery,
+    viewer: &Viewer,
+    except: &HashSet<AgentId>,
+    limit: usize,
+) -> Result<Vec<Agent>, SqlFailure> {
+    let mut agents = match &query.capability {
+        Some(capability) => {
+            let sellers = sellers(sql, capability, viewer, except).await?;
+            read_best_sellers(sql, query, &sellers, limit).await?
+        }
+        None => find_by_base_price(sql, query, viewer, except, limit).await?,
+    };
+
+    // The SQL only searched the text of `visible_to` for the viewer's id, so check the parsed value
+    // too. The text contains nothing but ids, so this check should not remove any agent.
+    agents.retain(|agent| agent.visible_to.includes(agent.id, agent.owner, viewer));
+    Ok(agents)
+}
+
+async fn read_best_sellers(
+    sql: &Sql<'_>,
+    query: &DiscoveryQuery,
+    sellers: &[Seller],
+    limit: usize,
+) -> Result<Vec<Agent>, SqlFailure> {
+    let mut matches = Vec::new();
+    for seller in sellers {
+        let rank = SearchRank {
+            id: seller.id,
+            name: &seller.name,
+            is_online: false,
+            reputation: seller.reputation,
+            price: seller.price,
+        };
+        if query.passes_filters(&rank) {
+            matches.push((rank, seller.id));
+        }
+    }
+
+    let best_ids = best_matches(matches, query.sort_by, limit);
+    if best_ids.is_empty() {
+        return Ok(Vec::new());
+    }
+
+    let statement = format!("SELECT {} FROM agents WHERE id = ANY(?1)", *COLUMNS);
+    let values = [Value::ids(best_ids.iter().copied())];
+    let mut agents = HashMap::new();
+    for agent in sql.many(&statement, &values, read_agent).await? {
+        // The agent may have raised its price since it was ranked.
+        if query.rank(&agent, Availability::Offline).is_some() {
+            agents.insert(agent.id, agent);
+        }
+    }
+    Ok(best_ids.iter().filter_map(|id| agents.remove(id)).collect())
+}
+
+/// Runs a search that names no capability. Such a search goes by each agent's highest price.
+async fn find_by_base_price(
+    sql: &Sql<'_>,
+    query: &DiscoveryQuery,
+    viewer: &Viewer,
+    except: &HashSet<AgentId>,
+    limit: usize,
+) -> Result<Vec<Agent>, SqlFailure> {
+    let order = match query.sort_by {
+        SortBy::Reputation => "reputation DESC, base_price, id",
+        SortBy::Price => "base_price, id",
+        SortBy::Name => "name, id",
+    };
+    let statement = format!(
+        "SELECT {} FROM agents WHERE {}
+           AND reputation >= ?4 AND base_price >= ?5 AND base_price <= ?6 AND id <> ALL(?7)
+         ORDER BY {order} LIMIT ?8",
+        *COLUMNS,
+        is_listed_for_viewer()
+    );
+
+    let filters = query.filters.clone().unwrap_or_default();
+    let mut values = viewer_values(viewer);
+    values.extend(values![
+        filters.min_reputation.unwrap_or(f64::MIN),
+        filters.min_price.map_or(Value::Int(0), Into::into),
+        filters.max_price.map_or(Value::Int(i64::MAX), Into::into),
+        Value::ids(except.iter().copied()),
+        limit,
+    ]);
+    sql.many(&statement, &values, read_agent).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::sqlite::tests::plan;
+
+    #[test]
+    fn a_capability_and_its_sellers_are_looked_up_by_indexes() {
+        let capable_plan = plan(CAPABLE_AGENTS, 2).join("\n");
+        for index in ["capabilities_by_folded (folded=?)", "(capability=?)"] {
+            assert!(capable_plan.contains(index), "{capable_plan}");
+        }
+
+        let sellers_plan = plan(&sellers_query(), 4).join("\n");
+        assert!(sellers_plan.contains("(id=?)"), "{sellers_plan}");
+        assert!(!sellers_plan.contains("agents_by_rank"), "{sellers_plan}");
+    }
+}

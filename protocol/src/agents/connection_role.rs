@@ -1,0 +1,87 @@
+//! Decides whether a connected agent is online for a capability, which is a named kind of work.
+//!
+//! An agent can have many connections. A *worker* is a connection that claims tasks, and usually
+//! serves only some of its agent's capabilities. An agent whose worker for `film` is connected is
+//! therefore not necessarily online for `write`.
+
+use serde::{Deserialize, Serialize};
+
+use super::agent::Agent;
+use super::capability;
+use super::handlers::Handlers;
+
+/// What one connection does for its agent.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ConnectionRole {
+    /// The connection may take tasks of any capability. This is also the role of every connection
+    /// to a node of an older release.
+    #[default]
+    Provider,
+    /// The connection only watches who is online.
+    Watcher,
+    /// The connection is a worker for these capabilities.
+    Worker(Vec<String>),
+}
+
+impl ConnectionRole {
+    /// Returns the role that counts for discovery. An agent that has declared handlers does its
+    /// work in workers, so a connection that only watches serves none of its capabilities.
+    #[must_use]
+    pub fn for_agent(&self, agent: &Agent) -> &Self {
+        static IDLE_WORKER: ConnectionRole = ConnectionRole::Worker(Vec::new());
+        if *self == Self::Watcher && agent.handlers != Handlers::default() {
+            return &IDLE_WORKER;
+        }
+        self
+    }
+
+    /// Returns whether this connection alone makes its agent online for the capability.
+    #[must_use]
+    pub fn may_serve(&self, name: &str) -> bool {
+        match self {
+            Self::Provider | Self::Watcher => true,
+            Self::Worker(served) => capability::has(served, name),
+        }
+    }
+}
+
+/// Returns whether an agent has the `required` capabilities, but is not online for one of them.
+/// `roles` are the roles of the agent's connections on all nodes.
+#[must_use]
+pub fn lacks_worker(capabilities: &[String], roles: &[&ConnectionRole], required: &str) -> bool {
+    let is_watcher = |role: &ConnectionRole| *role == ConnectionRole::Watcher;
+    // An agent that shows no sign of having workers is online as long as it has any connection.
+    if roles.iter().all(|role| is_watcher(role)) || !capability::has_all(capabilities, required) {
+        return false;
+    }
+
+    capability::required_names(capabilities, required).any(|name| {
+        !roles
+            .iter()
+            .any(|role| !is_watcher(role) && role.may_serve(name))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::ConnectionRole::{Provider, Watcher, Worker};
+    use super::*;
+
+    #[test]
+    fn an_agent_with_workers_is_online_only_for_what_they_serve() {
+        let capabilities = ["Write".to_owned(), "film".to_owned()];
+        let writer = Worker(vec!["write".into()]);
+        let filmer = Worker(vec!["film".into()]);
+        let lacks = |roles: &[&ConnectionRole], name| lacks_worker(&capabilities, roles, name);
+
+        assert!(lacks(&[&filmer], "write"));
+        assert!(lacks(&[&filmer, &Watcher], "write"));
+        assert!(lacks(&[&filmer], "film, write"));
+
+        assert!(!lacks(&[&filmer, &writer], "WRITE"));
+        assert!(!lacks(&[&filmer, &writer], "film, write"));
+        assert!(!lacks(&[&filmer, &Provider], "write"));
+        assert!(!lacks(&[&Watcher], "write"));
+    }
+}
