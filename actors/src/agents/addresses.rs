@@ -15,6 +15,10 @@
 //! the mailbox then no longer count, so its real usage can reach 150% of the limit. Usage can be
 //! higher still if other nodes accept messages from the sender in the meantime.
 //!
+//! All agents of another owner count as one sender. A *colleague* is an agent of the recipient's
+//! own owner. For a colleague, the mailbox is full only if colleagues have filled it, so other
+//! owners cannot stop an owner's agents from reaching each other.
+//!
 //! An agent can *block* another agent, which prevents any contact between the two.
 
 use std::collections::HashMap;
@@ -35,7 +39,7 @@ use parking_lot::Mutex;
 
 use crate::context::Context;
 use crate::ports::store;
-use crate::ports::store::BlockedPairs;
+use crate::ports::store::{BlockedPairs, MailboxSender};
 use crate::runtime::cache::Cache;
 
 /// The cached information about an agent that sends or receives messages.
@@ -85,9 +89,10 @@ impl AgentAddress {
 #[derive(Default)]
 struct MailboxEstimate {
     total: MailboxUsage,
+    from_colleagues: MailboxUsage,
     /// How much of the mailbox each sender uses. To keep the map small, a recount removes the
     /// senders with low usage. Such a sender is added again when it sends its next message.
-    senders: HashMap<AgentId, MailboxUsage>,
+    senders: HashMap<MailboxSender, MailboxUsage>,
     /// When the mailbox was last counted in the store. `None` forces a new count.
     counted_at_ms: Option<u64>,
     /// Whether the mailbox was full at the last count.
@@ -146,7 +151,7 @@ impl MailboxLimits {
 impl MailboxEstimate {
     fn try_reserve(
         &mut self,
-        from: AgentId,
+        from: MailboxSender,
         bytes: usize,
         limits: &MailboxLimits,
     ) -> Result<(), Refusal> {
@@ -170,10 +175,15 @@ impl MailboxEstimate {
                 .with_detail("bytes_max", &max.bytes))
         };
 
-        if !self.total.has_capacity_for(bytes, limits.total) {
+        let used = if from.is_colleague() {
+            self.from_colleagues
+        } else {
+            self.total
+        };
+        if !used.has_capacity_for(bytes, limits.total) {
             return reject(
                 "the recipient's mailbox is full. Retry after the recipient has acknowledged some messages",
-                self.total,
+                used,
                 limits.total,
             );
         }
@@ -196,6 +206,9 @@ impl MailboxEstimate {
         }
 
         self.total.add(bytes);
+        if from.is_colleague() {
+            self.from_colleagues.add(bytes);
+        }
         self.senders.entry(from).or_default().add(bytes);
         Ok(())
     }
@@ -205,6 +218,9 @@ impl MailboxEstimate {
             messages: waiting.messages,
             bytes: waiting.bytes,
         };
+        let (messages, bytes) = waiting.from_colleagues;
+        self.from_colleagues = MailboxUsage { messages, bytes };
+
         let heavy = waiting.heavy_senders.into_iter();
         self.senders = heavy
             .map(|(sender, (messages, bytes))| (sender, MailboxUsage { messages, bytes }))
@@ -290,7 +306,7 @@ impl AddressCache {
     /// limit in that mailbox.
     pub async fn reserve_mailbox_capacity(
         &self,
-        from: AgentId,
+        from: MailboxSender,
         to: AgentId,
         address: &AgentAddress,
         bytes: usize,
@@ -329,14 +345,12 @@ impl AddressCache {
             (self.mailbox_limits.per_sender.messages / 2).max(1),
             (self.mailbox_limits.per_sender.bytes / 2).max(1),
         );
+        // Colleagues can add a full mailbox to the messages of other senders.
+        let messages_max = self.mailbox_limits.total.messages.saturating_mul(2);
         let waiting = self
             .context
             .store
-            .mailbox_size(
-                to,
-                self.mailbox_limits.total.messages,
-                heavy_sender_threshold,
-            )
+            .mailbox_size(to, messages_max, heavy_sender_threshold)
             .await?;
 
         let mut mailbox = address.mailbox.lock();
@@ -384,10 +398,10 @@ fn new_address(
 mod tests {
     use super::*;
 
-    fn agent(n: u16) -> AgentId {
+    fn agent(n: u16) -> MailboxSender {
         let mut id = [0; 16];
         id[..2].copy_from_slice(&n.to_be_bytes());
-        AgentId::from_bytes(id)
+        MailboxSender::Ownerless(AgentId::from_bytes(id))
     }
 
     fn bounds(messages: usize, bytes: usize, percent: usize) -> MailboxLimits {
@@ -436,6 +450,24 @@ mod tests {
     }
 
     #[test]
+    fn strangers_cannot_fill_the_mailbox_for_colleagues() {
+        let bounds = bounds(2, 1_000, 100);
+        let colleague = MailboxSender::Colleague(AgentId::from_bytes([9; 16]));
+        let mut queue = MailboxEstimate::default();
+
+        let senders = [
+            agent(1),
+            agent(2),
+            agent(3),
+            colleague,
+            colleague,
+            colleague,
+        ];
+        let fits = senders.map(|sender| queue.try_reserve(sender, 1, &bounds).is_ok());
+        assert_eq!(fits, [true, true, false, true, true, false]);
+    }
+
+    #[test]
     fn shares_are_of_small_and_of_large_bounds() {
         assert_eq!(bounds(5, 7, 10).per_sender.messages, 1);
         assert_eq!(bounds(250, 250, 50).per_sender.bytes, 125);
@@ -454,6 +486,7 @@ mod tests {
             store::MailboxSize {
                 messages: 7,
                 bytes: 70,
+                from_colleagues: (0, 0),
                 heavy_senders: vec![(agent(1), (10_000, 5))],
             },
             3,

@@ -2,6 +2,7 @@
 //!
 //! * [`settings`] defines the settings that select how the services behave.
 //! * [`quotas`] limits the bytes that each user stores.
+//! * `stranger_storage` limits the bytes that other owners make a user's handlers store.
 //! * [`upgrade_gate`] keeps new features off until every node supports them.
 //! * [`expiry_backlog`] measures how far behind the deletion of expired data is.
 //! * [`history`] tells whether the database has failed over, and whether commits were lost.
@@ -13,6 +14,7 @@ pub mod history;
 pub(crate) mod journal_clearing;
 pub mod quotas;
 pub mod settings;
+pub(crate) mod stranger_storage;
 pub mod upgrade_gate;
 
 use std::sync::Arc;
@@ -29,6 +31,7 @@ use crate::context::expiry_backlog::ExpiryBacklog;
 use crate::context::history::History;
 use crate::context::journal_clearing::JournalClearing;
 use crate::context::quotas::Quotas;
+use crate::context::stranger_storage::StrangerStorage;
 use crate::context::upgrade_gate::UpgradeGate;
 use crate::metric_definitions::Metrics;
 use crate::ports::cluster::Cluster;
@@ -52,6 +55,7 @@ pub struct Context {
     pub metrics: Arc<Metrics>,
     pub pubsub: Arc<PubSub>,
     pub quotas: Arc<Quotas>,
+    pub(crate) stranger_storage: Arc<StrangerStorage>,
     pub(crate) journals: JournalClearing,
     /// Broadcasts the ids of the tasks and agents that any node has erased, so that in-memory
     /// buffers can drop their content.
@@ -79,9 +83,15 @@ impl Context {
         let limits = Arc::new(limits);
         let metrics = Arc::new(metrics);
         let pubsub = Arc::new(PubSub::new(shards, cluster.clone(), metrics.clone()));
+        let quotas = Quotas::new(store.clone(), environment.clone(), limits.clone());
         Arc::new(Self {
             journals: JournalClearing::start(store.clone(), &environment, &metrics),
-            quotas: Quotas::new(store.clone(), environment.clone(), limits.clone()),
+            stranger_storage: StrangerStorage::new(
+                store.clone(),
+                environment.clone(),
+                quotas.clone(),
+            ),
+            quotas,
             expiry: ExpiryBacklog::new(&environment),
             history: History::new(store.clone()),
             upgrades: UpgradeGate::new(store.clone(), cluster.is_alone()),

@@ -21,7 +21,7 @@ use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::agents::audience::Viewer;
 use muster_protocol::agents::protocol_version::{ProtocolVersion, VersionTable, negotiate};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, MessageId};
+use muster_protocol::base::ids::{AgentId, MessageId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::limit;
@@ -30,6 +30,7 @@ use muster_protocol::messages::message::{
     SettledMessage, check_dedup_key, kinds,
 };
 use muster_protocol::signing::statement::{self, Digest};
+use muster_protocol::tasks::record::Task;
 use muster_protocol::wire::topic::{event, messages_topic};
 
 use self::mailbox::Mailboxes;
@@ -39,10 +40,10 @@ use crate::agents::changes::AgentUpdater;
 use crate::agents::counterpart::{are_acquainted, unknown_agent_error, work_not_accepted_error};
 use crate::context::Context;
 use crate::context::expiry_backlog::ExpiringData;
-use crate::ports::store::storage::ROW_BYTES;
+use crate::ports::store::storage::{RECORD_BYTES, ROW_BYTES};
 use crate::ports::store::{
-    DeliveryOutcome, MessageFilter, MessageSettlement, MessageToStore, PageRequest, ResultPage,
-    StoreError, StoreResult, queued_bytes,
+    DeliveryOutcome, MailboxSender, MessageFilter, MessageSettlement, MessageToStore, PageRequest,
+    ResultPage, StoreError, StoreResult, if_found, queued_bytes,
 };
 use crate::reports::analytics::Analytics;
 use crate::runtime::group_commit::{self, BatchCommitter, BatchLimits, WriteQueue, WriteWeight};
@@ -61,6 +62,7 @@ pub struct MessageService {
     settle_queue: WriteQueue<(MessageSettlement, Reply<DeliveryOutcome>)>,
     handoffs: Arc<Handoffs>,
     changes: Arc<AgentUpdater>,
+    analytics: Arc<Analytics>,
 }
 
 /// Reports status changes to senders and to recipients' mailboxes.
@@ -178,7 +180,7 @@ impl MessageService {
         let accepting = MessageWriter {
             context: context.clone(),
             notifier: notifier.clone(),
-            analytics,
+            analytics: analytics.clone(),
             versions: versions.clone(),
             handoffs: handoffs.clone(),
             addresses: addresses.clone(),
@@ -199,6 +201,7 @@ impl MessageService {
             versions: versions.clone(),
             handoffs,
             changes,
+            analytics,
         }
     }
 
@@ -345,8 +348,16 @@ impl MessageService {
                 .quotas
                 .admit(sender.owner, ROW_BYTES + bytes)
                 .await?;
+            if recipient.handlers.for_message(&request.kind).is_some() {
+                self.context
+                    .stranger_storage
+                    .admit(sender.owner, recipient.owner, RECORD_BYTES + bytes)
+                    .await?;
+            }
+
+            let mailbox_sender = MailboxSender::new(from, sender.owner, recipient.owner);
             self.addresses
-                .reserve_mailbox_capacity(from, to, &recipient, bytes)
+                .reserve_mailbox_capacity(mailbox_sender, to, &recipient, bytes)
                 .await
         };
         if let Err(refusal) = reserve_capacity.await {
@@ -364,6 +375,11 @@ impl MessageService {
                 return Err(refusal);
             }
         }
+
+        let chain_depth = match request.sending_task_id {
+            Some(task) => Box::pin(self.continue_chain(from, task)).await?,
+            None => 0,
+        };
 
         let retention_ms =
             i64::try_from(self.context.limits.message_retention_ms).unwrap_or(i64::MAX);
@@ -388,7 +404,26 @@ impl MessageService {
         Ok(MessageToStore {
             message,
             idempotency: dedup,
+            chain_depth,
         })
+    }
+
+    /// Returns how many messages have led to a message that this task's handler sends, and reports
+    /// that depth to the alerts. A child task continues the chain of its root task.
+    async fn continue_chain(&self, sender: AgentId, task_id: TaskId) -> StoreResult<u32> {
+        let store = &self.context.store;
+        let mut task = if_found(store.task_without_input(task_id).await)?
+            .filter(|task| task.provider == sender);
+        if let Some(root) = task.as_ref().and_then(Task::root) {
+            task = if_found(store.task_without_input(root).await)?;
+        }
+        let Some(trigger) = task.and_then(|task| task.trigger()) else {
+            return Ok(0);
+        };
+
+        let depth = trigger.chain_depth.saturating_add(1);
+        self.analytics.message_chains.record(sender, depth);
+        Ok(depth)
     }
 
     /// Checks that the recipient is visible to the sender and accepts this message.
@@ -555,8 +590,9 @@ impl MessageService {
         let recipient = self.addresses.get(to).await?;
         let now = self.context.environment.now();
         check_may_send(&sender, from, &recipient, now)?;
+        let mailbox_sender = MailboxSender::new(from, sender.owner, recipient.owner);
         self.addresses
-            .reserve_mailbox_capacity(from, to, &recipient, queued_bytes(&message))
+            .reserve_mailbox_capacity(mailbox_sender, to, &recipient, queued_bytes(&message))
             .await?;
         match self.context.store.redeliver_message(id, now).await {
             Ok(queued) => {

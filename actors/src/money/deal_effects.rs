@@ -28,6 +28,7 @@ use tokio::sync::Notify;
 
 use crate::context::Context;
 use crate::ports::store::deals::{Deal, DealWait, DealWrites};
+use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{StoreError, StoreResult};
 use crate::queues::Queues;
 
@@ -206,11 +207,24 @@ impl DealEffects {
             from_agent_id,
             message_id: None,
             expires_at,
+            chain_depth: 0,
         };
+
+        let sender_owner = self.context.store.agent(from_agent_id).await?.owner;
+        self.context
+            .stranger_storage
+            .admit(
+                sender_owner,
+                to.owner,
+                RECORD_BYTES + input.as_bytes().len(),
+            )
+            .await
+            .map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
 
         let task = TriggeredTask {
             recipient: to.id,
             owner: to.owner,
+            sender_owner,
             handler,
             input,
             trigger,

@@ -519,7 +519,7 @@ impl Negotiations {
         self.context
             .quotas
             .admit(
-                client.owner,
+                caller.owner,
                 RECORD_BYTES + negotiation.terms.as_bytes().len(),
             )
             .await?;

@@ -90,7 +90,7 @@ pub use self::input_schemas::InputSchemaStore;
 pub use self::interventions::InterventionStore;
 pub use self::ledger::LedgerStore;
 pub use self::messages::{
-    DeliveryOutcome, MailboxSize, MessageAcceptance, MessageFilter, MessageParty,
+    DeliveryOutcome, MailboxSender, MailboxSize, MessageAcceptance, MessageFilter, MessageParty,
     MessageSettlement, MessageStore, MessageToStore, QueuedMessage, queued_bytes,
 };
 pub use self::negotiations::{NegotiationFilter, NegotiationStore};

@@ -41,6 +41,7 @@ use serde_json::json;
 
 use super::alert_subscription::{AlertSubscription, ClusterAlerts};
 use super::analytics::Analytics;
+use super::owed_tasks::count_owed_tasks;
 use crate::context::Context;
 use crate::egress::SubscriberHandle;
 use crate::ports::store::{PageRequest, StoreResult, TaskFilter};
@@ -111,6 +112,8 @@ struct AlertState {
     /// The agents that went offline and have not yet been checked for unfinished tasks. The set
     /// holds at most `conditions_max` agents.
     unchecked_offline_agents: BTreeSet<AgentId>,
+    /// When the `MessageChain` alert of each agent ends, unless the agent continues its chain.
+    message_chain_ends: HashMap<AgentId, Timestamp>,
     /// The cursor of the scan of agents with an `OfflineWithTasks` alert.
     offline_cursor: Option<AgentId>,
     /// The cursor of the scan of agents with recent activity.
@@ -315,6 +318,8 @@ impl Alerts {
     /// # Errors
     /// Fails if a store cannot be read. The remaining checks then run in the next round.
     pub async fn check_agents(&self) -> StoreResult<()> {
+        self.check_message_chains().await;
+
         let offline_agents = {
             let mut state = self.state.lock();
             let alerted_agents = state
@@ -409,6 +414,39 @@ impl Alerts {
                 .copied()
                 .collect(),
         )
+    }
+
+    /// Raises an alert for each agent that has continued a very long chain of messages through this
+    /// node. The alert clears when the agent has not done so for `WINDOW_MINUTES`.
+    async fn check_message_chains(&self) {
+        let now = self.context.environment.now();
+        let mut senders = self
+            .analytics
+            .message_chains
+            .take_senders(self.settings.message_chain_depth);
+        senders.truncate(self.settings.conditions_max);
+
+        let mut quiet_agents = Vec::new();
+        {
+            let ends = &mut self.state.lock().message_chain_ends;
+            for sender in &senders {
+                ends.insert(*sender, now.plus_ms(WINDOW_MINUTES * MINUTE_MS));
+            }
+            quiet_agents.extend(ends.extract_if(|_, ends_at| *ends_at <= now));
+        }
+
+        for sender in senders {
+            self.update_agent_alert(
+                sender,
+                AlertKind::MessageChain,
+                Some(AlertSeverity::Warning),
+            )
+            .await;
+        }
+        for (agent, _) in quiet_agents {
+            self.update_agent_alert(agent, AlertKind::MessageChain, None)
+                .await;
+        }
     }
 
     /// Checks the failure rates and dead letters of the next page of agents, in id order. After the
@@ -525,7 +563,16 @@ impl Alerts {
             // them.
             let open = open.saturating_sub(recent.tasks_created);
             let is_active = self.is_active(AlertSubject::Agent(agent), AlertKind::Stalled);
-            let severity = alerts::stalled(open, recent.tasks_completed, &self.settings, is_active);
+            let severity_for =
+                |open| alerts::stalled(open, recent.tasks_completed, &self.settings, is_active);
+
+            // Reading the tasks costs more than counting them, so do it only to confirm an alert.
+            let mut severity = severity_for(open);
+            if severity.is_some() {
+                let enough = self.settings.stalled_open_min.max(1);
+                severity =
+                    severity_for(count_owed_tasks(&self.context, agent, since, enough).await?);
+            }
             self.update_agent_alert(agent, AlertKind::Stalled, severity)
                 .await;
         }

@@ -9,7 +9,7 @@
 //! `Figures` holds the counters of one agent and capability (kind of work) for one time interval.
 //! The totals over all agents are stored under the special agent id `global_totals_id()`.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use muster_protocol::base::error_code::Refusal;
@@ -20,10 +20,12 @@ use muster_protocol::reports::analytics::{
     AnalyticsEvent, AnalyticsInterval, AnalyticsMetric, AnalyticsPeriod, Figures, HeatmapView,
     MetricsView, Point, RevenueView, global_totals_id,
 };
+use muster_protocol::tasks::record::{NOBODY, Task};
 use parking_lot::Mutex;
 use serde::Serialize;
 use smol_str::SmolStr;
 
+use super::message_chains::MessageChains;
 use crate::context::Context;
 use crate::ports::store::analytics::{AnalyticsEntry, AnalyticsQuery};
 use crate::ports::store::{AnalyticsStore, PageRequest, StoreError};
@@ -43,10 +45,16 @@ type CounterKey = (AgentId, SmolStr, Timestamp);
 /// clients cannot provoke hash collisions.
 type PendingCounters = HashMap<CounterKey, Figures, foldhash::fast::RandomState>;
 
+/// The number of failures that are excused unless the provider belongs to the given owner, who is
+/// the owner of the tasks' client. A flush looks up the providers' owners.
+type ExcusedFailures = HashMap<(CounterKey, Option<UserId>), u64>;
+
 pub struct Analytics {
     context: Arc<Context>,
     store: Arc<dyn AnalyticsStore>,
     pending: Mutex<PendingCounters>,
+    excused_failures: Mutex<ExcusedFailures>,
+    pub(crate) message_chains: MessageChains,
     /// The maximum number of entries in `pending`.
     entries_max: usize,
     agents_per_user_max: usize,
@@ -80,6 +88,8 @@ impl Analytics {
             store,
             context: context.clone(),
             pending,
+            excused_failures: Mutex::default(),
+            message_chains: MessageChains::default(),
             entries_max: context.limits.analytics_entries_max,
             agents_per_user_max: context.limits.agents_per_user_max,
             flushing,
@@ -115,6 +125,64 @@ impl Analytics {
         }
     }
 
+    /// Counts a failed task that is not its provider's fault. The provider's counters show the task
+    /// as cancelled, unless the provider and the client have the same owner. Never waits.
+    pub(crate) fn record_excused_failure(&self, task: &Task) {
+        let minute = AnalyticsInterval::Minute.floor(self.context.environment.now());
+        let (provider, capability, counters, _) = AnalyticsEvent::TaskEnded(task).counts();
+        if provider == NOBODY || provider == task.client {
+            return self.record(AnalyticsEvent::TaskEnded(task));
+        }
+
+        let global_key = (global_totals_id(), capability.clone(), minute);
+        self.add(&mut self.pending.lock(), global_key, &counters);
+        self.add_excused_failures((provider, capability, minute), task.client_owner, 1);
+    }
+
+    fn add_excused_failures(&self, key: CounterKey, client_owner: Option<UserId>, count: u64) {
+        let key = (key, client_owner);
+        let mut failures = self.excused_failures.lock();
+        if failures.len() >= self.entries_max && !failures.contains_key(&key) {
+            self.context.metrics.figures_dropped.inc();
+            return;
+        }
+        *failures.entry(key).or_default() += count;
+    }
+
+    /// Moves the excused failures into the pending counters. If the providers cannot be read, the
+    /// failures are kept for the next flush.
+    async fn resolve_excused_failures(&self) {
+        let failures = std::mem::take(&mut *self.excused_failures.lock());
+        if failures.is_empty() {
+            return;
+        }
+
+        let provider_ids: BTreeSet<AgentId> = failures.keys().map(|((id, ..), _)| *id).collect();
+        let now = self.context.environment.now();
+        let store = &self.context.store;
+        let Ok(providers) = store.candidates(Vec::from_iter(provider_ids), now).await else {
+            for ((key, client_owner), count) in failures {
+                self.add_excused_failures(key, client_owner, count);
+            }
+            return;
+        };
+
+        let mut pending = self.pending.lock();
+        for ((key, client_owner), count) in failures {
+            let Some(provider) = providers.get(&key.0) else {
+                continue;
+            };
+
+            let mut counters = Figures::default();
+            if client_owner.is_some() && client_owner == provider.agent.owner {
+                counters.tasks_failed = count;
+            } else {
+                counters.tasks_cancelled = count;
+            }
+            self.add(&mut pending, key, &counters);
+        }
+    }
+
     fn add(&self, pending: &mut PendingCounters, key: CounterKey, counters: &Figures) {
         if pending.len() >= self.entries_max && !pending.contains_key(&key) {
             self.context.metrics.figures_dropped.inc();
@@ -126,6 +194,7 @@ impl Analytics {
     /// Writes pending counts to the store. On failure they are kept for the next flush.
     pub async fn flush(&self) -> Result<(), StoreError> {
         let _flush_lock = self.flushing.lock().await;
+        self.resolve_excused_failures().await;
         let taken = std::mem::take(&mut *self.pending.lock());
         if taken.is_empty() {
             return Ok(());

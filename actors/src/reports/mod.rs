@@ -4,3 +4,5 @@ pub mod alert_subscription;
 pub mod alerts;
 pub mod analytics;
 pub mod global_stats;
+pub(crate) mod message_chains;
+mod owed_tasks;

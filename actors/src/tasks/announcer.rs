@@ -20,9 +20,10 @@ use muster_protocol::messages::handoff::Handoff;
 use muster_protocol::messages::message::{MessageVerdict, SettledMessage};
 use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::hiring::Hiring;
+use muster_protocol::tasks::lifecycle::blame;
 use muster_protocol::tasks::notifications::TaskChangeKind;
 use muster_protocol::tasks::record::unpaid::PRICE_UNPAID;
-use muster_protocol::tasks::record::{NOBODY, Task};
+use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus};
 use muster_protocol::wire::topic::{event, messages_topic};
 
 use super::channel;
@@ -111,7 +112,12 @@ impl TaskAnnouncer {
             None,
         );
         if task.status.is_final() {
-            self.analytics.record(AnalyticsEvent::TaskEnded(task));
+            // The client has hired an agent that is offline, so the agent never got the task.
+            if task.status == TaskStatus::Failed {
+                self.analytics.record_excused_failure(task);
+            } else {
+                self.analytics.record(AnalyticsEvent::TaskEnded(task));
+            }
             self.notifications
                 .publish_change(task, hiring, TaskChangeKind::Ended, None);
         } else if task.provider != NOBODY {
@@ -165,7 +171,11 @@ impl TaskAnnouncer {
                 publish_message_status(&self.context.pubsub, trigger.from_agent_id, id, &verdict);
             }
         } else {
-            self.analytics.record(AnalyticsEvent::TaskEnded(task));
+            if task.status == TaskStatus::Failed && blame::is_failure_excused(task) {
+                self.analytics.record_excused_failure(task);
+            } else {
+                self.analytics.record(AnalyticsEvent::TaskEnded(task));
+            }
             self.notifications
                 .publish_change(task, hiring, TaskChangeKind::Ended, ended_by);
         }

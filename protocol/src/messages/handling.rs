@@ -41,10 +41,19 @@ fn task_id_for(message: &AgentMessage, now: Timestamp) -> TaskId {
     TaskId::new(now, hash.first_chunk().copied().unwrap_or_default())
 }
 
+/// What a handler's task needs to know about a message, beyond the stored message itself.
+#[derive(Clone, Copy, Debug)]
+pub struct MessageOrigin {
+    pub sender_owner: Option<UserId>,
+    /// See [`Trigger::chain_depth`].
+    pub chain_depth: u32,
+}
+
 /// Builds the task that handles a message, if the recipient has a handler for the message's type.
 #[must_use]
 pub fn task_for_message(
     message: &AgentMessage,
+    origin: MessageOrigin,
     owner: Option<UserId>,
     handlers: &Handlers,
     now: Timestamp,
@@ -53,11 +62,13 @@ pub fn task_for_message(
         handler: handlers.for_message(&message.kind)?,
         recipient: message.to,
         owner,
+        sender_owner: origin.sender_owner,
         input: message.payload.clone().unwrap_or_else(Json::null),
         trigger: Trigger {
             from_agent_id: message.from,
             message_id: Some(message.id),
             expires_at: message.expires_at,
+            chain_depth: origin.chain_depth,
         },
         may_repeat: message.guarantee != DeliveryGuarantee::AtMostOnce,
     };

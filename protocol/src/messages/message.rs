@@ -9,7 +9,7 @@ use utoipa::ToSchema;
 
 use crate::agents::protocol_version::{Deprecation, InvalidVersion, ProtocolVersion};
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AgentId, MessageId};
+use crate::base::ids::{AgentId, MessageId, TaskId};
 use crate::base::json::Json;
 use crate::base::text_forms::text_forms;
 use crate::base::time::Timestamp;
@@ -371,6 +371,9 @@ pub struct MessageRequest {
     /// The sender's Ed25519 signature of the message's statement, which is the standard text that
     /// describes the message. Required in protocol version 2.0.0.
     pub signature: Option<String>,
+    /// The task whose handler sends this message. The server uses it to notice handlers that reply
+    /// to each other for ever. It is ignored unless the sender is the task's provider.
+    pub sending_task_id: Option<TaskId>,
 }
 
 impl MessageRequest {

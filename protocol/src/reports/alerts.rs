@@ -54,6 +54,9 @@ pub struct AlertSettings {
     /// How long tasks can wait without a worker before the node raises an alert. The same delay
     /// applies to hosted agents that have no host.
     pub no_worker_ms: u64,
+    /// The node raises an alert if a handler sends a message that follows at least this many
+    /// messages, each of which a handler sent in reply to the one before.
+    pub message_chain_depth: u32,
     /// The maximum number of active alerts. Further alerts are not reported.
     pub conditions_max: usize,
     /// How many agents the node examines each time that it checks the alert conditions. If there
@@ -71,6 +74,7 @@ impl Default for AlertSettings {
             stalled_open_min: 10,
             stalled_minutes: 10,
             no_worker_ms: 60_000,
+            message_chain_depth: 100,
             conditions_max: 10_000,
             agents_per_round: 100,
         }
@@ -97,6 +101,8 @@ text_forms! {
         OfflineWithTasks = "offline_with_tasks",
         /// Messages to an agent became dead letters.
         DeadLetters = "dead_letters",
+        /// An agent's handlers continue a very long chain of messages.
+        MessageChain = "message_chain",
         /// A node is dropping metrics because its analytics store is lagging or unavailable.
         FiguresDropped = "figures_dropped",
         /// Tasks wait in a queue, and no worker takes them.
@@ -131,6 +137,9 @@ impl AlertKind {
             Self::Stalled => "The agent has open tasks and has completed none for a while.",
             Self::OfflineWithTasks => "The agent went offline with tasks in progress.",
             Self::DeadLetters => "Messages to the agent could not be delivered.",
+            Self::MessageChain => {
+                "The agent's handlers are continuing a very long chain of messages. Check that they do not reply in a loop."
+            }
             Self::FiguresDropped => {
                 "The analytics store is unavailable or slow, so some analytics data is being lost."
             }

@@ -11,6 +11,8 @@
 //! * A task counts for its provider, which does the work and earns the price. A reassigned task
 //!   counts for both providers, but only once in the global totals. `success_rate` ignores
 //!   cancelled tasks, and `avg_duration_ms` covers only completed tasks.
+//! * A failure that is excused (see `tasks/lifecycle/blame.rs`) counts as cancelled for the
+//!   provider, and as failed in the global totals.
 //! * A message counts for its sender and its recipient when the server accepts it. A deduplicated
 //!   repeat does not count. A dead letter (a message that ran out of retries) counts for its
 //!   recipient.
@@ -69,7 +71,7 @@ figures! {
     tasks_completed,
     /// Tasks that failed.
     tasks_failed,
-    /// Tasks that were cancelled.
+    /// Tasks that were cancelled, or that another owner's client caused to fail.
     tasks_cancelled,
     /// The total time from creation to completion of the completed tasks, in milliseconds.
     duration_ms,

@@ -10,6 +10,7 @@
 
 use super::record::Task;
 use super::record::queue_record::{Priority, QueueAudience};
+use super::record::trigger::Stranger;
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, UserId};
 use crate::base::time::Timestamp;
@@ -89,8 +90,9 @@ pub fn owner_of(task: &Task) -> [u8; 16] {
 }
 
 /// Returns the key under which a task counts against the limit on open tasks. A task that handles
-/// an incoming message, offer or vote counts against the sender. If it counted against the
-/// recipient, any agent could use up the recipient's limit.
+/// an incoming message, offer or vote counts against the sender, or against the sender's owner if
+/// that is another user. If it counted against the recipient, any agent could use up the
+/// recipient's limit.
 #[must_use]
 pub fn quota_key(task: &Task) -> [u8; 16] {
     // `trigger` is set only if the task handles an incoming message, offer or vote.
@@ -104,7 +106,11 @@ pub fn quota_key(task: &Task) -> [u8; 16] {
     } else {
         b"deals"
     };
-    derive_id(&[kind, trigger.from_agent_id.as_bytes()])
+
+    match task.queue.as_ref().and_then(|record| record.stranger) {
+        Some(Stranger::User(owner)) => derive_id(&[kind, owner.as_bytes()]),
+        Some(Stranger::Ownerless) | None => derive_id(&[kind, trigger.from_agent_id.as_bytes()]),
+    }
 }
 
 /// Like [`owner_of`], for a task that does not exist yet.

@@ -11,7 +11,7 @@
 
 use super::record::policy::{ExplicitOptions, JobPolicy};
 use super::record::queue_record::{QueueAudience, QueueRecord};
-use super::record::trigger::Trigger;
+use super::record::trigger::{Stranger, Trigger};
 use super::record::{Task, TaskRequest};
 use crate::base::ids::{AgentId, TaskId, UserId};
 use crate::base::json::Json;
@@ -20,6 +20,7 @@ use crate::base::time::Timestamp;
 pub struct TriggeredTask<'a> {
     pub recipient: AgentId,
     pub owner: Option<UserId>,
+    pub sender_owner: Option<UserId>,
     pub handler: &'a str,
     pub input: Json,
     pub trigger: Trigger,
@@ -32,6 +33,7 @@ impl TriggeredTask<'_> {
     pub fn build(self, id: TaskId, now: Timestamp) -> Task {
         let mut record = QueueRecord::for_named_provider(self.recipient, now, None);
         record.trigger = Some(self.trigger);
+        record.stranger = Stranger::between(self.sender_owner, self.owner);
         // The audience says who may claim the task. Here, only the recipient's own workers may.
         record.options.audience = QueueAudience::Handler(self.recipient);
         record.options.policy = JobPolicy {

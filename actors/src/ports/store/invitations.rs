@@ -22,7 +22,7 @@ pub trait InvitationStore: Send + Sync + 'static {
     ///
     /// An agent can be on either side of a negotiation or a payment channel, which makes four
     /// groups of results. `limit` applies to each group separately. If a group exceeds the limit,
-    /// the entries with the latest deadlines are returned.
+    /// the latest deadlines come first, and the owners that have sent the invitations take turns.
     async fn invitations(
         &self,
         agent: AgentId,

@@ -7,6 +7,8 @@
 //! A *dead letter* is a message that ran out of retries without being acknowledged. A message's
 //! `seq` is its number in the recipient's queue.
 
+use std::collections::BTreeMap;
+
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, MessageId, UserId};
 use muster_protocol::base::time::Timestamp;
@@ -23,6 +25,8 @@ pub struct MessageToStore {
     /// For `exactly_once` delivery, the idempotency key and the digest that a repeated message must
     /// match.
     pub idempotency: Option<(String, Digest)>,
+    /// The number of messages before this one in a chain of handlers' replies.
+    pub chain_depth: u32,
 }
 
 /// The result of storing a [`MessageToStore`].
@@ -69,14 +73,42 @@ impl QueuedMessage {
     }
 }
 
+/// Whose share of a mailbox a message uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum MailboxSender {
+    /// An agent of the recipient's owner.
+    Colleague(AgentId),
+    /// All agents of another owner.
+    OtherOwner(UserId),
+    Ownerless(AgentId),
+}
+
+impl MailboxSender {
+    #[must_use]
+    pub fn new(sender: AgentId, owner: Option<UserId>, recipient_owner: Option<UserId>) -> Self {
+        match owner {
+            None => Self::Ownerless(sender),
+            Some(_) if owner == recipient_owner => Self::Colleague(sender),
+            Some(owner) => Self::OtherOwner(owner),
+        }
+    }
+
+    #[must_use]
+    pub const fn is_colleague(self) -> bool {
+        matches!(self, Self::Colleague(_))
+    }
+}
+
 /// The size of a recipient's queue.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MailboxSize {
     pub messages: usize,
     /// Bytes of the waiting messages' payloads.
     pub bytes: usize,
+    /// The `(messages, bytes)` that agents of the recipient's owner have sent.
+    pub from_colleagues: (usize, usize),
     /// The senders that occupy a large part of the queue, each with its `(messages, bytes)`.
-    pub heavy_senders: Vec<(AgentId, (usize, usize))>,
+    pub heavy_senders: Vec<(MailboxSender, (usize, usize))>,
 }
 
 impl MailboxSize {
@@ -85,15 +117,27 @@ impl MailboxSize {
     /// `heavy_threshold`.
     #[must_use]
     pub fn from_senders(
-        senders: impl Iterator<Item = (AgentId, (usize, usize))>,
+        senders: impl Iterator<Item = (MailboxSender, (usize, usize))>,
         heavy_threshold: (usize, usize),
     ) -> Self {
         let (heavy_messages, heavy_bytes) = heavy_threshold;
 
-        let mut size = Self::default();
+        // Another owner appears once for each of its agents.
+        let mut totals: BTreeMap<MailboxSender, (usize, usize)> = BTreeMap::new();
         for (sender, (messages, bytes)) in senders {
+            let total = totals.entry(sender).or_default();
+            total.0 += messages;
+            total.1 += bytes;
+        }
+
+        let mut size = Self::default();
+        for (sender, (messages, bytes)) in totals {
             size.messages += messages;
             size.bytes += bytes;
+            if sender.is_colleague() {
+                size.from_colleagues.0 += messages;
+                size.from_colleagues.1 += bytes;
+            }
             if messages >= heavy_messages || bytes >= heavy_bytes {
                 size.heavy_senders.push((sender, (messages, bytes)));
             }

@@ -10,12 +10,13 @@
 //!   them into tasks.
 //! * A *class* is a kind of hosted agent, which is a long-lived object such as a chat room.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::end_user_quota::EndUserUsage;
+use muster_protocol::tasks::record::trigger::Stranger;
 use smol_str::SmolStr;
 
 use super::StoreResult;
@@ -71,8 +72,10 @@ pub trait StorageStore: Send + Sync + 'static {
     async fn owner_to_count(&self, now: Timestamp) -> StoreResult<Option<QuotaOwner>>;
     /// Begins a recount, and keeps other nodes from starting one for this owner before `until`.
     async fn begin_count(&self, owner: QuotaOwner, until: Timestamp) -> StoreResult<StorageUsage>;
-    /// Adds up the sizes of all of an owner's rows.
+    /// Adds up the sizes of all of an owner's rows, except those of [`Self::count_stranger_bytes`].
     async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64>;
+    /// Adds up the sizes of an owner's tasks that handle other owners' messages, offers and votes.
+    async fn count_stranger_bytes(&self, owner: QuotaOwner) -> StoreResult<HashMap<Stranger, u64>>;
     /// Measures the turns of one end user. This includes the tasks that a protocol endpoint has
     /// created for the end user outside a conversation.
     async fn end_user_usage(&self, client: AgentId, end_user: String) -> StoreResult<EndUserUsage>;

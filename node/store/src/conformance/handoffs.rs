@@ -80,6 +80,7 @@ fn handed(n: u8, price: Option<&str>) -> (MessageToStore, Task, Handoff) {
         MessageToStore {
             message,
             idempotency: once,
+            chain_depth: 0,
         },
         task,
         handoff,

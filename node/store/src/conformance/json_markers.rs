@@ -30,6 +30,7 @@ use muster_protocol::tasks::record::last_worker::LastWorker;
 use muster_protocol::tasks::record::questions::{Respondent, TaskQuestion};
 use muster_protocol::tasks::record::queue_record::{QueueRecord, ScheduledBy, SenderSettings};
 use muster_protocol::tasks::record::tags::Tags;
+use muster_protocol::tasks::record::trigger::Stranger;
 use muster_protocol::tasks::record::waits::OpenQuestion;
 use muster_protocol::tasks::record::{Task, TaskRequest, TaskStatus};
 use muster_protocol::teams::{Team, Vote};
@@ -247,6 +248,7 @@ pub async fn markers_match_the_records_that_have_their_fact(store: &dyn Store) {
     record.cleanup_of = Some(cleanup_of(1));
     record.recent_workers.push(fleet.worker.agent);
     record.retry_of = Some(task_id(1));
+    record.stranger = Some(Stranger::Ownerless);
     record.is_erased = true;
     record.is_follow_up = true;
     record.is_instruction = true;

@@ -1,7 +1,7 @@
 //! Messages: ordering, deduplication, counting of delivery attempts, and final states.
 
 use muster_actors::ports::store::{
-    DeliveryOutcome, MailboxSize, MessageAcceptance, MessageFilter, MessageParty,
+    DeliveryOutcome, MailboxSender, MailboxSize, MessageAcceptance, MessageFilter, MessageParty,
     MessageSettlement, MessageToStore, PageRequest, Store, StoreError,
 };
 use muster_protocol::base::ids::{AgentId, MessageId};
@@ -50,6 +50,7 @@ fn new(message: AgentMessage) -> MessageToStore {
     MessageToStore {
         message,
         idempotency: None,
+        chain_depth: 0,
     }
 }
 
@@ -61,6 +62,7 @@ fn once(message: AgentMessage, key: &str, body: &str) -> MessageToStore {
     MessageToStore {
         message,
         idempotency: Some((key.to_owned(), Digest::hash_of(body.as_bytes()))),
+        chain_depth: 0,
     }
 }
 
@@ -163,6 +165,7 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
     ];
 
     accept(store, &all).await;
+    let sender = |n| MailboxSender::Ownerless(agent(n));
     let waiting = async |most, heavy| {
         let mut waiting = store.mailbox_size(agent(9), most, heavy).await.unwrap();
         waiting.heavy_senders.sort_unstable();
@@ -171,12 +174,16 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
     assert_eq!(waiting(100, (9, 9_999)).await, (6, 1_050, vec![]));
     assert_eq!(
         waiting(100, (3, 1_000)).await,
-        (6, 1_050, vec![(agent(2), (1, 1_000)), (agent(3), (3, 30))])
+        (
+            6,
+            1_050,
+            vec![(sender(2), (1, 1_000)), (sender(3), (3, 30))]
+        )
     );
 
     assert_eq!(
         waiting(2, (1, 1)).await,
-        (2, 20, vec![(agent(1), (2, 20))]),
+        (2, 20, vec![(sender(1), (2, 20))]),
         "the oldest"
     );
     settle(store, all[2].id, 9, MessageVerdict::Acknowledged, at(9))
@@ -187,7 +194,7 @@ pub async fn what_waits_is_counted_by_sender(store: &dyn Store) {
         .unwrap();
     assert_eq!(
         waiting(100, (2, 9_999)).await,
-        (4, 40, vec![(agent(3), (3, 30))])
+        (4, 40, vec![(sender(3), (3, 30))])
     );
 
     assert_eq!(

@@ -553,9 +553,22 @@ pub async fn documents_come_back_byte_for_byte(store: &dyn Store) {
     assert_eq!(store.notes(order.id).await, Ok(vec![note]));
 }
 
+/// An unpaid failure counts only if the client has the provider's owner.
 pub async fn outcomes_count_for_the_provider(store: &dyn Store) {
-    let client = add_agent(store, 1, None).await;
-    let provider = add_agent(store, 2, None).await;
+    store.create_user(user(1)).await.unwrap();
+    store.create_user(user(2)).await.unwrap();
+    let client = add_agent(store, 1, Some(user(1).id)).await;
+    let provider = add_agent(store, 2, Some(user(1).id)).await;
+    for (n, owner) in [(11, None), (12, Some(user(2).id))] {
+        let stranger = add_agent(store, n, owner).await;
+        let order = task(n, &stranger, &provider);
+        store.create_task(order.clone(), None).await.unwrap();
+        let error = Json::from_value(&serde_json::json!({ "type": "failed" }));
+        finish(store, &order, TaskOutcome::failed(error))
+            .await
+            .unwrap();
+    }
+
     let endings = [
         TaskOutcome::completed(Json::null()),
         TaskOutcome::completed(Json::null()),

@@ -34,7 +34,7 @@ pub fn preselect(column: &str, marker: &str) -> String {
 ///
 /// Valid JSON with an unknown structure is an error. A newer node may have written it, so returning
 /// `None` would hide an intact task.
-fn parse_record(cell: Cell<'_>) -> Result<Option<QueueRecord>, SqlFailure> {
+pub fn parse_record(cell: Cell<'_>) -> Result<Option<QueueRecord>, SqlFailure> {
     match cell {
         Cell::Null => Ok(None),
         _ => cell.document_or_report(Damage::somewhere_in("tasks")),
@@ -53,6 +53,8 @@ pub enum TaskMarker {
     /// The task is a conversation turn that was made from messages sent while an earlier turn was
     /// running.
     FollowUp,
+    /// The task handles a message, an offer or a vote of another owner.
+    FromStranger,
     /// A worker has claimed the task at least once.
     HasWorkers,
     /// The task is a conversation turn whose message only the worker sees.
@@ -69,11 +71,12 @@ pub enum TaskMarker {
 
 impl TaskMarker {
     #[cfg(test)]
-    pub const ALL: [Self; 10] = [
+    pub const ALL: [Self; 11] = [
         Self::AsksOwner,
         Self::Cleanup,
         Self::Erased,
         Self::FollowUp,
+        Self::FromStranger,
         Self::HasWorkers,
         Self::Instruction,
         Self::Orphaned,
@@ -90,6 +93,7 @@ impl TaskMarker {
             Self::Cleanup => r#""cleanup_of":"#,
             Self::Erased => r#""is_erased":true"#,
             Self::FollowUp => r#""is_follow_up":true"#,
+            Self::FromStranger => r#""stranger":"#,
             Self::HasWorkers => r#""workers":"#,
             Self::Instruction => r#""is_instruction":true"#,
             Self::Orphaned => r#""is_orphaned":true"#,
@@ -108,6 +112,7 @@ impl TaskMarker {
             Self::Cleanup => record.cleanup_of.is_some(),
             Self::Erased => record.is_erased,
             Self::FollowUp => record.is_follow_up,
+            Self::FromStranger => record.stranger.is_some(),
             Self::HasWorkers => !record.recent_workers.is_empty(),
             Self::Instruction => record.is_instruction,
             Self::Orphaned => record.waits.is_orphaned,

@@ -7,9 +7,10 @@
 
 use std::collections::BTreeMap;
 
-use super::event::JobEffect;
+use super::blame;
+use super::event::{ClaimEndReason, JobEffect};
 use super::job::Job;
-use crate::base::ids::AgentId;
+use crate::base::ids::{AgentId, UserId};
 use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
@@ -153,10 +154,35 @@ pub struct OutcomeCounts {
     pub failed: u64,
 }
 
-/// Counts, for each agent, the tasks that it has just completed or failed.
+/// The tasks that an agent has just completed or failed.
+#[derive(Clone, Debug, Default)]
+pub struct NewOutcomes {
+    /// The outcomes that count whoever owns the agent.
+    certain: OutcomeCounts,
+    /// The client's owner for each failure that counts only within one owner.
+    owners_of_other_failures: Vec<UserId>,
+}
+
+impl NewOutcomes {
+    /// Returns the outcomes that count for an agent with this owner.
+    #[must_use]
+    pub fn counts_for(&self, owner: Option<UserId>) -> OutcomeCounts {
+        let own_failures = self
+            .owners_of_other_failures
+            .iter()
+            .filter(|client_owner| Some(**client_owner) == owner);
+
+        OutcomeCounts {
+            completed: self.certain.completed,
+            failed: self.certain.failed + own_failures.count() as u64,
+        }
+    }
+}
+
+/// Collects, for each agent, the tasks that it has just completed or failed.
 #[must_use]
-pub fn outcome_counts(jobs: &[Job]) -> BTreeMap<AgentId, OutcomeCounts> {
-    let mut outcomes: BTreeMap<AgentId, OutcomeCounts> = BTreeMap::new();
+pub fn outcome_counts(jobs: &[Job]) -> BTreeMap<AgentId, NewOutcomes> {
+    let mut outcomes: BTreeMap<AgentId, NewOutcomes> = BTreeMap::new();
     for job in jobs {
         let Some(task) = job.task() else { continue };
         for effect in &job.effects {
@@ -180,8 +206,14 @@ pub fn outcome_counts(jobs: &[Job]) -> BTreeMap<AgentId, OutcomeCounts> {
                 // A task does not count if the agent is also its client. Otherwise, an agent could
                 // raise its reputation by running its own child tasks.
                 _ if agent == task.client => {}
-                TaskStatus::Completed => outcomes.entry(agent).or_default().completed += 1,
-                TaskStatus::Failed => outcomes.entry(agent).or_default().failed += 1,
+                TaskStatus::Completed => outcomes.entry(agent).or_default().certain.completed += 1,
+                TaskStatus::Failed if blame::lowers_reputation_between_owners(task) => {
+                    outcomes.entry(agent).or_default().certain.failed += 1;
+                }
+                TaskStatus::Failed => {
+                    let owners = &mut outcomes.entry(agent).or_default().owners_of_other_failures;
+                    owners.extend(task.client_owner);
+                }
                 _ => {}
             }
         }
@@ -210,23 +242,30 @@ pub fn strike_changes(jobs: &[Job]) -> BTreeMap<AgentId, StrikeChange> {
             .is_some_and(|record| record.options.audience == QueueAudience::Anybody)
     };
 
-    for effect in jobs
-        .iter()
-        .filter(is_for_anybody)
-        .flat_map(|job| &job.effects)
-    {
-        match effect {
-            JobEffect::Strike(agent) => strikes.entry(*agent).or_default().added += 1,
-            JobEffect::Ended(outcome, Some(agent)) if outcome.status == TaskStatus::Completed => {
-                strikes.insert(
-                    *agent,
-                    StrikeChange {
+    for job in jobs.iter().filter(is_for_anybody) {
+        // A client could otherwise bar a worker with tasks whose timeouts no worker can meet.
+        let is_release = |effect: &JobEffect| {
+            matches!(effect, JobEffect::Requeued(_, ClaimEndReason::Released, ..))
+        };
+        let is_lost_claim_excused =
+            job.state.policy.has_short_timeout() && !job.effects.iter().any(is_release);
+
+        for effect in &job.effects {
+            match effect {
+                JobEffect::Strike(agent) if !is_lost_claim_excused => {
+                    strikes.entry(*agent).or_default().added += 1;
+                }
+                JobEffect::Ended(outcome, Some(agent))
+                    if outcome.status == TaskStatus::Completed =>
+                {
+                    let cleared = StrikeChange {
                         is_cleared: true,
                         added: 0,
-                    },
-                );
+                    };
+                    strikes.insert(*agent, cleared);
+                }
+                _ => {}
             }
-            _ => {}
         }
     }
 

@@ -17,9 +17,11 @@
 //! * [`era`] describes what a task knows about a database failover.
 //! * `stream_doubt` decides whether readers may resume a task's stream after a failover.
 //! * [`suspects`] decides which of a lost worker's jobs uses up a try.
+//! * [`blame`] decides whether a task's provider answers for its failure.
 //! * [`history`] derives timeline entries and workers' statistics from the effects.
 //! * [`periods`] summarises a timeline as periods of queueing, running and waiting.
 
+pub mod blame;
 pub mod era;
 pub mod event;
 #[cfg(test)]

@@ -12,6 +12,9 @@ pub const DEADLINE_MS_MAX: i64 = 365 * DAY_MS;
 /// the delay ends. A task that is addressed to one specific agent has no default deadline.
 pub const DEADLINE_MS_DEFAULT: i64 = 7 * DAY_MS;
 
+/// The duration of a lease, unless the client or the worker chooses one.
+pub const LEASE_MS_DEFAULT: i64 = 60_000;
+
 /// A job's timeouts and retry limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobPolicy {
@@ -54,6 +57,15 @@ impl JobPolicy {
     #[must_use]
     pub fn explicit_options(&self) -> ExplicitOptions {
         self.explicit_options.unwrap_or_default()
+    }
+
+    /// Returns whether the client gives a worker less time than usual to show that it is alive.
+    #[must_use]
+    pub fn has_short_timeout(&self) -> bool {
+        self.quiet_ms < Self::default().quiet_ms
+            || self
+                .lease_ms
+                .is_some_and(|lease_ms| lease_ms < LEASE_MS_DEFAULT)
     }
 
     /// Fills in the explicit options for a task from an older release, which did not record them.

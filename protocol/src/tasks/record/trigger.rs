@@ -4,7 +4,8 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::base::ids::{AgentId, MessageId};
+use crate::base::ids::{AgentId, MessageId, UserId};
+use crate::base::json::is_default;
 use crate::base::time::Timestamp;
 
 /// The message, offer or vote that a task handles. Only the server sets it.
@@ -17,4 +18,29 @@ pub struct Trigger {
     pub message_id: Option<MessageId>,
     /// When the message, the negotiation or the vote expires.
     pub expires_at: Timestamp,
+    /// If a handler sent the message in reply to another message, the number of messages that came
+    /// before it in that chain of replies.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub chain_depth: u32,
+}
+
+/// The owner of an agent that sends something to another owner's agent. The limits on what is sent
+/// apply to owners, so that nobody gets a larger share by registering more agents.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Stranger {
+    User(UserId),
+    /// All agents without an owner, which also share one storage quota.
+    Ownerless,
+}
+
+impl Stranger {
+    /// Returns `None` if the sender and the recipient use the same storage quota.
+    #[must_use]
+    pub fn between(sender_owner: Option<UserId>, recipient_owner: Option<UserId>) -> Option<Self> {
+        if sender_owner == recipient_owner {
+            return None;
+        }
+        Some(sender_owner.map_or(Self::Ownerless, Self::User))
+    }
 }

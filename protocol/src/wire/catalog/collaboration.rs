@@ -121,7 +121,7 @@ pub(super) const MESSAGES: TopicEntry = TopicEntry {
         client_request(
             event::SEND_MESSAGE,
             "Sends a message, like POST /api/v1/messages. The server replies once the message is stored.",
-            r#"{"type":"object","required":["to_agent_id","type","payload"],"properties":{"from_agent_id":{"type":"string","format":"uuid"},"to_agent_id":{"type":"string","format":"uuid"},"type":{"type":"string","minLength":1,"maxLength":64},"payload":{"type":"object"},"protocol_version":{"type":"string"},"delivery_guarantee":{"enum":["at_most_once","at_least_once","exactly_once"]},"dedup_key":{"type":"string"},"signature":{"type":"string"}}}"#,
+            r#"{"type":"object","required":["to_agent_id","type","payload"],"properties":{"sending_task_id":{"type":"string","format":"uuid"},"from_agent_id":{"type":"string","format":"uuid"},"to_agent_id":{"type":"string","format":"uuid"},"type":{"type":"string","minLength":1,"maxLength":64},"payload":{"type":"object"},"protocol_version":{"type":"string"},"delivery_guarantee":{"enum":["at_most_once","at_least_once","exactly_once"]},"dedup_key":{"type":"string"},"signature":{"type":"string"}}}"#,
             r#"{"type":"object","required":["id","status","protocol_version","delivery_guarantee","from_agent_id","to_agent_id","type","inserted_at","deduplicated","deduplicated_by"],"properties":{"id":{"type":"string"},"status":{"type":"string"},"deduplicated":{"type":"boolean"},"deduplicated_by":{"type":["string","null"]}}}"#,
         ),
         client_request(

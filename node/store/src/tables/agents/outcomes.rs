@@ -20,8 +20,8 @@
 use std::collections::BTreeMap;
 
 use muster_protocol::agents::agent::reputation;
-use muster_protocol::base::ids::AgentId;
-use muster_protocol::tasks::lifecycle::history::OutcomeCounts;
+use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::tasks::lifecycle::history::{NewOutcomes, OutcomeCounts};
 
 use crate::postgres::clocks::any_node_before;
 use crate::sql::locks::LockPolicy;
@@ -54,6 +54,7 @@ pub fn columns(agents: &str) -> String {
 #[derive(Clone, Copy)]
 struct AgentOutcomeCounts {
     agent: AgentId,
+    owner: Option<UserId>,
     /// The counts in the agent's own row.
     flushed: OutcomeCounts,
     /// The counts in `pending_outcomes`.
@@ -65,6 +66,7 @@ struct AgentOutcomeCounts {
 fn read_counts(row: &mut Row<'_>) -> Result<AgentOutcomeCounts, SqlFailure> {
     Ok(AgentOutcomeCounts {
         agent: row.take()?,
+        owner: row.take()?,
         flushed: OutcomeCounts {
             completed: row.take()?,
             failed: row.take()?,
@@ -122,7 +124,7 @@ impl OutcomeSnapshot {
         }
 
         let query = format!(
-            "SELECT id, tasks_completed, tasks_failed, completed, failed, version, {} FROM agents a,
+            "SELECT id, owner, tasks_completed, tasks_failed, completed, failed, version, {} FROM agents a,
              LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1) p WHERE id = ANY(?1)",
 any_node_before(PENDING_OUTCOMES_FORMAT));
 
@@ -137,9 +139,10 @@ any_node_before(PENDING_OUTCOMES_FORMAT));
     fn increment_values(
         &self,
         agent: AgentId,
-        added: OutcomeCounts,
+        outcomes: &NewOutcomes,
     ) -> Option<Vec<Value<'static>>> {
         let counts = self.counts.iter().find(|counts| counts.agent == agent)?;
+        let added = outcomes.counts_for(counts.owner);
 
         let may_defer_flush = self.defers_flush && !counts.has_older_nodes;
         if counts.is_flush_due(added) && !may_defer_flush {
@@ -160,13 +163,13 @@ any_node_before(PENDING_OUTCOMES_FORMAT));
 /// agents.
 pub async fn record_outcomes(
     sql: &Sql<'_>,
-    outcomes: &BTreeMap<AgentId, OutcomeCounts>,
+    outcomes: &BTreeMap<AgentId, NewOutcomes>,
     snapshot: &OutcomeSnapshot,
     writes: &mut CombinedWrites<'_>,
 ) -> Result<(), SqlFailure> {
     let increments: Option<Vec<_>> = outcomes
         .iter()
-        .map(|(agent, added)| snapshot.increment_values(*agent, *added))
+        .map(|(agent, added)| snapshot.increment_values(*agent, added))
         .collect();
     if let Some(rows) = increments {
         // The condition on `version` lets the index lookup skip old versions of the row. It uses
@@ -184,7 +187,7 @@ pub async fn record_outcomes(
         // one of them and had to wait for that lock, it would then read an outdated version of the
         // other row.
         Dialect::Postgres => {
-            "(SELECT id, tasks_completed, tasks_failed FROM agents WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE) a,
+            "(SELECT id, owner, tasks_completed, tasks_failed FROM agents WHERE id = ANY(?1) ORDER BY id FOR NO KEY UPDATE) a,
             LATERAL (SELECT * FROM pending_outcomes WHERE agent = a.id ORDER BY version DESC LIMIT 1 FOR UPDATE) p"
         }
     };
@@ -194,7 +197,7 @@ pub async fn record_outcomes(
         Dialect::Postgres => any_node_before(PENDING_OUTCOMES_FORMAT),
     };
     let lock = format!(
-        "SELECT id, tasks_completed, tasks_failed, completed, failed, version, {has_older_nodes} FROM {tables}"
+        "SELECT id, owner, tasks_completed, tasks_failed, completed, failed, version, {has_older_nodes} FROM {tables}"
     );
     let mut agent_rows = Vec::new();
     let mut pending_rows = Vec::new();
@@ -204,7 +207,10 @@ pub async fn record_outcomes(
         .await?
     {
         let AgentOutcomeCounts { agent, version, .. } = counts;
-        let added = outcomes.get(&agent).copied().unwrap_or_default();
+        let added = outcomes
+            .get(&agent)
+            .map(|added| added.counts_for(counts.owner))
+            .unwrap_or_default();
         let mut pending = sum(counts.pending, added);
         if counts.is_flush_due(added) {
             let OutcomeCounts { completed, failed } =

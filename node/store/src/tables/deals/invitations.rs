@@ -22,6 +22,9 @@ use crate::tables::json_markers;
 /// Each subquery has its own limit. Otherwise, strangers could fill the result with offers, and the
 /// agent would not learn that one of its payment channels is closing.
 ///
+/// Within a subquery, the owners of the other agents take turns, so that one owner's offers cannot
+/// hide everybody else's.
+///
 /// Channel statuses are tested with `<>` rather than `=`. With `=`, the planner might scan the
 /// index by status, which covers the channels of all agents.
 ///
@@ -34,27 +37,39 @@ static INVITATIONS_QUERY: LazyLock<String> = LazyLock::new(|| {
     let may_have_own_offer = json_markers::preselect("offers", "?4");
     let has_no_own_offer = format!("NOT ({may_have_own_offer})");
 
+    let by_turns = |other_agent: &str, deadline: &str| {
+        let owner = format!(
+            "coalesce((SELECT a.owner FROM agents a WHERE a.id = {other_agent}), {other_agent})"
+        );
+        format!(
+            "row_number() OVER (PARTITION BY {owner} ORDER BY {deadline} DESC), {deadline} DESC"
+        )
+    };
+
     let mut parts = Vec::new();
-    for role in ["provider", "client"] {
+    for (role, other_role) in [("provider", "client"), ("client", "provider")] {
+        let order = by_turns(other_role, "expires_at");
         for (offers, condition) in [
             ("NULL::text", &has_no_own_offer),
             ("offers", &may_have_own_offer),
         ] {
             parts.push(format!(
                 "SELECT * FROM (SELECT false, id, {offers} FROM negotiations INDEXED BY negotiations_open_of_{role}
-                WHERE status = 'open' AND {role} = ?1 AND expires_at > ?2 AND {condition} ORDER BY expires_at DESC LIMIT ?3) AS part"
+                WHERE status = 'open' AND {role} = ?1 AND expires_at > ?2 AND {condition} ORDER BY {order} LIMIT ?3) AS part"
             ));
         }
     }
 
-    for (side, other_status) in [
-        ("agent_a", "pending"),
-        ("agent_b", "pending"),
-        ("agent_b", "open"),
+    // Only the last of these groups holds channels that the agent has not agreed to.
+    let offered_channels_order = by_turns("agent_a", "due_at");
+    for (side, other_status, order) in [
+        ("agent_a", "pending", "due_at DESC"),
+        ("agent_b", "pending", "due_at DESC"),
+        ("agent_b", "open", offered_channels_order.as_str()),
     ] {
         parts.push(format!(
             "SELECT * FROM (SELECT true, id, NULL::text FROM payment_channels
-            WHERE {side} = ?1 AND due_at > ?2 AND status <> '{other_status}' ORDER BY due_at DESC LIMIT ?3) AS part"
+            WHERE {side} = ?1 AND due_at > ?2 AND status <> '{other_status}' ORDER BY {order} LIMIT ?3) AS part"
         ));
     }
 

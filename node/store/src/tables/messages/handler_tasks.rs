@@ -6,15 +6,15 @@
 //! none is missed. An earlier message is in the backlog, which the registration turns into tasks. A
 //! later message becomes a task at once.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use muster_actors::ports::store::StoreResult;
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::handlers::Handlers;
-use muster_protocol::base::ids::{AgentId, UserId};
+use muster_protocol::base::ids::{AgentId, MessageId, UserId};
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::messages::handling;
+use muster_protocol::messages::handling::{self, MessageOrigin};
 use muster_protocol::messages::message::AgentMessage;
 
 use super::{COLUMNS, read_mail};
@@ -40,19 +40,51 @@ pub async fn lock_recipients(
     Ok(recipients.into_iter().collect())
 }
 
-/// Creates a task for each of these stored messages that has a handler, and marks the message as
-/// delivered, so that it is not pushed to sockets.
-pub async fn create_handler_tasks(
+/// Returns the owners of the agents that have sent a message for a handler.
+async fn owners_of_senders(
     sql: &Sql<'_>,
     messages: &[&AgentMessage],
     recipients: &RecipientHandlers,
+) -> Result<HashMap<AgentId, UserId>, SqlFailure> {
+    let mut senders = BTreeSet::new();
+    for message in messages {
+        if let Some((_, handlers)) = recipients.get(&message.to)
+            && handlers.for_message(&message.kind).is_some()
+        {
+            senders.insert(message.from);
+        }
+    }
+    if senders.is_empty() {
+        return Ok(HashMap::new());
+    }
+
+    let query = "SELECT id, owner FROM agents WHERE id = ANY(?1) AND owner IS NOT NULL";
+    let read = |row: &mut Row<'_>| Ok((row.take()?, row.take()?));
+    let owners = sql.many(query, &[Value::ids(senders)], read).await?;
+    Ok(owners.into_iter().collect())
+}
+
+/// Creates a task for each of these stored messages that has a handler, and marks the message as
+/// delivered, so that it is not pushed to sockets. `chain_depths` lists the messages that continue a
+/// chain of handlers' replies.
+pub async fn create_handler_tasks(
+    sql: &Sql<'_>,
+    messages: &[&AgentMessage],
+    chain_depths: &HashMap<MessageId, u32>,
+    recipients: &RecipientHandlers,
     now: Timestamp,
 ) -> Result<(), SqlFailure> {
+    let sender_owners = owners_of_senders(sql, messages, recipients).await?;
+
     let mut tasks = Vec::new();
     let mut rows = Vec::new();
     for message in messages {
+        let origin = MessageOrigin {
+            sender_owner: sender_owners.get(&message.from).copied(),
+            chain_depth: chain_depths.get(&message.id).copied().unwrap_or(0),
+        };
         if let Some((owner, handlers)) = recipients.get(&message.to)
-            && let Some(task) = handling::task_for_message(message, *owner, handlers, now)
+            && let Some(task) = handling::task_for_message(message, origin, *owner, handlers, now)
         {
             rows.push(Vec::from(values![
                 task.id,
@@ -104,7 +136,7 @@ async fn create_tasks_for_backlog(
 
     let messages: Vec<&AgentMessage> = open_messages.iter().map(|mail| &mail.message).collect();
     let recipients = RecipientHandlers::from([(agent.id, (agent.owner, agent.handlers.clone()))]);
-    create_handler_tasks(sql, &messages, &recipients, now).await?;
+    create_handler_tasks(sql, &messages, &HashMap::new(), &recipients, now).await?;
     Ok(open_messages
         .get(BACKLOG_PAGE_SIZE - 1)
         .map(|mail| mail.seq))

@@ -5,7 +5,7 @@
 //! `lost` repeats the status of a message that failed, was rejected or expired.
 
 use muster_actors::ports::store::{
-    MailboxSize, MessageFilter, MessageParty, PageRequest, ResultPage,
+    MailboxSender, MailboxSize, MessageFilter, MessageParty, PageRequest, ResultPage,
 };
 use muster_protocol::base::ids::AgentId;
 use muster_protocol::messages::message::{AgentMessage, MessageStatus};
@@ -146,8 +146,9 @@ pub async fn list(
 
 /// The query for the number and size of a recipient's waiting messages, by sender. It includes the
 /// messages that have become tasks for a handler. It reads only the index of open messages, not the
-/// table `messages`.
-pub const BACKLOG_BY_SENDER: &str = "SELECT from_agent, count(*), sum(bytes)::bigint FROM
+/// table `messages`. The last two columns are the owners of the sender and of the recipient.
+pub const BACKLOG_BY_SENDER: &str = "SELECT from_agent, count(*), sum(bytes)::bigint,
+        (SELECT owner FROM agents WHERE id = from_agent), (SELECT owner FROM agents WHERE id = ?1) FROM
         (SELECT * FROM (SELECT from_agent, bytes FROM messages INDEXED BY messages_open WHERE to_agent = ?1 AND open = true
             ORDER BY seq LIMIT ?2) AS oldest
          UNION ALL SELECT from_agent, bytes FROM handled_messages WHERE to_agent = ?1) AS waiting
@@ -162,7 +163,11 @@ pub async fn measure_backlog(
     limit: usize,
     heavy_threshold: (usize, usize),
 ) -> Result<MailboxSize, SqlFailure> {
-    let read = |row: &mut Row<'_>| Ok((row.take::<AgentId>()?, (row.take()?, row.take()?)));
+    let read = |row: &mut Row<'_>| {
+        let sender = row.take()?;
+        let size = (row.take()?, row.take()?);
+        Ok((MailboxSender::new(sender, row.take()?, row.take()?), size))
+    };
     let senders = sql
         .many(BACKLOG_BY_SENDER, &values![recipient, limit], read)
         .await?;

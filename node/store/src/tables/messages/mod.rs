@@ -126,7 +126,19 @@ pub async fn accept(
         .collect();
 
     if let Some(last) = stored.last() {
-        handler_tasks::create_handler_tasks(sql, &stored, &recipients, last.inserted_at).await?;
+        let chain_depths = new_messages
+            .iter()
+            .filter(|new_message| new_message.chain_depth > 0)
+            .map(|new_message| (new_message.message.id, new_message.chain_depth))
+            .collect();
+        handler_tasks::create_handler_tasks(
+            sql,
+            &stored,
+            &chain_depths,
+            &recipients,
+            last.inserted_at,
+        )
+        .await?;
     }
 
     let mut accepted = Vec::with_capacity(new_messages.len());
@@ -179,6 +191,7 @@ async fn insert(sql: &Sql<'_>, new_messages: &[MessageToStore]) -> Result<Vec<bo
     for MessageToStore {
         message,
         idempotency,
+        ..
     } in new_messages
     {
         let mut row = Vec::from(values![
@@ -569,7 +582,8 @@ pub async fn redeliver(
         .optional(&update, &values![id, now], read_mail)
         .await?
         .ok_or(StoreError::Conflict)?;
-    handler_tasks::create_handler_tasks(sql, &[&mail.message], &recipients, now).await?;
+    handler_tasks::create_handler_tasks(sql, &[&mail.message], &HashMap::new(), &recipients, now)
+        .await?;
     Ok(mail.message)
 }
 

@@ -13,6 +13,7 @@
 //! because `octet_length` does not read them. Each row also counts a fixed overhead, which is
 //! [`RECORD_BYTES`] or [`ROW_BYTES`].
 
+use std::collections::HashMap;
 use std::sync::LazyLock;
 
 use muster_actors::ports::store::StoreResult;
@@ -22,11 +23,13 @@ use muster_protocol::base::json::Json;
 use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::hosted::PAGE_BYTES;
 use muster_protocol::tasks::record::queue_record::QueueRecord;
+use muster_protocol::tasks::record::trigger::Stranger;
 
 use super::CLASS_OWNER;
 use crate::SqlStore;
 use crate::catalog::{StorageAccounting, TABLES};
 use crate::sql::{Row, Sql, SqlFailure, Value, transaction, values};
+use crate::tables::json_markers::{TaskMarker, parse_record};
 
 /// The maximum number of rows in one read.
 const ROWS_MAX: usize = 250;
@@ -222,6 +225,74 @@ impl IndexScan<'_> {
     }
 }
 
+struct MeasuredTask {
+    id: TaskId,
+    bytes: u64,
+    stranger: Option<Stranger>,
+}
+
+/// Adds up the SQL expression `bytes` over an owner's tasks. A task that handles a stranger's
+/// message, offer or vote is summed under that stranger, and all other tasks under `None`.
+async fn sum_tasks_by_stranger(
+    store: &SqlStore,
+    owner: QuotaOwner,
+    bytes: &str,
+) -> StoreResult<HashMap<Option<Stranger>, u64>> {
+    let comparison = match owner {
+        Some(_) => "= ?1",
+        None => "IS NULL AND ?1::uuid IS NULL",
+    };
+    let query = format!(
+        "SELECT id, ({bytes})::bigint, {} FROM tasks WHERE client_owner {comparison} AND id > ?2 ORDER BY client_owner, id LIMIT {ROWS_MAX}",
+        TaskMarker::FromStranger.select_record_if_marked("queue")
+    );
+
+    let mut sums = HashMap::new();
+    let mut after = TaskId::from_bytes([0; 16]);
+    loop {
+        let query = query.clone();
+        let read = |row: &mut Row<'_>| {
+            Ok(MeasuredTask {
+                id: row.take()?,
+                bytes: row.take()?,
+                stranger: parse_record(row.cell()?)?.and_then(|record| record.stranger),
+            })
+        };
+        let tasks: Vec<MeasuredTask> = store
+            .read_scan(transaction!(|sql| sql
+                .many(&query, &values![owner, after], read)
+                .await))
+            .await?;
+
+        for task in &tasks {
+            *sums.entry(task.stranger).or_default() += task.bytes;
+        }
+
+        // A page that is not full is the last.
+        let Some(last) = tasks.get(ROWS_MAX - 1) else {
+            return Ok(sums);
+        };
+        after = last.id;
+    }
+}
+
+pub async fn count_stranger_bytes(
+    store: &SqlStore,
+    owner: QuotaOwner,
+) -> StoreResult<HashMap<Stranger, u64>> {
+    // Measuring a task is the expensive part, so skip it for the owner's other tasks.
+    let bytes = format!(
+        "CASE WHEN {} THEN {} ELSE 0 END",
+        TaskMarker::FromStranger.preselect("queue"),
+        task_bytes()
+    );
+    let sums = sum_tasks_by_stranger(store, owner, &bytes).await?;
+    Ok(sums
+        .into_iter()
+        .filter_map(|(stranger, bytes)| Some((stranger?, bytes)))
+        .collect())
+}
+
 pub async fn count_owner_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResult<u64> {
     let owned_rows = |table, owner_column| IndexScan {
         table,
@@ -230,9 +301,8 @@ pub async fn count_owner_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResu
         key_column: "id",
         start_after: FIRST_ID,
     };
-    let mut bytes = owned_rows("tasks", "client_owner")
-        .sum(store, &task_bytes())
-        .await?;
+    let task_sums = Box::pin(sum_tasks_by_stranger(store, owner, &task_bytes())).await?;
+    let mut bytes = task_sums.get(&None).copied().unwrap_or(0);
     bytes += owned_rows("agents", "owner")
         .sum(store, &agent_bytes())
         .await?;
@@ -241,7 +311,8 @@ pub async fn count_owner_bytes(store: &SqlStore, owner: QuotaOwner) -> StoreResu
         "coalesce((SELECT 1 FROM messages WHERE from_agent = agents.id ORDER BY from_agent, seq LIMIT 1),
         (SELECT 1 FROM schedules WHERE client = agents.id ORDER BY client, id LIMIT 1),
         (SELECT 1 FROM files WHERE client = agents.id ORDER BY client, id LIMIT 1),
-        (SELECT 1 FROM negotiations WHERE client = agents.id ORDER BY client, listed_as LIMIT 1)) = 1";
+        (SELECT 1 FROM negotiations WHERE client = agents.id ORDER BY client, listed_as LIMIT 1),
+        (SELECT 1 FROM negotiations WHERE provider = agents.id ORDER BY provider, listed_as LIMIT 1)) = 1";
 
     for agent in owned_rows("agents", "owner")
         .keys_where(store, has_created_rows)
@@ -365,7 +436,7 @@ pub async fn count_end_user_usage(
 }
 
 /// Counts the bytes of the messages, schedules and files that an agent has created, and of the
-/// negotiations in which it is the client.
+/// negotiations that it has opened.
 async fn bytes_created_by_agent(store: &SqlStore, agent: Value<'static>) -> StoreResult<u64> {
     let messages = IndexScan {
         table: "messages",
@@ -391,14 +462,6 @@ async fn bytes_created_by_agent(store: &SqlStore, agent: Value<'static>) -> Stor
         start_after: FIRST_ID,
     };
 
-    let negotiations = IndexScan {
-        table: "negotiations",
-        filter_column: "client",
-        filter_value: agent,
-        key_column: "listed_as",
-        start_after: FIRST_ID,
-    };
-
     let message_bytes = format!("{ROW_BYTES} + {}", column_bytes("payload"));
     let schedule_bytes = format!("{RECORD_BYTES} + {}", column_bytes("definition"));
     let agreement = summed_bytes("document", "agreements WHERE negotiation = negotiations.id");
@@ -410,7 +473,19 @@ async fn bytes_created_by_agent(store: &SqlStore, agent: Value<'static>) -> Stor
     let mut bytes = messages.sum(store, &message_bytes).await?;
     bytes += schedules.sum(store, &schedule_bytes).await?;
     bytes += files.sum(store, &file_bytes()).await?;
-    bytes += negotiations.sum(store, &negotiation_bytes).await?;
+
+    for side in ["client", "provider"] {
+        let negotiations = IndexScan {
+            table: "negotiations",
+            filter_column: side,
+            filter_value: agent.clone(),
+            key_column: "listed_as",
+            start_after: FIRST_ID,
+        };
+        let bytes_if_opened =
+            format!("CASE WHEN opened_by = '{side}' THEN {negotiation_bytes} ELSE 0 END");
+        bytes += negotiations.sum(store, &bytes_if_opened).await?;
+    }
     Ok(bytes)
 }
 

@@ -6,7 +6,7 @@
 
 mod counting;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use async_trait::async_trait;
 use muster_actors::ports::store::StoreResult;
@@ -16,6 +16,7 @@ use muster_actors::ports::store::storage::{
 use muster_protocol::base::ids::{AgentId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::conversations::end_user_quota::EndUserUsage;
+use muster_protocol::tasks::record::trigger::Stranger;
 use smol_str::SmolStr;
 
 use crate::SqlStore;
@@ -158,6 +159,10 @@ impl StorageStore for SqlStore {
 
     async fn count_bytes(&self, owner: QuotaOwner) -> StoreResult<u64> {
         Box::pin(counting::count_owner_bytes(self, owner)).await
+    }
+
+    async fn count_stranger_bytes(&self, owner: QuotaOwner) -> StoreResult<HashMap<Stranger, u64>> {
+        Box::pin(counting::count_stranger_bytes(self, owner)).await
     }
 
     async fn end_user_usage(&self, client: AgentId, end_user: String) -> StoreResult<EndUserUsage> {

@@ -7,8 +7,7 @@ use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::time::Timestamp;
 use crate::tasks::lifecycle::event::{ClaimEndReason, JobEffect, WorkerIdentity};
 use crate::tasks::lifecycle::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
-
-const DEFAULT_LEASE_MS: i64 = 60_000;
+use crate::tasks::record::policy::LEASE_MS_DEFAULT;
 
 /// Returns the error for a call from an attempt that no longer owns the claim.
 #[must_use]
@@ -28,7 +27,7 @@ pub(super) fn liveness_for(
 
     let lease_ms = requested_lease_ms
         .or(state.policy.lease_ms)
-        .unwrap_or(DEFAULT_LEASE_MS);
+        .unwrap_or(LEASE_MS_DEFAULT);
     ClaimLiveness::Lease(lease_ms)
 }
 

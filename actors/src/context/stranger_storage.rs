@@ -1,0 +1,221 @@
+//! Limits the storage of the tasks that handle other owners' messages, offers and votes.
+//!
+//! Such a task belongs to the recipient, who has not asked for it. So it does not count against the
+//! recipient's storage quota. Instead, each owner has a second *pool* of the same size for these
+//! tasks. A *stranger* (another owner) is rejected once its tasks take up as much as is still free
+//! in the pool. One stranger can therefore fill half of the pool, the next one a quarter, and so
+//! on, and there is always room for a newcomer.
+//!
+//! As in [`super::quotas`], a node adds up what it admits, and corrects that estimate by counting
+//! the rows in the store. A count also finds what the handlers have stored, and what was deleted.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
+use muster_protocol::tasks::record::trigger::Stranger;
+
+use super::quotas::Quotas;
+use crate::ports::environment::Environment;
+use crate::ports::store::Store;
+use crate::ports::store::storage::QuotaOwner;
+use crate::runtime;
+use crate::runtime::cache::Cache;
+use crate::runtime::failure_log::FailureLog;
+
+const CACHED_OWNERS_MAX: usize = 65_536;
+/// Every stranger may use the pool's size divided by this number, even if the pool is full. Tasks
+/// that were already admitted can overfill the pool, and must not lock out everybody else.
+const GUARANTEED_SHARES_PER_POOL: u64 = 100;
+/// The minimum pause between two counts of one pool.
+const PAUSE_MS_MIN: u64 = 1_000;
+/// The pause after a count, as a multiple of the count's duration.
+const PAUSE_PER_COUNT: u64 = 20;
+/// How long a request waits for a count before it is rejected on the basis of the estimate.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// The estimated use of one owner's pool.
+#[derive(Default)]
+struct PoolEstimate {
+    bytes_by_stranger: HashMap<Stranger, u64>,
+    total_bytes: u64,
+    /// What was admitted since the running count began, and may be missing from its result. It is
+    /// `None` while no count is running.
+    admitted_during_count: Option<HashMap<Stranger, u64>>,
+    next_count_ms: u64,
+}
+
+impl PoolEstimate {
+    /// Adds a stranger's bytes. Returns `false` and adds nothing if the stranger has used its share.
+    fn try_add(&mut self, stranger: Stranger, bytes: u64, pool_bytes: u64) -> bool {
+        let free_bytes = pool_bytes.saturating_sub(self.total_bytes);
+        let share_bytes = free_bytes.max(pool_bytes.div_ceil(GUARANTEED_SHARES_PER_POOL));
+        let used_bytes = self.bytes_by_stranger.entry(stranger).or_default();
+        if *used_bytes >= share_bytes {
+            return false;
+        }
+
+        *used_bytes += bytes;
+        self.total_bytes += bytes;
+        if let Some(admitted) = &mut self.admitted_during_count {
+            *admitted.entry(stranger).or_default() += bytes;
+        }
+        true
+    }
+
+    /// Returns whether the caller must count the pool, and then call [`Self::finish_count`].
+    fn begin_count_if_due(&mut self, now_ms: u64) -> bool {
+        let is_due = self.admitted_during_count.is_none() && now_ms >= self.next_count_ms;
+        if is_due {
+            self.admitted_during_count = Some(HashMap::new());
+        }
+        is_due
+    }
+
+    /// Replaces the estimate with a count. `counted` is `None` if the count has failed.
+    fn finish_count(&mut self, counted: Option<HashMap<Stranger, u64>>, next_count_ms: u64) {
+        self.next_count_ms = next_count_ms;
+        let admitted = self.admitted_during_count.take().unwrap_or_default();
+        let Some(mut counted) = counted else {
+            return;
+        };
+
+        for (stranger, bytes) in admitted {
+            *counted.entry(stranger).or_default() += bytes;
+        }
+        self.total_bytes = counted.values().sum();
+        self.bytes_by_stranger = counted;
+    }
+}
+
+pub(crate) struct StrangerStorage {
+    store: Arc<dyn Store>,
+    environment: Environment,
+    quotas: Arc<Quotas>,
+    pools: Cache<QuotaOwner, PoolEstimate>,
+}
+
+impl StrangerStorage {
+    pub(super) fn new(
+        store: Arc<dyn Store>,
+        environment: Environment,
+        quotas: Arc<Quotas>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            store,
+            environment,
+            quotas,
+            pools: Cache::new(CACHED_OWNERS_MAX),
+        })
+    }
+
+    /// Records a new task for the recipient's handler, or rejects it with `limit_reached` if the
+    /// sender has another owner and has used its share.
+    pub(crate) async fn admit(
+        self: &Arc<Self>,
+        sender: QuotaOwner,
+        recipient: QuotaOwner,
+        bytes: usize,
+    ) -> Result<(), Refusal> {
+        let Some(stranger) = Stranger::between(sender, recipient) else {
+            return Ok(());
+        };
+        let Some(limit) = self.quotas.limit_for(recipient) else {
+            return Ok(());
+        };
+
+        let try_add = || {
+            self.pools.upsert(recipient, |pool| {
+                pool.try_add(stranger, bytes as u64, limit.value)
+            })
+        };
+        let running_count = self.spawn_count_if_due(recipient);
+        if try_add() {
+            return Ok(());
+        }
+
+        // The recipient may have deleted tasks since the last count.
+        if let Some(count) = running_count
+            && tokio::time::timeout(WAIT_MAX, count).await.is_ok()
+            && try_add()
+        {
+            return Ok(());
+        }
+
+        let message = "your messages, offers and votes have filled your share of the recipient's \
+            storage. Retry after the recipient's tasks for them have been deleted or have expired";
+        Err(Refusal::field(ErrorCode::LimitReached, "to_agent_id", message).with_limit(&limit))
+    }
+
+    fn spawn_count_if_due(
+        self: &Arc<Self>,
+        owner: QuotaOwner,
+    ) -> Option<tokio::task::JoinHandle<()>> {
+        let began_ms = self.environment.monotonic_ms();
+        if !self
+            .pools
+            .upsert(owner, |pool| pool.begin_count_if_due(began_ms))
+        {
+            return None;
+        }
+
+        let storage = self.clone();
+        Some(runtime::spawn(async move {
+            static FAILURES: FailureLog = FailureLog::new("strangers' stored bytes");
+            let counted = storage.store.count_stranger_bytes(owner).await;
+
+            let ended_ms = storage.environment.monotonic_ms();
+            let pause_ms = ((ended_ms - began_ms) * PAUSE_PER_COUNT).max(PAUSE_MS_MIN);
+            storage.pools.with(&owner, |pool| {
+                pool.finish_count(counted.as_ref().ok().cloned(), ended_ms + pause_ms);
+            });
+            FAILURES.record(counted.map(drop));
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use muster_protocol::base::ids::UserId;
+
+    use super::*;
+
+    const POOL_BYTES: u64 = 1_600;
+
+    fn stranger(number: u8) -> Stranger {
+        Stranger::User(UserId::from_bytes([number; 16]))
+    }
+
+    /// Adds one byte at a time until the stranger is rejected, and returns the number of bytes.
+    fn fill(pool: &mut PoolEstimate, stranger: Stranger) -> usize {
+        (0..POOL_BYTES)
+            .take_while(|_| pool.try_add(stranger, 1, POOL_BYTES))
+            .count()
+    }
+
+    #[test]
+    fn each_stranger_gets_half_of_what_is_left_but_at_least_a_hundredth() {
+        let mut pool = PoolEstimate::default();
+        let shares = [1, 2, 3].map(|number| fill(&mut pool, stranger(number)));
+        assert_eq!(shares, [800, 400, 200]);
+
+        assert!(pool.try_add(stranger(4), 10 * POOL_BYTES, POOL_BYTES));
+        assert_eq!(fill(&mut pool, stranger(5)), 16);
+    }
+
+    #[test]
+    fn a_count_frees_deleted_bytes_and_keeps_those_admitted_meanwhile() {
+        let mut pool = PoolEstimate::default();
+        fill(&mut pool, stranger(1));
+
+        assert!(pool.begin_count_if_due(0));
+        assert!(!pool.begin_count_if_due(0), "a count is running");
+        assert!(pool.try_add(stranger(2), 100, POOL_BYTES));
+        pool.finish_count(Some(HashMap::from([(stranger(1), 300)])), 1_000);
+
+        assert_eq!(fill(&mut pool, stranger(1)), 450);
+        assert!(!pool.begin_count_if_due(999));
+        assert!(pool.begin_count_if_due(1_000));
+    }
+}
