@@ -87,9 +87,10 @@ if (Array.isArray(given)) {
     print({ result: (await COMMANDS[name](client, ...args).catch(failure)) ?? null });
 } else {
   const worker = new Worker({ drainTimeoutMs: 1_000 });
-  for (const { task: capability, on, script, ...options } of given.handlers) {
+  for (const { task: capability, on, unregister, script, ...options } of given.handlers) {
     const handler = (task) => run(task, script ?? task.input?.script ?? []);
-    if (on) worker.on(on, options, handler);
+    if (unregister) worker.unregister(unregister);
+    else if (on) worker.on(on, options, handler);
     else worker.task(capability, options, handler);
   }
   await worker.run();

@@ -99,6 +99,9 @@ async def handle(script, task):
 def serve(handlers):
     worker = Worker(drain_timeout=1)
     for options in handlers:
+        if "unregister" in options:
+            worker.unregister(options["unregister"])
+            continue
         handler = functools.partial(handle, options.pop("script", None))
         kind = "on" if "on" in options else "task"
         getattr(worker, kind)(options.pop(kind), **options)(handler)

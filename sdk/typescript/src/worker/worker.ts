@@ -32,9 +32,10 @@ import { Notifier } from "./notifier.js";
 import { type WorkerSettings, settingsOf, type WorkerOptions } from "./runtime/settings.js";
 import { Signer } from "./deals/signing.js";
 import type { WorkerTask } from "./task.js";
-import { type CapabilityOptions, declareHandlers, withPricing } from "./runtime/pricing.js";
+import { canonicalName, type CapabilityOptions, declareHandlers, withPricing } from "./runtime/pricing.js";
 import { answersOffers, asTrigger, type OfferInput } from "./runtime/triggers.js";
 import { containUncaught } from "./runtime/uncaught.js";
+import { unregisterHandlers } from "./runtime/unregistering.js";
 import { InterruptedHandlers } from "./runtime/interrupted-handlers.js";
 import type { VoteInput } from "./deals/votes.js";
 import { Watchdog } from "./runtime/watchdog.js";
@@ -99,6 +100,7 @@ function registrationOf(
 export class Worker {
   readonly #options: WorkerOptions;
   readonly #registrations = new Map<string, Registration>();
+  readonly #unregistered = new Set<string>();
   readonly #middleware: Middleware[] = [];
   readonly #stopped = new Notifier();
   #stopRequests = 0;
@@ -179,6 +181,27 @@ export class Worker {
     }
     warnOfUnknown("a handler for messages, offers or votes", options, HANDLER_OPTIONS);
     return this.add([asTrigger(registrationOf(`on:${type}`, options, handler))]);
+  }
+
+  /**
+   * Removes handlers that an earlier deployment registered. The removal happens when the worker starts.
+   *
+   * Each name is a capability, or `on:` followed by a message type, `vote` or `offer`. The removal applies to all
+   * workers of the agent. Muster cancels and refunds other owners' open tasks for a removed capability, and returns the
+   * messages of a removed handler to the mailbox.
+   *
+   * Deleting a handler from your code does not unregister it, because another worker may still serve it.
+   *
+   * ```ts
+   * worker.unregister("translate", "on:note");
+   * ```
+   */
+  unregister(...names: string[]): this {
+    if (!names.every((name) => typeof name === "string" && name.trim())) {
+      throw new TypeError('pass the names of handlers, as in worker.unregister("translate", "on:note")');
+    }
+    for (const name of names) this.#unregistered.add(canonicalName(name));
+    return this;
   }
 
   /**
@@ -327,7 +350,9 @@ export class Worker {
       // Load the signing key before declaring the handlers. If the key is unusable, the worker then fails before buyers
       // can send it offers.
       if (registrations.some(answersOffers)) await signer.identity();
-      return await declareHandlers(api, registrations);
+      const agentId = await declareHandlers(api, registrations);
+      await unregisterHandlers(api, this.#unregistered, registrations);
+      return agentId;
     } catch (error) {
       if (!(error instanceof MusterError && ["not_found", "forbidden"].includes(error.code))) throw error;
       throw new Unauthorized(

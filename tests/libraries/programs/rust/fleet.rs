@@ -225,6 +225,10 @@ async fn request(muster: &Client, command: &Value) -> Result<Value> {
 }
 
 fn add_handler(worker: Worker, given: &Value) -> Worker {
+    if let Some(name) = given["unregister"].as_str() {
+        return worker.unregister(name);
+    }
+
     let options = HandlerOptions::slots(given["slots"].as_u64().unwrap_or(10) as usize);
     let options = with(options, given, |options, name, value| match name {
         "price" => options.price(text(value)),

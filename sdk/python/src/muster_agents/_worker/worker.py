@@ -33,6 +33,7 @@ from .signatures import check_takes_input, declared_type
 from .sync_task import SyncTask
 from .task import Task
 from .triggers import automatic_offer_handler, wrap_offer_handler, wrap_vote_handler
+from .unregistering import unregister_handlers
 from .watchdog import Watchdog
 
 H = TypeVar("H", bound=Handler)
@@ -143,6 +144,7 @@ class Worker:
         self._signing_key = signing_key
         self._drain_seconds = milliseconds(drain_timeout) / 1000
         self._handlers: dict[str, Registration] = {}
+        self._unregistered: set[str] = set()
         self._consumers: list[Consumer] = []
         self._middleware: list[Middleware] = []
         self._watchdog: Watchdog | None = None
@@ -340,6 +342,23 @@ class Worker:
 
         return register
 
+    def unregister(self, *names: str) -> None:
+        """Removes handlers that an earlier deployment registered. The removal happens when the worker starts.
+
+        Each name is a capability, or `on:` followed by a message type, `vote` or `offer`. The removal applies to all
+        workers of the agent. Muster cancels and refunds other owners' open tasks for a removed capability, and returns
+        the messages of a removed handler to the mailbox.
+
+        Deleting a handler from your code does not unregister it, because another worker may still serve it.
+
+        ```python
+        worker.unregister("translate", "on:note")
+        ```
+        """
+        if not all(isinstance(name, str) and name.strip() for name in names):
+            raise TypeError('pass the names of handlers, as in worker.unregister("translate", "on:note")')
+        self._unregistered.update(names)
+
     def middleware(self, function: M) -> M:
         """Registers a function that wraps every run of a handler or a step.
 
@@ -471,6 +490,7 @@ class Worker:
     ) -> None:
         negotiator = Negotiator(api, self._signing_key)
         agent_id = await declare_handlers(api, negotiator, self._handlers.values())
+        await unregister_handlers(api, self._unregistered, self._handlers.values())
         context = WorkerContext(api, negotiator, agent_id, name, self._chunk_interval, unwinding)
         # One connection serves at most SLOTS_MAX slots, so a handler may need several consumers.
         self._consumers = [

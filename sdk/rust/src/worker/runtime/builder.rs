@@ -26,6 +26,7 @@ const KEY_NAME: &str = "MUSTER_KEY";
 pub struct Worker {
     pub(crate) api: Arc<Api>,
     pub(crate) handlers: Vec<HandlerEntry>,
+    pub(crate) unregistered: Vec<String>,
     pub(crate) middleware: Vec<Middleware>,
     pub(crate) name: Option<String>,
     pub(crate) probe_port: Option<u16>,
@@ -57,6 +58,7 @@ impl Worker {
         Self {
             api,
             handlers: Vec::new(),
+            unregistered: Vec::new(),
             middleware: Vec::new(),
             name: None,
             probe_port: None,
@@ -161,6 +163,20 @@ impl Worker {
             },
             handler,
         )
+    }
+
+    /// Removes a handler that an earlier deployment registered. The removal happens when the worker
+    /// starts.
+    ///
+    /// The name is a capability, or `on:` followed by a message type, `vote` or `offer`. The removal
+    /// applies to all workers of the agent. Muster cancels and refunds other owners' open tasks for
+    /// a removed capability, and returns the messages of a removed handler to the mailbox.
+    ///
+    /// Deleting a handler from your code does not unregister it, because another worker may still
+    /// serve it.
+    pub fn unregister(mut self, name: &str) -> Self {
+        self.unregistered.push(name.to_owned());
+        self
     }
 
     /// Makes the worker stop instead of warn when an effect may be repeated, skipped or unpaid.

@@ -21,6 +21,7 @@ use super::environment;
 use super::probe::{self, Health};
 use super::process::{UNWIND_WITHIN, WorkerProcess};
 use super::registration::{HandlerEntry, expand, register};
+use super::unregistering::unregister;
 use crate::client::transport::channel::Channel;
 use crate::error::{Error, Result};
 use crate::signals::Signals;
@@ -142,6 +143,7 @@ impl Worker {
             .concat();
         let agent = register(&self.api, &entries, self.signing_key.clone()).await;
         let agent = Arc::new(agent.map_err(with_advice)?);
+        unregister(&self.api, &self.unregistered, &entries).await?;
         let mut consumers = Vec::new();
 
         for HandlerEntry {
