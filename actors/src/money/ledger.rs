@@ -16,6 +16,7 @@ use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, EntryId, UserId};
 use muster_protocol::money::ledger;
+use muster_protocol::money::ledger::stranded::StrandedRelease;
 use muster_protocol::money::ledger::{
     Balance, LedgerAccount, LedgerAudit, LedgerEntry, LedgerTotals,
 };
@@ -140,6 +141,28 @@ impl Ledger {
             self.context.environment.now(),
         ))
         .await
+    }
+
+    /// Releases the money that is stranded under the id of a missing task, payment channel or
+    /// account. Without a `recipient`, the money returns to whoever paid it in.
+    ///
+    /// # Errors
+    /// Fails with `not_found` if no money is stranded under the id or the recipient does not exist,
+    /// and with `invalid_payload` if a recipient is required.
+    pub async fn release_stranded(
+        &self,
+        id: [u8; 16],
+        recipient: Option<AgentId>,
+    ) -> Result<LedgerEntry, Refusal> {
+        let environment = &self.context.environment;
+        let at = environment.now();
+        let release = StrandedRelease {
+            id,
+            recipient,
+            operation: ledger::generate_operation_name(at, environment.id_entropy()),
+            at,
+        };
+        Ok(self.context.store.release_stranded(release).await?)
     }
 
     pub async fn balance(&self, account: LedgerAccount) -> Result<Balance, Refusal> {

@@ -120,6 +120,8 @@ struct AlertState {
     activity_cursor: Option<AgentId>,
     /// The cursor of the scan of agents with open tasks.
     open_tasks_cursor: Option<AgentId>,
+    /// The earliest time of the next search for stranded money.
+    stranded_search_due_ms: u64,
 }
 
 /// The maximum number of agents whose analytics are read in one round.
@@ -128,6 +130,9 @@ const AGENTS_MAX: usize = 10_000;
 const STORE_ALERT_DURATION_MS: u64 = 60_000;
 /// How many payment channels one alert names.
 const CHANNELS_NAMED_MAX: usize = 20;
+/// The search for stranded money reads every account that has money, so it grows with the number of
+/// open paid tasks. The pause after a search is at least this many times as long as the search.
+const STRANDED_SEARCH_PAUSE_FACTOR: u64 = 20;
 const MINUTE_MS: i64 = 60_000;
 const DAY_MS: i64 = 86_400_000;
 /// Alerts derived from the stores, which are the same on all nodes.
@@ -136,6 +141,7 @@ const CLUSTER_WIDE_KINDS: &[AlertKind] = &[
     AlertKind::Stalled,
     AlertKind::DeadLetters,
     AlertKind::PaymentDispute,
+    AlertKind::StrandedMoney,
 ];
 
 impl Alerts {
@@ -344,6 +350,7 @@ impl Alerts {
         self.check_offline_agents().await?;
         if self.presence.runs_singleton_jobs() {
             self.check_disputes().await?;
+            self.check_stranded_money().await?;
             self.check_recent_activity().await
         } else {
             self.forget(CLUSTER_WIDE_KINDS);
@@ -390,6 +397,22 @@ impl Alerts {
                 .await;
         }
 
+        Ok(())
+    }
+
+    async fn check_stranded_money(&self) -> StoreResult<()> {
+        let started_ms = self.context.environment.monotonic_ms();
+        if started_ms < self.state.lock().stranded_search_due_ms {
+            return Ok(());
+        }
+
+        let is_stranded = self.context.store.has_stranded_money().await?;
+        let ended_ms = self.context.environment.monotonic_ms();
+        let pause_ms = (ended_ms - started_ms) * STRANDED_SEARCH_PAUSE_FACTOR;
+        self.state.lock().stranded_search_due_ms = ended_ms + pause_ms;
+
+        let severity = is_stranded.then_some(AlertSeverity::Error);
+        self.update_system_alert(&AlertSubject::Node, AlertKind::StrandedMoney, severity);
         Ok(())
     }
 

@@ -36,7 +36,7 @@ use crate::rest::common::extract::{
     AgentInPath, Body, Id, IdPair, IdempotencyKeyHash, Operator, State, read_body,
 };
 use crate::rest::common::operator::path_id;
-use crate::rest::money::payments;
+use crate::rest::money::{ledger, payments};
 use crate::rest::realtime::apps;
 use crate::rest::tasks::{TaskRole, require_role};
 
@@ -427,6 +427,11 @@ async fn change_account(
             )
             .await?;
             administrator.audit("resolve dispute", &id);
+        }
+        ["stranded", id, "release"] => {
+            let request = parse_body(&json!({ "agent_id": form.field("agent_id") }))?;
+            ledger::release_stranded(app, as_operator()?, Id(path_id(id)?), request).await?;
+            administrator.audit("release stranded money", &id);
         }
         ["users"] => {
             let request = json!({ "name": form.field("name") });

@@ -56,6 +56,7 @@ pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> PageRe
         ["try"] => json!({ "view": "try", "title": "Try it" }),
         ["bulk"] => Box::pin(bulk::page(app, administrator, uri)).await?,
         ["usage"] => Box::pin(usage::page(app, administrator, uri)).await?,
+        ["balances"] => Box::pin(pages.balances(&query)).await?,
         ["users"] => pages.users(&query).await?,
         ["nodes"] => pages.nodes().await?,
         ["agents", id] => Box::pin(pages.agent(path_id(id)?)).await?,
@@ -297,6 +298,21 @@ impl PageLoader<'_> {
         Ok(
             json!({ "view": "overview", "title": "Overview", "warning": warning, "counts": counts, "charts": charts, "sections": sections }),
         )
+    }
+
+    /// Lists the balances. Stranded money is rare, so it has no place in the menu and appears here.
+    async fn balances(&self, query: &ListQuery) -> PageResult {
+        let listing = &admin::BALANCES;
+        let rows = query.run(self.app, self.administrator, listing).await?;
+        let mut sections = vec![section(listing, query, &rows)];
+
+        let stranded = self
+            .excerpt(&admin::STRANDED_MONEY, ListQuery::default())
+            .await?;
+        if !stranded["rows"][0].is_null() {
+            sections.push(stranded);
+        }
+        Ok(json!({ "view": "list", "title": listing.title, "sections": sections }))
     }
 
     async fn users(&self, query: &ListQuery) -> PageResult {

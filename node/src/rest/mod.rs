@@ -446,6 +446,7 @@ fn message_and_money_routes(routes: Routes) -> Routes {
         .endpoint(endpoints!(ledger::credit))
         .endpoint(endpoints!(ledger::debit))
         .endpoint(endpoints!(ledger::audit))
+        .endpoint(endpoints!(ledger::release_stranded))
         .endpoint(endpoints!(ledger::totals))
         .endpoint(endpoints!(ledger::withdraw_fees))
         .endpoint(endpoints!(ledger::transfer))

@@ -44,6 +44,11 @@ const AUDITED_ROUTES: &[(&str, &str, &str)] = &[
     ("POST", "admin/ledger/fees/withdraw", "withdraw fees"),
     (
         "POST",
+        "admin/ledger/stranded/{id}/release",
+        "release stranded money",
+    ),
+    (
+        "POST",
         "admin/payment-channels/{id}/resolve",
         "resolve dispute",
     ),

@@ -47,6 +47,7 @@ pub enum StoredList {
     Negotiations,
     Balances,
     Transactions,
+    StrandedMoney,
     PaymentChannels,
     Webhooks,
     Keys,
@@ -229,6 +230,12 @@ pub const TRANSACTIONS: ListDefinition = ListDefinition::new(
     "Transactions",
     "Reference or id",
 );
+pub const STRANDED_MONEY: ListDefinition = ListDefinition::new(
+    AdminList::Stored(StoredList::StrandedMoney),
+    "stranded",
+    "Stranded money",
+    "Id",
+);
 pub const PAYMENT_CHANNELS: ListDefinition = ListDefinition::new(
     AdminList::Stored(StoredList::PaymentChannels),
     "payment-channels",
@@ -307,7 +314,7 @@ pub const NODES: ListDefinition =
     ListDefinition::new(AdminList::Live(LiveList::Nodes), "nodes", "Nodes", "Name")
         .without_agents();
 
-pub const LISTINGS: [&ListDefinition; 21] = [
+pub const LISTINGS: [&ListDefinition; 22] = [
     &AGENTS,
     &TASKS,
     &FAILURES,
@@ -320,6 +327,7 @@ pub const LISTINGS: [&ListDefinition; 21] = [
     &NEGOTIATIONS,
     &BALANCES,
     &TRANSACTIONS,
+    &STRANDED_MONEY,
     &PAYMENT_CHANNELS,
     &WEBHOOKS,
     &ALERTS,

@@ -41,6 +41,7 @@ pub enum StoredRow {
     Negotiation(NegotiationRow),
     Balance(BalanceRow),
     Transaction(TransactionRow),
+    StrandedMoney(StrandedMoneyRow),
     PaymentChannel(PaymentChannelRow),
     Webhook(WebhookRow),
     Key(KeyRow),
@@ -61,6 +62,7 @@ impl StoredRow {
                 vec![&mut negotiation.client, &mut negotiation.provider]
             }
             Self::PaymentChannel(channel) => vec![&mut channel.agent_a, &mut channel.agent_b],
+            Self::StrandedMoney(stranded) => stranded.payer.iter_mut().collect(),
             Self::Webhook(webhook) => webhook.agent.iter_mut().collect(),
             _ => Vec::new(),
         }
@@ -221,6 +223,18 @@ pub struct BalanceRow {
     pub available: Amount,
     /// The amount in escrow for tasks and payment channels.
     pub held: Amount,
+}
+
+/// Money that nothing will ever move, because its task, payment channel, agent or user no longer exists.
+#[derive(Clone, Debug, Serialize, ToSchema)]
+pub struct StrandedMoneyRow {
+    /// The id of the missing task, payment channel, agent or user.
+    pub id: String,
+    /// `escrow`, `channel`, `agent` or `user`.
+    pub kind: String,
+    pub amount: Amount,
+    /// The agent that put the money in escrow. Null for the other kinds.
+    pub payer: Option<AgentRef>,
 }
 
 /// A ledger account.

@@ -12,6 +12,7 @@
 //! each other with signed transfers. The channel has one account (*side*) for each agent.
 
 mod payment;
+pub mod stranded;
 
 use std::fmt;
 
@@ -559,6 +560,10 @@ pub struct LedgerAudit {
     pub mismatched_accounts: u64,
     /// The sum of all account balances in micro-units, which is always 0.
     pub sum_micros: i64,
+    /// Accounts whose money has no way out, because their task, payment channel, agent or user is gone. Should be 0.
+    pub stranded_accounts: u64,
+    /// The money in those accounts, in micro-units.
+    pub stranded_micros: i64,
 }
 
 /// Balances of the system accounts.

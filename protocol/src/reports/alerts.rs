@@ -125,6 +125,8 @@ text_forms! {
         CommitsPossiblyLost = "commits_possibly_lost",
         /// A payment channel is frozen until the operator resolves its dispute.
         PaymentDispute = "payment_dispute",
+        /// Money belongs to a task, a payment channel or an account that no longer exists.
+        StrandedMoney = "stranded_money",
     }
 }
 
@@ -165,6 +167,9 @@ impl AlertKind {
             }
             Self::CommitsPossiblyLost => {
                 "The database has failed over, and may have lost acknowledged writes unless its standby was synchronous."
+            }
+            Self::StrandedMoney => {
+                "The ledger has money whose task, payment channel or account is gone. To list it, run `muster money stranded`."
             }
             Self::PaymentDispute => {
                 "A payment channel of the agent is frozen until the operator resolves its dispute."

@@ -34,6 +34,10 @@ pub(crate) enum MoneyCommand {
         #[command(flatten)]
         options: AgentListOptions,
     },
+    /// List money whose task, payment channel or account no longer exists.
+    Stranded(AgentListOptions),
+    /// Release stranded money. By default, it returns to the agent that paid it in. Requires the operator token.
+    Release(ReleaseArguments),
     /// List payment channels and their disputes.
     Channels {
         /// Filter by status: pending, open, disputed, closed, expired or cancelled.
@@ -85,6 +89,28 @@ pub(crate) struct ResolveArguments {
     #[command(flatten)]
     server: ServerArguments,
 }
+
+#[derive(Args)]
+pub(crate) struct ReleaseArguments {
+    /// An id that `muster money stranded` lists.
+    #[arg(value_parser = NonEmptyStringValueParser::new())]
+    id: String,
+    /// The id or DID of the agent that receives the money.
+    #[arg(long, value_name = "AGENT", value_parser = NonEmptyStringValueParser::new())]
+    to: Option<String>,
+    /// Print the result as a JSON array.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    server: ServerArguments,
+}
+
+const STRANDED_COLUMNS: &[TableColumn] = &[
+    ("ID", "/id", Text),
+    ("KIND", "/kind", Text),
+    ("AMOUNT", "/amount", Text),
+    ("PAYER", "/payer", With(agent_name)),
+];
 
 const BALANCE_COLUMNS: &[TableColumn] = &[
     ("ID", "/account/id", Text),
@@ -148,6 +174,10 @@ pub(crate) async fn run(command: MoneyCommand) -> Result<(), RunError> {
     let (path, columns, filter, options) = match command {
         MoneyCommand::Credit(arguments) => return credit(arguments).await,
         MoneyCommand::Resolve(arguments) => return resolve_dispute(arguments).await,
+        MoneyCommand::Release(arguments) => return release_stranded(arguments).await,
+        MoneyCommand::Stranded(options) => {
+            ("ledger/stranded", STRANDED_COLUMNS, String::new(), options)
+        }
         MoneyCommand::Balances(options) => {
             ("ledger/balances", BALANCE_COLUMNS, String::new(), options)
         }
@@ -279,5 +309,29 @@ async fn resolve_dispute(
         ));
     }
 
+    Ok(())
+}
+
+async fn release_stranded(arguments: ReleaseArguments) -> Result<(), RunError> {
+    let client = arguments.server.client()?;
+    let recipient = match &arguments.to {
+        Some(agent) => resolve_agent_id(&client, agent.trim()).await?,
+        None => Value::Null,
+    };
+
+    let id = encode_path_segment(&arguments.id);
+    let path = format!("/api/v1/admin/ledger/stranded/{id}/release");
+    let request = json!({ "agent_id": recipient });
+    let released = client.send(Method::POST, &path, Some(&request)).await?;
+
+    if arguments.json {
+        print(&output::json_array(vec![released]));
+        return Ok(());
+    }
+    for payout in released["payouts"].as_array().into_iter().flatten() {
+        let amount = format_value(&payout["amount"]);
+        let agent = format_value(&payout["agent_id"]);
+        print(&format!("Released {amount} to agent {agent}"));
+    }
     Ok(())
 }

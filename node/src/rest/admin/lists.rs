@@ -13,7 +13,8 @@ use muster_protocol::admin::live::{AlertRow, ChannelRow, ConnectionRow, NodeRow}
 use muster_protocol::admin::schedule::ScheduleRow;
 use muster_protocol::admin::stored::{
     AgentRow, AppKeyRow, AppRow, BalanceRow, FailureRow, InstanceRow, KeyRow, MessageRow,
-    NegotiationRow, PaymentChannelRow, QueueRow, StorageRow, TaskRow, TransactionRow, WebhookRow,
+    NegotiationRow, PaymentChannelRow, QueueRow, StorageRow, StrandedMoneyRow, TaskRow,
+    TransactionRow, WebhookRow,
 };
 use muster_protocol::admin::{self, ListDefinition, ListFilter, Overview, RawFilters};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
@@ -252,6 +253,8 @@ lists! {
     balances: "/api/v1/admin/ledger/balances", BALANCES, BalanceRow;
     /// Lists ledger entries, newest first. Users see only their own account and their agents' accounts.
     transactions: "/api/v1/admin/ledger/transactions", TRANSACTIONS, TransactionRow;
+    /// Lists money whose task, payment channel or account no longer exists. Users see only what their agents paid in.
+    stranded_money: "/api/v1/admin/ledger/stranded", STRANDED_MONEY, StrandedMoneyRow;
     /// Lists payment channels in any state. Users see only their agents' channels.
     payment_channels: "/api/v1/admin/ledger/payment-channels", PAYMENT_CHANNELS, PaymentChannelRow;
     /// Lists webhooks with their recent attempts. Users see only their own and their agents' webhooks.

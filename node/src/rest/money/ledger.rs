@@ -194,12 +194,66 @@ pub async fn debit(
     adjust(&app, &headers, request, AdjustmentDirection::Debit).await
 }
 
-/// Audits the ledger's sums.
+/// Audits the ledger's sums, and checks that no money is stranded.
 ///
 /// Requires the operator token.
 #[utoipa::path(get, path = "/api/v1/admin/ledger/audit", responses((status = 200, body = Envelope<LedgerAudit>), ErrorResponses))]
 pub async fn audit(app: State, _: Operator) -> ApiResult {
     ApiResponse::ok(&app.core.ledger.audit().await?)
+}
+
+/// The operator's decision about stranded money.
+#[derive(Deserialize, ToSchema)]
+pub struct StrandedReleaseRequest {
+    /// The agent that receives the money, without a fee. By default, the money returns to the agent that paid it in. The
+    /// balance of a missing agent or user has no such agent, so it requires this field.
+    agent_id: Option<AgentId>,
+}
+
+/// Stranded money that has been released.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct ReleasedMoneyResponse {
+    transaction_id: LedgerEntryId,
+    payouts: Vec<PayoutView>,
+}
+
+/// An amount that an agent has received.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct PayoutView {
+    agent_id: AgentId,
+    amount: Amount,
+}
+
+/// Releases money whose task, payment channel or account no longer exists.
+///
+/// Requires the operator token. `GET /admin/ledger/stranded` lists such money.
+#[utoipa::path(post, path = "/api/v1/admin/ledger/stranded/{id}/release", request_body = StrandedReleaseRequest,
+    params(("id" = TaskId, Path, description = "The id of the missing task, payment channel, agent or user.")),
+    responses((status = 200, body = Envelope<ReleasedMoneyResponse>), ErrorResponses))]
+pub async fn release_stranded(
+    app: State,
+    _: Operator,
+    Id(id): Id<TaskId>,
+    Body(request): Body<StrandedReleaseRequest>,
+) -> ApiResult {
+    let ledger = &app.core.ledger;
+    let entry = ledger
+        .release_stranded(*id.as_bytes(), request.agent_id)
+        .await?;
+
+    let mut payouts = Vec::new();
+    for posting in &entry.postings {
+        if let LedgerAccount::Agent(agent_id) = posting.account
+            && let Some(amount) = Amount::from_micros(posting.delta.0)
+        {
+            payouts.push(PayoutView { agent_id, amount });
+        }
+    }
+
+    ApiResponse::ok(&ReleasedMoneyResponse {
+        transaction_id: entry.id,
+        payouts,
+    })
 }
 
 /// Balances of the platform's own accounts.

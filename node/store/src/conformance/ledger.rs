@@ -41,9 +41,10 @@ pub async fn assert_sound(store: &dyn Store) {
         (
             audit.unbalanced_entries,
             audit.mismatched_accounts,
-            audit.sum_micros
+            audit.sum_micros,
+            audit.stranded_accounts
         ),
-        (0, 0, 0),
+        (0, 0, 0, 0),
         "{audit:?}"
     );
 }
@@ -51,7 +52,13 @@ pub async fn assert_sound(store: &dyn Store) {
 /// Each operation is posted at most once, and either completely or not at all.
 pub async fn entries_are_posted_once_and_whole(store: &dyn Store) {
     let agent = LedgerAccount::Agent(add_agent(store, 1, None).await.id);
-    let mine = LedgerAccount::User(UserId::new(at(0), entropy(1)));
+    let mine = LedgerAccount::User(user(1).id);
+    let too_early = store.post_entry(credit(mine, "1", "a")).await;
+    assert!(
+        matches!(too_early, Err(StoreError::Refused(_))),
+        "no money goes to an account that does not exist"
+    );
+    store.create_user(user(1)).await.unwrap();
     assert_eq!(
         store.balance(agent).await.unwrap(),
         ledger::Balance::default()

@@ -55,6 +55,7 @@ async fn read_admin_page(
         StoredList::Negotiations => money::negotiations(sql, query).await,
         StoredList::Balances => money::balances(sql, query).await,
         StoredList::Transactions => money::transactions(sql, query).await,
+        StoredList::StrandedMoney => money::stranded_money(sql, query).await,
         StoredList::PaymentChannels => money::payment_channels(sql, query).await,
     }
 }

@@ -5,7 +5,7 @@
 use muster_actors::ports::store::AdminQuery;
 use muster_protocol::admin::stored::{
     AccountRef, BalanceRow, DisputeRow, NegotiationRow, PaymentChannelRow, PostingRow, StoredRow,
-    TransactionRow,
+    StrandedMoneyRow, TransactionRow,
 };
 use muster_protocol::base::ids::{AgentId, LedgerEntryId};
 use muster_protocol::money::ledger::Delta;
@@ -15,6 +15,7 @@ use muster_protocol::money::payment_channel::{ChannelStatus, PaymentChannelRecor
 use super::AdminPageResult;
 use super::select::{AdminSelect, SortColumn};
 use crate::sql::{Row, Sql, SqlFailure, Value};
+use crate::tables::money::stranded::{ACCOUNTS_WITH_MONEY, IS_STRANDED};
 
 /// The columns that [`read_account_ref`] reads. The query must give its ledger table the alias `l`.
 const ACCOUNT_COLUMNS: &str =
@@ -99,6 +100,31 @@ pub async fn balances(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
             read,
         )
         .await
+}
+
+pub async fn stranded_money(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {
+    // A payment channel has an account for each of its two agents, but is listed only once.
+    let sides =
+        "ledger_accounts s WHERE s.kind = l.kind AND s.account = l.account AND s.balance > 0";
+    let mut select = AdminSelect::from(ACCOUNTS_WITH_MONEY);
+    select.and(IS_STRANDED);
+    select.and(&format!("l.side = (SELECT min(s.side) FROM {sides})"));
+    select.restrict_to_owners(&query.filter, &[], &["l.holder"]);
+    select.search(&query.filter, "l.account = ?", &[]);
+
+    let columns = format!(
+        "l.account, l.kind, (SELECT sum(s.balance)::bigint FROM {sides}), CASE WHEN l.kind = 'escrow' THEN l.holder END"
+    );
+    let read = |row: &mut Row<'_>| {
+        Ok(StoredRow::StrandedMoney(StrandedMoneyRow {
+            id: row.take::<AgentId>()?.to_string(),
+            kind: row.take()?,
+            amount: row.take()?,
+            payer: row.take::<Option<AgentId>>()?.map(Into::into),
+        }))
+    };
+    let order = SortColumn::Id("l.account");
+    select.page(sql, order, &query.page, &columns, read).await
 }
 
 pub async fn transactions(sql: &Sql<'_>, query: &AdminQuery) -> AdminPageResult {

@@ -18,13 +18,17 @@ use std::collections::BTreeMap;
 use async_trait::async_trait;
 use muster_actors::ports::store::{LedgerStore, PageRequest, ResultPage, StoreError, StoreResult};
 use muster_protocol::base::amount::Amount;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::AgentId;
+use muster_protocol::money::ledger::stranded::StrandedRelease;
 use muster_protocol::money::ledger::{
     Balance, Delta, LedgerAccount, LedgerAudit, LedgerEntry, LedgerEntryKind, LedgerTotals,
     Posting, PostingError,
 };
+use muster_protocol::tasks::record::NOBODY;
 use muster_protocol::webhooks::WebhookEvent;
 
+use super::stranded::{self, ACCOUNTS_WITH_MONEY, IS_STRANDED};
 use crate::SqlStore;
 use crate::sql::pages::{build_page, capped_count_query, id_upper_bound, page_rows};
 use crate::sql::row::damaged_row_error;
@@ -35,6 +39,32 @@ use crate::tables::webhooks;
 /// [`StoreError::AlreadyExists`].
 pub async fn post(sql: &Sql<'_>, entry: &LedgerEntry) -> Result<(), SqlFailure> {
     Box::pin(post_all(sql, &[entry])).await
+}
+
+/// Like [`post`], for an entry that belongs to no task or payment channel. Such a record would keep
+/// its agents from being erased. This function instead checks that the payees exist, and locks them.
+pub async fn post_standalone(sql: &Sql<'_>, entry: &LedgerEntry) -> Result<(), SqlFailure> {
+    for posting in entry.postings.iter().filter(|posting| posting.delta.0 > 0) {
+        let payee_exists = match posting.account {
+            LedgerAccount::Agent(agent) if agent == NOBODY => false,
+            LedgerAccount::Agent(agent) => {
+                let lock = "SELECT 1 FROM agents WHERE id = ?1 FOR KEY SHARE";
+                sql.exists(lock, &values![agent]).await?
+            }
+            LedgerAccount::User(user) => {
+                let lock = "SELECT 1 FROM users WHERE id = ?1 FOR KEY SHARE";
+                sql.exists(lock, &values![user]).await?
+            }
+            _ => true,
+        };
+        if !payee_exists {
+            let message = "the account that would receive the money does not exist";
+            let refusal = Refusal::with_message(ErrorCode::NotFound, message);
+            return Err(StoreError::Refused(Box::new(refusal)).into());
+        }
+    }
+
+    post(sql, entry).await
 }
 
 /// Like [`post`] for several entries, in the same number of statements.
@@ -319,15 +349,17 @@ pub async fn totals(sql: &Sql<'_>) -> Result<LedgerTotals, SqlFailure> {
     sql.one(sums, &[], read).await
 }
 
-/// Checks that entries are balanced and that balances match their postings.
+/// Checks that entries are balanced, that balances match their postings, and that no money is
+/// stranded.
 pub async fn audit(sql: &Sql<'_>) -> Result<LedgerAudit, SqlFailure> {
     // The audit is a single statement, so that it sees a consistent snapshot.
-    let query = "SELECT (SELECT count(*) FROM ledger_accounts), (SELECT count(*) FROM ledger_entries),
+    let query = format!("SELECT (SELECT count(*) FROM ledger_accounts), (SELECT count(*) FROM ledger_entries),
         (SELECT count(*) FROM ledger_entries e
             WHERE coalesce((SELECT sum(delta) FROM ledger_postings p WHERE p.entry = e.id), 1) <> 0),
         (SELECT count(*) FROM ledger_accounts a WHERE balance <> coalesce((SELECT sum(delta)
             FROM ledger_postings p WHERE p.kind = a.kind AND p.account = a.account AND p.side = a.side), 0)),
-        (SELECT coalesce(sum(balance), 0)::bigint FROM ledger_accounts)";
+        (SELECT coalesce(sum(balance), 0)::bigint FROM ledger_accounts),
+        count(*), coalesce(sum(l.balance), 0)::bigint FROM {ACCOUNTS_WITH_MONEY} WHERE {IS_STRANDED}");
 
     let read = |row: &mut Row<'_>| {
         Ok(LedgerAudit {
@@ -336,9 +368,20 @@ pub async fn audit(sql: &Sql<'_>) -> Result<LedgerAudit, SqlFailure> {
             unbalanced_entries: row.take()?,
             mismatched_accounts: row.take()?,
             sum_micros: row.take()?,
+            stranded_accounts: row.take()?,
+            stranded_micros: row.take()?,
         })
     };
-    sql.one(query, &[], read).await
+    sql.one(&query, &[], read).await
+}
+
+async fn release_stranded(
+    sql: &Sql<'_>,
+    release: &StrandedRelease,
+) -> Result<LedgerEntry, SqlFailure> {
+    let entry = stranded::prepare_release(sql, release).await?;
+    post_standalone(sql, &entry).await?;
+    Ok(entry)
 }
 
 #[async_trait]
@@ -346,7 +389,7 @@ impl LedgerStore for SqlStore {
     async fn post_entry(&self, new_entry: LedgerEntry) -> StoreResult<Option<LedgerEntry>> {
         let operation = new_entry.operation.clone();
         match self
-            .write(transaction!(|sql| post(sql, &new_entry).await))
+            .write(transaction!(|sql| post_standalone(sql, &new_entry).await))
             .await
         {
             Ok(()) => Ok(None),
@@ -391,5 +434,15 @@ impl LedgerStore for SqlStore {
 
     async fn audit(&self) -> StoreResult<LedgerAudit> {
         self.read(transaction!(|sql| audit(sql).await)).await
+    }
+
+    async fn has_stranded_money(&self) -> StoreResult<bool> {
+        self.read_scan(transaction!(|sql| stranded::exists(sql).await))
+            .await
+    }
+
+    async fn release_stranded(&self, release: StrandedRelease) -> StoreResult<LedgerEntry> {
+        self.write(transaction!(|sql| release_stranded(sql, &release).await))
+            .await
     }
 }

@@ -3,3 +3,4 @@
 
 pub(crate) mod ledger;
 pub(crate) mod payment_channels;
+pub(crate) mod stranded;
