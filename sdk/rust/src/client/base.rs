@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use super::signing::LazySigner;
 use super::transport::api::Api;
 use crate::error::Result;
 use crate::key::KeyFn;
@@ -15,6 +16,7 @@ const KEY_NAME: &str = "MUSTER_CLIENT_KEY";
 #[derive(Clone)]
 pub struct Client {
     pub(super) api: Arc<Api>,
+    pub(super) signer: Arc<LazySigner>,
 }
 
 impl Client {
@@ -22,6 +24,7 @@ impl Client {
     pub fn new(url: &str, key: &str) -> Result<Self> {
         Ok(Self {
             api: Api::new(url, key, KEY_NAME)?,
+            signer: Arc::default(),
         })
     }
 
@@ -34,7 +37,18 @@ impl Client {
     {
         Ok(Self {
             api: Api::with_key_fn(url, KeyFn::new(key))?,
+            signer: Arc::default(),
         })
+    }
+
+    /// Sets the Ed25519 seed for messages whose protocol version requires a signature. The default is
+    /// `MUSTER_SIGNING_KEY` from the environment or from `./.env`.
+    #[must_use]
+    pub fn signing_key(self, seed: &str) -> Self {
+        Self {
+            signer: Arc::new(LazySigner::new(Some(seed.to_owned()))),
+            ..self
+        }
     }
 
     /// Creates a client from `MUSTER_URL` and `MUSTER_CLIENT_KEY`, which are read from the

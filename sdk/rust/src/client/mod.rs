@@ -14,6 +14,8 @@
 // Each module uses only the modules that are listed above it.
 pub(crate) mod transport;
 
+pub(crate) mod signing;
+
 mod base;
 
 pub(crate) mod files;

@@ -7,10 +7,17 @@ use serde_json::{Value, json};
 use super::discovery::Discovery;
 use super::presence::AgentWatch;
 use crate::client::base::Client;
+use crate::client::signing::{LazySigner, is_key_error};
 use crate::client::tasks::targets::{Target, agent_id};
 use crate::client::transport::api::{Api, percent_encoded, random_key};
 use crate::client::transport::responses::parse_id;
-use crate::error::Result;
+use crate::error::{Error, Result};
+
+const MESSAGES: &str = "/api/v1/messages";
+/// The protocol version that requires a signature on every message.
+const SIGNED_VERSION: &str = "2.0.0";
+/// The other protocol versions, newest first.
+const UNSIGNED_VERSIONS: [&str; 2] = ["1.1.0", "1.0.0"];
 
 /// The balance of an agent. The amounts are decimal strings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,6 +84,7 @@ pub struct Team {
 /// Sends a message to an agent's mailbox, and returns the message's id.
 pub(crate) async fn send_message(
     api: &Api,
+    signer: &LazySigner,
     agent: &str,
     kind: &str,
     payload: Value,
@@ -87,9 +95,37 @@ pub(crate) async fn send_message(
     } else {
         payload
     };
-    let to = agent_id(api, agent).await?;
+    // A signed text contains the id in lower case.
+    let to = agent_id(api, agent).await?.to_lowercase();
     let message = json!({ "to_agent_id": to, "type": kind, "payload": payload, "dedup_key": key });
-    parse_id("a message", api.post("/api/v1/messages", &message).await?)
+    let response = match api.post(MESSAGES, &message).await {
+        // The server has chosen the highest version that both agents support, which needs a signature.
+        Err(error) if error.code() == Some("invalid_signature") => match signer.get(api).await {
+            Ok(signer) => {
+                let signature = signer.message([&to, kind, SIGNED_VERSION, key], &payload)?;
+                let mut signed = message;
+                signed["protocol_version"] = SIGNED_VERSION.into();
+                signed["signature"] = signature.into();
+                api.post(MESSAGES, &signed).await
+            }
+            Err(error) if is_key_error(&error) => send_unsigned(api, message, error).await,
+            Err(error) => Err(error),
+        },
+        response => response,
+    };
+    parse_id("a message", response?)
+}
+
+/// Sends a message under an older protocol version. Fails with `key_error` if the agents share none.
+async fn send_unsigned(api: &Api, mut message: Value, key_error: Error) -> Result<Value> {
+    for version in UNSIGNED_VERSIONS {
+        message["protocol_version"] = version.into();
+        match api.post(MESSAGES, &message).await {
+            Err(error) if error.code() == Some("protocol_version_incompatible") => {}
+            response => return response,
+        }
+    }
+    Err(key_error)
 }
 
 impl Client {
@@ -131,6 +167,7 @@ impl Client {
         };
         send_message(
             &self.api,
+            &self.signer,
             &agent.into().name,
             kind,
             serde_json::to_value(payload)?,

@@ -6,9 +6,11 @@
 //! A failed task can be retried as a new task, which inherits the saved results of the failed
 //! task's steps. The new task may therefore find a negotiation that the failed task opened.
 
+use std::time::Duration;
+
 use futures_util::future::BoxFuture;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::methods::deal_event;
 use super::negotiations::Negotiation;
@@ -16,6 +18,8 @@ use crate::amount::{Amount, invalid_amount};
 use crate::client::tasks::targets::{Deal, Target, agent_id};
 use crate::error::{Error, Result};
 use crate::json::{or_default, view};
+use crate::time::parse_timestamp_ms;
+use crate::worker::attempt::warnings::Warning;
 use crate::worker::operations::steps::Step;
 use crate::worker::replay::digests::digest;
 use crate::worker::task::handle::Task;
@@ -25,14 +29,15 @@ use crate::worker::task::request_step::request_step;
 /// reason.
 const TASK_ENDED: &str = "its task has ended";
 
-/// A builder for a price negotiation. Await it to get the [`Deal`]. If no agreement is reached, it
-/// fails with the code `NoDeal`, and is not retried.
+/// A builder for a price negotiation. Await it to get the [`Deal`]. If the seller will not
+/// deal for any reason, it fails with the code `NoDeal`, and is not retried.
 #[must_use = "no offer is made until this is awaited"]
 pub struct Negotiate {
     task: Task,
     seller: Target,
     offer: String,
     limit: Option<String>,
+    timeout_ms: Option<u64>,
 }
 
 /// The recorded result of each step of a negotiation.
@@ -72,6 +77,7 @@ impl Task {
             seller: agent.into(),
             offer: offer.to_owned(),
             limit: None,
+            timeout_ms: None,
         }
     }
 }
@@ -81,6 +87,15 @@ impl Negotiate {
     pub fn limit(self, amount: &str) -> Self {
         Self {
             limit: Some(amount.to_owned()),
+            ..self
+        }
+    }
+
+    /// Gives up with `NoDeal` after this long, for example if the seller is offline. The default and
+    /// the maximum is the server's `negotiation.timeout_ms`, normally 30 minutes.
+    pub fn timeout(self, timeout: Duration) -> Self {
+        Self {
+            timeout_ms: Some(u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX)),
             ..self
         }
     }
@@ -133,44 +148,82 @@ impl Negotiate {
         .into_fatal()
     }
 
+    /// Converts an error into `NoDeal` if the seller is its cause.
+    ///
+    /// A failed step runs again when the task is retried, but a successful step does not. The step
+    /// therefore fails with this error, so that a retry asks the seller again.
+    fn blame_seller(&self, error: Error) -> Error {
+        match error.code() {
+            Some("not_found") => self.no_deal("the agent was not found"),
+            Some("agent_unavailable" | "capability_mismatch" | "amount_exceeds_maximum") => {
+                self.no_deal(&error.to_string())
+            }
+            _ if error.known_details().field == Some("to_agent_id") => {
+                self.no_deal(&error.to_string())
+            }
+            _ => error,
+        }
+    }
+
     async fn open(&self, offer: Amount, limit: Amount) -> Result<NegotiationProgress> {
-        let Self { task, seller, .. } = self;
-        let api = &task.0.api;
-        let signer = task.0.agent.signer(api).await?;
+        let task = &self.task;
         // The negotiation's id is the step's idempotency key, formatted as a UUID.
         let mut id = task.idempotency_key().await?;
         for hyphen in [8, 13, 18, 23] {
             id.insert(hyphen, '-');
         }
 
+        let mut opened = self.send_offer(&id, offer).await;
+        // The server allows at most twice the seller's price, so offer a cheap seller its price.
+        if let Err(error) = &opened
+            && error.code() == Some("amount_exceeds_maximum")
+            && let Ok(amount_max) = Amount::deserialize(&error.details()["max"])
+        {
+            opened = self.send_offer(&id, Amount(amount_max.0 / 2)).await;
+        }
+
+        let negotiation = match opened {
+            // An earlier attempt has opened the negotiation, and the seller's price has changed since.
+            Err(error) if error.code() == Some("already_exists") => {
+                Negotiation::read(&task.0, &id).await?.ok_or(error)?
+            }
+            opened => serde_json::from_value(opened.map_err(|error| self.blame_seller(error))?)?,
+        };
+        self.warn_if_timeout_ignored(&negotiation)?;
+        Ok(Self::to_progress(negotiation, limit, task.id()))
+    }
+
+    async fn send_offer(&self, id: &str, offer: Amount) -> Result<Value> {
+        let Self { task, seller, .. } = self;
+        let api = &task.0.api;
+        let signer = task.0.agent.signer(api).await?;
         let terms = seller
             .capability
             .as_ref()
             .map_or(json!({}), |name| json!({ "capability": name }));
-        let opening = async {
-            let request = json!({
-                "to_agent_id": agent_id(api, &seller.name).await?,
-                "session_id": id,
-                "amount": offer,
-                "terms": terms,
-                "signature": signer.offer(&id, 1, offer, &terms)?,
-                "waiting_task_id": task.id(),
-            });
-            api.post("/api/v1/negotiations", &request).await
-        };
 
-        match opening.await {
-            Err(error) if error.code() == Some("not_found") => {
-                // A failed step runs again when the task is retried, but a successful step does
-                // not. Fail the step, so that a retry looks for the agent again.
-                Err(self.no_deal("the agent was not found"))
-            }
-            opened => Ok(Self::to_progress(
-                serde_json::from_value(opened?)?,
-                limit,
-                task.id(),
-            )),
+        let request = json!({
+            "to_agent_id": agent_id(api, &seller.name).await?,
+            "session_id": id,
+            "amount": offer,
+            "terms": terms,
+            "signature": signer.offer(id, 1, offer, &terms)?,
+            "waiting_task_id": task.id(),
+            "timeout_ms": self.timeout_ms,
+        });
+        api.post("/api/v1/negotiations", &request).await
+    }
+
+    fn warn_if_timeout_ignored(&self, negotiation: &Negotiation) -> Result {
+        if let Some(timeout_ms) = self.timeout_ms
+            && let Some(created_ms) = parse_timestamp_ms(&negotiation.created_at)
+            && let Some(expires_ms) = parse_timestamp_ms(&negotiation.expires_at)
+            && expires_ms.saturating_sub(created_ms) > timeout_ms
+        {
+            let warning = Warning::option_ignored("timeout", "the server is too old for it");
+            return self.task.0.warn(&warning);
         }
+        Ok(())
     }
 
     async fn advance(&self, id: &str, limit: Amount, opener: &str) -> Result<NegotiationProgress> {
@@ -179,7 +232,8 @@ impl Negotiate {
         if let Some(negotiation) = &current
             && negotiation
                 .answer(attempt, |position| position.buyer_move(limit))
-                .await?
+                .await
+                .map_err(|error| self.blame_seller(error))?
         {
             current = Negotiation::read(attempt, id).await?;
         }

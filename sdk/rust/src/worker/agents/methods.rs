@@ -84,7 +84,15 @@ impl Task {
             Step::new(&format!("send {kind} to {agent}")).with_effect(digest(payload.clone()));
         let sending = async {
             let key = self.idempotency_key().await?;
-            send_message(&self.0.api, &agent, kind, payload, &key).await
+            send_message(
+                &self.0.api,
+                &self.0.agent.signing_key,
+                &agent,
+                kind,
+                payload,
+                &key,
+            )
+            .await
         };
         request_step(self, step, sending).await
     }

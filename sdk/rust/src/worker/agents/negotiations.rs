@@ -29,6 +29,8 @@ pub struct Negotiation {
     pub ended_by: Option<String>,
     pub reason: Option<String>,
     pub agreement_id: Option<String>,
+    pub created_at: String,
+    pub expires_at: String,
     max_amount: Option<Amount>,
     offers: Vec<Offer>,
 }
@@ -95,7 +97,8 @@ impl Negotiation {
             return Ok(false);
         };
 
-        let signer = attempt.agent.signer(&attempt.api).await?;
+        // A rejection is not signed, so a seller without a key can still reject.
+        let signer = || attempt.agent.signer(&attempt.api);
         let (action, body) = match choose(&position) {
             NegotiationMove::Accept => {
                 let own = position.own;
@@ -105,7 +108,9 @@ impl Negotiation {
                 } else {
                     [theirs, own]
                 };
-                let signature = signer.accept(id, position.price(), latest, terms)?;
+                let signature = signer()
+                    .await?
+                    .accept(id, position.price(), latest, terms)?;
                 let key = format!("{id}:{round}");
                 (
                     "/accept",
@@ -113,7 +118,10 @@ impl Negotiation {
                 )
             }
             NegotiationMove::Counter(amount) => {
-                let signature = signer.offer(id, position.own_offers + 1, amount, terms)?;
+                let signature =
+                    signer()
+                        .await?
+                        .offer(id, position.own_offers + 1, amount, terms)?;
                 (
                     "/counter",
                     json!({ "amount": amount, "signature": signature, "after_round": round }),

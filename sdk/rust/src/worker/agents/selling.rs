@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use super::negotiations::Negotiation;
 use super::price_strategy::{NegotiationMove, NegotiationState};
 use crate::amount::Amount;
+use crate::client::signing::is_key_error;
 use crate::client::transport::responses::parse_response;
 use crate::error::Result;
 use crate::json::{as_text, or_default};
@@ -24,6 +25,17 @@ struct OfferInput {
     /// True if the seller has set a minimum price for the capability that the offer is about.
     #[serde(default, deserialize_with = "or_default")]
     is_for_capability: bool,
+    /// The listed price of the offer's capability, if that price is not negotiable.
+    #[serde(default, deserialize_with = "or_default")]
+    fixed_price: Option<Amount>,
+}
+
+impl OfferInput {
+    /// Returns whether the offer is only about the price of a new task. Agreeing to other terms
+    /// would promise something that nobody has read.
+    fn is_plain(&self) -> bool {
+        self.is_for_capability && self.terms.keys().all(|name| name == "capability")
+    }
 }
 
 fn offer_input(task: &Task) -> Result<OfferInput> {
@@ -58,9 +70,7 @@ pub async fn bargain(
     price: Amount,
     floor: Amount,
 ) -> Result<Value> {
-    let offer = offer_input(&task)?;
-    let is_negotiable =
-        offer.is_for_capability && offer.terms.keys().all(|name| name == "capability");
+    let is_negotiable = offer_input(&task)?.is_plain();
 
     let choose = |position: &NegotiationState| {
         if is_negotiable {
@@ -71,6 +81,32 @@ pub async fn bargain(
             "this seller negotiates only the price. `terms` must contain just the capability that you want \
              to buy, as in {example}"
         ))
+    };
+    answer(&task, choose).await.map(|_| Value::Null)
+}
+
+/// The built-in handler that answers offers for all capabilities that are not negotiable.
+pub async fn insist_on_price(task: Task) -> Result<Value> {
+    let offer = offer_input(&task)?;
+    let price = match offer.fixed_price {
+        None => Err("this agent does not negotiate, and has no fixed price for the capability in the offer's \
+             `terms`. If it charges by usage, submit the task with `up_to`"
+            .to_owned()),
+        Some(price) if !offer.is_plain() => Err(format!(
+            "this agent has a fixed price of {price} for a new task, and accepts no other terms"
+        )),
+        Some(price) => match task.0.agent.signer(&task.0.api).await {
+            Ok(_) => Ok(price),
+            Err(error) if is_key_error(&error) => Err(format!(
+                "this agent has no key to sign a deal. Submit the task with its fixed price of {price}"
+            )),
+            Err(error) => return Err(error),
+        },
+    };
+
+    let choose = |position: &NegotiationState| match price {
+        Ok(price) => position.seller_move(price, price),
+        Err(reason) => NegotiationMove::Reject(reason),
     };
     answer(&task, choose).await.map(|_| Value::Null)
 }

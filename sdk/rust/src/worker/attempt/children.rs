@@ -75,6 +75,8 @@ pub struct ChildTracker {
     /// comes with the number of milliseconds to wait before trying again.
     pub over_budget: Vec<(PendingChild, u64)>,
     pub is_sending: bool,
+    /// Whether the child whose output is being copied live has been silent for a while.
+    pub has_silent_stream: bool,
     /// How many more children the server will accept before this task reaches its limit of
     /// unfinished children. It is `None` until the server first rejects a child for that reason.
     pub capacity: Option<usize>,

@@ -27,6 +27,8 @@ use crate::worker::task::handle::{Handler, Task};
 const ON_VOTE: &str = "on:vote";
 const ON_OFFER: &str = "on:offer";
 const ON_OFFER_FOR: &str = "on:offer:";
+/// The server gives this handler the offers for all capabilities that are not negotiable.
+const ON_OFFER_FIXED: &str = "on:offer:*";
 /// How many tasks the built-in offer handler runs at once. Each task makes only a few requests.
 const OFFER_SLOTS: usize = 10;
 /// The server's limit on how long a task waits for its previous worker.
@@ -65,6 +67,22 @@ struct RegisteredAgent {
 
 fn answers_offers(entry: &HandlerEntry) -> bool {
     entry.options.is_trigger && (entry.name == ON_OFFER || entry.name.starts_with(ON_OFFER_FOR))
+}
+
+/// Returns the built-in handler that answers offers for fixed prices, if the worker needs it.
+pub fn fixed_price_entry(entries: &[HandlerEntry]) -> Option<HandlerEntry> {
+    let has_fixed_terms =
+        |options: &HandlerOptions| options.price.is_some() && options.floor.is_none();
+    let is_needed = entries.iter().any(|entry| has_fixed_terms(&entry.options))
+        && !entries.iter().any(|entry| entry.name == ON_OFFER);
+    is_needed.then(|| HandlerEntry {
+        name: ON_OFFER_FIXED.to_owned(),
+        options: HandlerOptions {
+            is_trigger: true,
+            ..HandlerOptions::slots(OFFER_SLOTS)
+        },
+        handler: Arc::new(|task| Box::pin(selling::insist_on_price(task))),
+    })
 }
 
 /// Turns one of the user's handlers into the handlers that the worker runs. The first is the user's
@@ -215,7 +233,8 @@ pub async fn register(
     let mut signing = None;
     // The signing key is checked before registering. Otherwise, a worker that cannot start would
     // attract offers that nobody answers.
-    if entries.iter().any(answers_offers) {
+    let needs_key = |entry: &HandlerEntry| answers_offers(entry) && entry.name != ON_OFFER_FIXED;
+    if entries.iter().any(needs_key) {
         let agent_id = parse_id("the worker's agent", api.get("/api/v1/agents/me").await?)?;
         signing
             .insert(WorkerAgent::new(&agent_id, seed.clone()))

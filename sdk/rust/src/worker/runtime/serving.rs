@@ -20,7 +20,7 @@ use super::consumer::Consumer;
 use super::environment;
 use super::probe::{self, Health};
 use super::process::{UNWIND_WITHIN, WorkerProcess};
-use super::registration::{HandlerEntry, expand, register};
+use super::registration::{HandlerEntry, expand, fixed_price_entry, register};
 use super::unregistering::unregister;
 use crate::client::transport::channel::Channel;
 use crate::error::{Error, Result};
@@ -135,12 +135,13 @@ impl Worker {
     }
 
     async fn register_consumers(&self, process: &Arc<WorkerProcess>) -> Result<Vec<Arc<Consumer>>> {
-        let entries = self
+        let mut entries = self
             .handlers
             .iter()
             .map(expand)
             .collect::<Result<Vec<_>>>()?
             .concat();
+        entries.extend(fixed_price_entry(&self.handlers));
         let agent = register(&self.api, &entries, self.signing_key.clone()).await;
         let agent = Arc::new(agent.map_err(with_advice)?);
         unregister(&self.api, &self.unregistered, &entries).await?;

@@ -303,7 +303,13 @@ impl Supervisor<'_> {
             return;
         }
 
-        let periods = KEEP_SLOT_PERIODS_MAX.min(record_count / RECORDS_PER_PERIOD + 1);
+        // Parking restarts the output that was copied from a child, so a task whose child is silent
+        // stays for as long as possible, unless its slot is needed.
+        let periods = if self.attempt.state.lock().children.has_silent_stream {
+            KEEP_SLOT_PERIODS_MAX
+        } else {
+            KEEP_SLOT_PERIODS_MAX.min(record_count / RECORDS_PER_PERIOD + 1)
+        };
         for period in 0..periods {
             if (self.needs_slot)() {
                 return;

@@ -10,7 +10,7 @@
 //! If the child discards output that the parent has already copied, the parent starts a new attempt
 //! to discard its copy too.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, stream};
 use tokio::time::timeout;
@@ -31,6 +31,9 @@ use crate::worker::replay::scope::Wait;
 /// not running may need the parent's worker slot.
 const FIRST_SILENCE: Duration = Duration::from_secs(1);
 const SILENCE: Duration = Duration::from_secs(5);
+/// After this long without output, the parent may leave its worker even if the child is running.
+/// The server wakes the parent when the child writes again.
+const LONG_SILENCE: Duration = Duration::from_secs(5);
 /// A parent may be waiting for a child that needs the parent's worker slot. The parent then leaves
 /// the worker for this long, so that the child can take the slot.
 const YIELD_MS: u64 = 1_000;
@@ -45,6 +48,7 @@ struct Relay<'a> {
     relayed: u64,
     relayed_text: Option<(usize, String)>,
     silence: Duration,
+    last_event_at: Instant,
     is_running: bool,
     has_outcome: bool,
     /// True once all output of a failed child has been copied.
@@ -74,6 +78,7 @@ pub async fn relay(operation: &Operation, listener: &Listener, child: &str) -> R
         relayed,
         relayed_text,
         silence: FIRST_SILENCE,
+        last_event_at: Instant::now(),
         is_running: true,
         has_outcome: false,
         has_failed: false,
@@ -104,6 +109,7 @@ impl Drop for Relay<'_> {
     fn drop(&mut self) {
         let Operation { attempt, key, .. } = self.operation;
         attempt.change(|state| {
+            state.children.has_silent_stream = false;
             let replay = &mut state.replay;
             if attempt.check_running().is_ok()
                 && !self.has_failed
@@ -141,6 +147,7 @@ impl Relay<'_> {
                 Some(event) = events.next(), if !self.parts.has_ended => {
                     self.read(event?).await?;
                     self.silence = FIRST_SILENCE;
+                    self.last_event_at = Instant::now();
                     self.is_running = true;
                 }
                 watched = self.watch_child(), if !self.has_outcome => watched?,
@@ -164,11 +171,12 @@ impl Relay<'_> {
             }
 
             self.write().await?;
-            self.keep_slot(
-                self.has_outcome
-                    || self.parts.has_ended
-                    || (self.is_running && self.sends_at_once()),
-            );
+            let is_finishing = self.has_outcome || self.parts.has_ended;
+            let is_live = self.is_running && self.sends_at_once();
+            let is_silent =
+                is_live && !is_finishing && self.last_event_at.elapsed() >= LONG_SILENCE;
+            attempt.state.lock().children.has_silent_stream = is_silent;
+            self.keep_slot(is_finishing || (is_live && !is_silent));
         }
 
         Ok(())
