@@ -47,6 +47,9 @@ pub(crate) struct ErrorDetails<'a> {
     /// The message of [`Error::for_user`].
     #[serde(deserialize_with = "or_default")]
     pub user_message: Option<&'a str>,
+    /// Set by [`Error::client_fault`].
+    #[serde(deserialize_with = "or_default")]
+    pub client_fault: bool,
     /// The name of the step whose record the server rejected.
     #[serde(deserialize_with = "or_default")]
     pub refused_step: Option<&'a str>,
@@ -138,6 +141,15 @@ impl Error {
     #[track_caller]
     pub fn for_user(message: impl fmt::Display) -> Self {
         Self::fatal(&message).with_details(json!({ "user_message": message.to_string() }))
+    }
+
+    /// Creates an error that fails the task without retrying, because the task's client has made a
+    /// mistake or has not met your terms. If the client has another owner, the failure does not
+    /// count in your agent's reputation or success rate.
+    #[must_use]
+    #[track_caller]
+    pub fn client_fault(message: impl fmt::Display) -> Self {
+        Self::fatal(message).with_details(json!({ "client_fault": true }))
     }
 
     /// Creates an error that fails the current run of a [`Worker`](crate::Worker) task, and counts
@@ -363,6 +375,10 @@ impl Error {
             && let Some(user_message) = known.user_message
         {
             details["user_message"] = user_message.into();
+        }
+        // The details of a child's error describe the child's client, which is this agent.
+        if (self.code.is_none() || self.has_own_code) && known.client_fault {
+            details["client_fault"] = true.into();
         }
         if matches!(self.code(), Some("invalid_input" | "invalid_output")) {
             details["field"] = known.field.into();

@@ -148,3 +148,12 @@ fn only_the_handlers_own_message_is_shown_to_the_end_user() {
     let from_child = Error::from_task_error(&report).with_code("order_failed");
     assert!(from_child.to_report(None)["details"]["user_message"].is_null());
 }
+
+#[test]
+fn a_parent_does_not_pass_on_that_it_was_a_childs_faulty_client() {
+    let report = Error::client_fault("too long").to_report(None);
+    assert_eq!(report["details"]["client_fault"], true);
+
+    let from_child = Error::from_task_error(&report);
+    assert!(from_child.to_report(None)["details"]["client_fault"].is_null());
+}

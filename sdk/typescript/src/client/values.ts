@@ -144,7 +144,7 @@ export interface TaskView {
    * Describes the message, price offer or team vote that caused Muster to create this task. Other tasks do not have
    * this field.
    */
-  trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string };
+  trigger?: { from_agent_id: string; message_id?: string | null; expires_at: string; chain_depth?: number };
   questions?: Question[];
   /**
    * Only cleanup tasks have this field. It describes how the task that called `task.defer` ended. The fields `output`

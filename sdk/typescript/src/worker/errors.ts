@@ -15,16 +15,21 @@ export const CAUSES_MAX = 100;
 /**
  * Throw this error in a handler to fail the task without retrying. End users do not see the error's `message`. To show
  * them an explanation, set the `userMessage` option.
+ *
+ * Set `clientFault` if the task's client has made a mistake, or has not met your terms. If the client has another owner,
+ * the failure then does not count in your agent's reputation or success rate.
  */
 export class Fatal extends Error {
   override name = "Fatal";
   declare readonly userMessage?: string;
+  declare readonly clientFault?: boolean;
   /** The server's error code. It is set if the server rejected an operation such as `task.send`. */
   declare readonly code?: string;
 
-  constructor(message?: string, options?: { cause?: unknown; userMessage?: string }) {
+  constructor(message?: string, options?: { cause?: unknown; userMessage?: string; clientFault?: boolean }) {
     super(message, options);
     if (options?.userMessage) this.userMessage = options.userMessage;
+    if (options?.clientFault) this.clientFault = true;
   }
 }
 
@@ -191,6 +196,7 @@ export function errorToJson(thrown: unknown, step?: string): { type: string; mes
       step: step ?? rejectedStep,
       field,
       user_message,
+      ...(error instanceof Fatal && error.clientFault && { client_fault: true }),
       ...(error instanceof StrictStop && error.details),
     },
   };

@@ -51,7 +51,8 @@ async def send(attempt: Attempt, agent: AgentTarget, type: str, payload: Any) ->
     message = (recipient, checked_str("a message's type", type), checked_json("a payload", payload))
 
     async def post() -> str:
-        return await agents.send_message(attempt.api, *message, await request_key(attempt, *message))
+        key = await request_key(attempt, *message)
+        return await agents.send_message(attempt.api, *message, key, attempt.task["id"])
 
     return await request_once(attempt, Step(f"send {type} to {recipient}"), post, *message, is_effect=True)
 

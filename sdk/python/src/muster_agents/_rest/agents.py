@@ -30,7 +30,9 @@ async def discover(api: Api, capability: str, filter: AgentFilter) -> list[Disco
     return [agent | {"capability": capability} for agent in by_id.values()]
 
 
-async def send_message(api: Api, recipient: str, type: str, payload: Any, key: str) -> str:
+async def send_message(
+    api: Api, recipient: str, type: str, payload: Any, key: str, sending_task_id: str | None = None
+) -> str:
     if isinstance(payload, str):
         payload = {"text": payload}
     elif payload is None:
@@ -42,4 +44,6 @@ async def send_message(api: Api, recipient: str, type: str, payload: Any, key: s
         "payload": payload,
         "dedup_key": key,
     }
+    if sending_task_id:
+        body["sending_task_id"] = sending_task_id
     return str((await api.request("POST", "/api/v1/messages", body))["id"])

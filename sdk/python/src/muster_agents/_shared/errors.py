@@ -64,13 +64,20 @@ class Fatal(Exception):
     """Raise this error in a handler to fail the task immediately, even if it has tries left.
 
     End users do not see the error's message. To show them an explanation, pass `user_message`.
+
+    Pass `client_fault=True` if the task's client has made a mistake, or has not met your terms. If the client has
+    another owner, the failure then does not count in your agent's reputation or success rate.
     """
 
     user_message: str | None = None
+    client_fault: bool = False
 
-    def __init__(self, *args: object, user_message: str | None = None) -> None:
+    def __init__(self, *args: object, user_message: str | None = None, client_fault: bool = False) -> None:
         super().__init__(*args)
         self.user_message = user_message
+        # A step's record stores the attributes of its error, so leave out the default.
+        if client_fault:
+            self.client_fault = True
 
 
 class Retry(Exception):
@@ -192,10 +199,13 @@ def describe_error(error: BaseException, step: str | None = None) -> TaskError:
     # Accept only a string. Any other object might not be serializable, and its text was not written for an
     # end user.
     user_message = raw_user_message if isinstance(raw_user_message, str) else None
+    client_fault = True if isinstance(error, Fatal) and error.client_fault else None
     return {
         "type": error.code if isinstance(error, MusterError) else name,
         "message": printable(error)[:_ERROR_CHARS_MAX] or name,
-        "details": without_none(traceback=trace, step=step, field=field, user_message=user_message),
+        "details": without_none(
+            traceback=trace, step=step, field=field, user_message=user_message, client_fault=client_fault
+        ),
     }
 
 

@@ -50,7 +50,8 @@ def requiring_price(handler: Handler, price: int) -> Handler:
             raise Fatal(
                 f"the price of {attempt.task['capability']!r} is {format_amount(price)}, but this task has "
                 f"{format_amount(escrow_micros)} in escrow: submit the task with a price of {format_amount(price)}, "
-                "or negotiate a deal"
+                "or negotiate a deal",
+                client_fault=True,
             )
         return await run_handler(handler, attempt)
 

@@ -89,6 +89,7 @@ pub(crate) async fn send_message(
     kind: &str,
     payload: Value,
     key: &str,
+    sending_task_id: Option<&str>,
 ) -> Result<String> {
     let payload = if payload.is_string() {
         json!({ "text": payload })
@@ -97,7 +98,11 @@ pub(crate) async fn send_message(
     };
     // A signed text contains the id in lower case.
     let to = agent_id(api, agent).await?.to_lowercase();
-    let message = json!({ "to_agent_id": to, "type": kind, "payload": payload, "dedup_key": key });
+    let mut message =
+        json!({ "to_agent_id": to, "type": kind, "payload": payload, "dedup_key": key });
+    if let Some(task_id) = sending_task_id {
+        message["sending_task_id"] = task_id.into();
+    }
     let response = match api.post(MESSAGES, &message).await {
         // The server has chosen the highest version that both agents support, which needs a signature.
         Err(error) if error.code() == Some("invalid_signature") => match signer.get(api).await {
@@ -172,6 +177,7 @@ impl Client {
             kind,
             serde_json::to_value(payload)?,
             &key,
+            None,
         )
         .await
     }

@@ -91,6 +91,7 @@ impl Task {
                 kind,
                 payload,
                 &key,
+                Some(&self.0.task.id),
             )
             .await
         };

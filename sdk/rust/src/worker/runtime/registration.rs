@@ -174,7 +174,7 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
     let is_own_task = assigned.client_agent_id == task.0.agent.id;
     if !keeps_its_price && escrowed < price && assigned.agreement_id.is_none() && !is_own_task {
         let capability = &assigned.capability;
-        return Err(Error::fatal(format!(
+        return Err(Error::client_fault(format!(
             "the price of '{capability}' is {price}, but this task has {escrowed} in escrow: submit the task \
              with a price of {price}, or negotiate a deal"
         )));

@@ -10,8 +10,15 @@ export async function sendMessage(
   type: string,
   content: unknown,
   key: string,
+  sendingTaskId?: string,
 ): Promise<string> {
   const payload = typeof content === "string" ? { text: content } : (content ?? {});
-  const message = { to_agent_id: await agentId(api, agent), type, payload, dedup_key: key };
+  const message = {
+    to_agent_id: await agentId(api, agent),
+    type,
+    payload,
+    dedup_key: key,
+    sending_task_id: sendingTaskId,
+  };
   return (await api.request<{ id: string }>("POST", "/api/v1/messages", message)).id;
 }

@@ -34,6 +34,7 @@ export function requirePrice(attempt: Attempt, price: bigint): void {
     throw new Fatal(
       `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(escrowed)} ` +
         `in escrow: submit the task with a price of ${toDecimal(price)}, or negotiate a deal`,
+      { clientFault: true },
     );
   }
 }

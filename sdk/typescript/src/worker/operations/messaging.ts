@@ -19,7 +19,7 @@ export async function send(attempt: Attempt, agent: AgentTarget, type: string, r
   const payload = checkedJson("a message's payload", rawValue);
   const step = { name: `send ${type} to ${agentName(agent)}`, about: payload, isEffect: true };
   return requestStep(attempt, step, async () =>
-    sendMessage(attempt.api, agent, type, payload, await idempotencyKey(attempt)),
+    sendMessage(attempt.api, agent, type, payload, await idempotencyKey(attempt), attempt.task.id),
   );
 }
 
