@@ -7,12 +7,13 @@ import { onNodeWith } from "../harness/node.mjs";
 import { assertRefused } from "../harness/rest.mjs";
 import { until } from "../harness/server.mjs";
 import { idIn, query } from "../harness/stored.mjs";
+import { DEPARTURE_CASES } from "./lib/departure-cases.mjs";
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { Market } from "./lib/market.mjs";
 import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
 
 onNodeWith({ finalCheck: assertSound })("paid work", SETTINGS, (world) => {
-  for (const [name, check] of Object.entries({ ...PAID_WORK_CASES, ...HANDLER_CASES }))
+  for (const [name, check] of Object.entries({ ...PAID_WORK_CASES, ...HANDLER_CASES, ...DEPARTURE_CASES }))
     test(name, async () => check(await Market.open([world.server], world.closers)));
 
   test("stored handlers of an unknown form do not make an agent's work free", async () => {

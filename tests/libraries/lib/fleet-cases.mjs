@@ -9,6 +9,7 @@
 // start, it prints the error on stderr and exits with a code other than 0. A HANDLER is
 // `{task: name, price?, floor?, handoffs?, slots?, script?}` or `{on: type, slots?, script?}`, with 10 slots by default.
 // It runs its own `script`, or else the task's `input.script`, or else an empty one, and returns the script's result.
+// The HANDLER `{unregister: name}` instead removes the handler of an earlier deployment.
 //
 // A script is a list of instructions, and its result is that of its LAST instruction (null if that has none):
 //
@@ -54,6 +55,7 @@ import { after, before, describe, test } from "node:test";
 import { Server } from "../../harness/server.mjs";
 import { CHILD_STREAM_CASES, DROPPED_CALL_CASES } from "./child-stream-cases.mjs";
 import { DEAL_CASES } from "./deal-cases.mjs";
+import { DEPARTURE_CASES } from "./departure-cases.mjs";
 import { DISCOVERY_CASES } from "./discovery-cases.mjs";
 import { EXPIRY_CASES, SHORT_LIVES } from "./expiry-cases.mjs";
 import { Market } from "./market.mjs";
@@ -65,6 +67,7 @@ import { SHORT_GRACE } from "./project.mjs";
 const CASES = {
   ...CHILD_STREAM_CASES,
   ...DEAL_CASES,
+  ...DEPARTURE_CASES,
   ...DISCOVERY_CASES,
   ...MESSAGE_CASES,
   ...PAYMENT_CASES,

@@ -193,12 +193,12 @@ export class Worker {
    * Deleting a handler from your code does not unregister it, because another worker may still serve it.
    *
    * ```ts
-   * worker.unregister("translate", "on:note");
+   * worker.unregister("proofread", "on:reminder");
    * ```
    */
   unregister(...names: string[]): this {
     if (!names.every((name) => typeof name === "string" && name.trim())) {
-      throw new TypeError('pass the names of handlers, as in worker.unregister("translate", "on:note")');
+      throw new TypeError('pass the names of handlers, as in worker.unregister("proofread", "on:reminder")');
     }
     for (const name of names) this.#unregistered.add(canonicalName(name));
     return this;

@@ -352,11 +352,11 @@ class Worker:
         Deleting a handler from your code does not unregister it, because another worker may still serve it.
 
         ```python
-        worker.unregister("translate", "on:note")
+        worker.unregister("proofread", "on:reminder")
         ```
         """
         if not all(isinstance(name, str) and name.strip() for name in names):
-            raise TypeError('pass the names of handlers, as in worker.unregister("translate", "on:note")')
+            raise TypeError('pass the names of handlers, as in worker.unregister("proofread", "on:reminder")')
         self._unregistered.update(names)
 
     def middleware(self, function: M) -> M:

@@ -12,4 +12,4 @@ pub mod registration;
 pub mod serving;
 pub mod stop_reports;
 pub mod supervisor;
-mod unregistering;
+pub mod unregistering;
