@@ -331,6 +331,31 @@ impl Teams {
             .await
     }
 
+    /// Rejects a member of another owner once the team's log is larger than what is still free in
+    /// the quota of the team's owner. Such members can therefore never fill that quota.
+    async fn check_share_of_member(&self, team: &Team, member: AgentId) -> Result<(), Refusal> {
+        let Context { store, quotas, .. } = &*self.context;
+        let quota_owner = store.agent(team.owner).await?.owner;
+        let Some((limit, free_bytes)) = quotas
+            .limit_for(quota_owner)
+            .zip(quotas.free_bytes(quota_owner))
+        else {
+            return Ok(());
+        };
+
+        // The log is a part of the owner's data, so it need not be measured below half of the quota.
+        if free_bytes > limit.value / 2
+            || store.agent(member).await?.owner == quota_owner
+            || store.team_log_bytes(team.id).await? <= free_bytes
+        {
+            return Ok(());
+        }
+
+        let message = "the team's history has filled its share of the storage quota of the team's owner. \
+            Ask that owner to free some storage";
+        Err(Refusal::with_message(ErrorCode::QuotaExceeded, message).with_limit(&limit))
+    }
+
     async fn check_member(&self, owner: AgentId, agent: AgentId) -> Result<(), Refusal> {
         let unknown = || unknown_agent_error("member_agent_ids");
         let store = &self.sessions.rules().context.store;
@@ -501,6 +526,7 @@ impl Teams {
             let team = self.get_for_member(id, by).await?;
             if !team.has_idempotency_key(by, &action, now) {
                 self.check_quota(team.owner, bytes).await?;
+                self.check_share_of_member(&team, by).await?;
             }
         }
 

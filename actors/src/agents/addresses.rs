@@ -15,9 +15,9 @@
 //! the mailbox then no longer count, so its real usage can reach 150% of the limit. Usage can be
 //! higher still if other nodes accept messages from the sender in the meantime.
 //!
-//! All agents of another owner count as one sender. A *colleague* is an agent of the recipient's
-//! own owner. For a colleague, the mailbox is full only if colleagues have filled it, so other
-//! owners cannot stop an owner's agents from reaching each other.
+//! All agents of another owner count as one sender. The total limit applies separately to three
+//! kinds of sender: the agents of the recipient's own owner, those of other owners, and those
+//! without an owner. No kind can therefore lock out another.
 //!
 //! An agent can *block* another agent, which prevents any contact between the two.
 
@@ -88,8 +88,7 @@ impl AgentAddress {
 /// from the store.
 #[derive(Default)]
 struct MailboxEstimate {
-    total: MailboxUsage,
-    from_colleagues: MailboxUsage,
+    by_kind: [MailboxUsage; MailboxSender::KINDS],
     /// How much of the mailbox each sender uses. To keep the map small, a recount removes the
     /// senders with low usage. Such a sender is added again when it sends its next message.
     senders: HashMap<MailboxSender, MailboxUsage>,
@@ -175,11 +174,7 @@ impl MailboxEstimate {
                 .with_detail("bytes_max", &max.bytes))
         };
 
-        let used = if from.is_colleague() {
-            self.from_colleagues
-        } else {
-            self.total
-        };
+        let used = self.by_kind[from.kind_index()];
         if !used.has_capacity_for(bytes, limits.total) {
             return reject(
                 "the recipient's mailbox is full. Retry after the recipient has acknowledged some messages",
@@ -205,22 +200,15 @@ impl MailboxEstimate {
             self.counted_at_ms = None;
         }
 
-        self.total.add(bytes);
-        if from.is_colleague() {
-            self.from_colleagues.add(bytes);
-        }
+        self.by_kind[from.kind_index()].add(bytes);
         self.senders.entry(from).or_default().add(bytes);
         Ok(())
     }
 
     fn set_count(&mut self, waiting: store::MailboxSize, now_ms: u64) {
-        self.total = MailboxUsage {
-            messages: waiting.messages,
-            bytes: waiting.bytes,
-        };
-        let (messages, bytes) = waiting.from_colleagues;
-        self.from_colleagues = MailboxUsage { messages, bytes };
-
+        self.by_kind = waiting
+            .by_kind
+            .map(|(messages, bytes)| MailboxUsage { messages, bytes });
         let heavy = waiting.heavy_senders.into_iter();
         self.senders = heavy
             .map(|(sender, (messages, bytes))| (sender, MailboxUsage { messages, bytes }))
@@ -345,8 +333,11 @@ impl AddressCache {
             (self.mailbox_limits.per_sender.messages / 2).max(1),
             (self.mailbox_limits.per_sender.bytes / 2).max(1),
         );
-        // Colleagues can add a full mailbox to the messages of other senders.
-        let messages_max = self.mailbox_limits.total.messages.saturating_mul(2);
+        let messages_max = self
+            .mailbox_limits
+            .total
+            .messages
+            .saturating_mul(MailboxSender::KINDS);
         let waiting = self
             .context
             .store
@@ -486,7 +477,7 @@ mod tests {
             store::MailboxSize {
                 messages: 7,
                 bytes: 70,
-                from_colleagues: (0, 0),
+                by_kind: [(0, 0), (0, 0), (7, 70)],
                 heavy_senders: vec![(agent(1), (10_000, 5))],
             },
             3,
@@ -502,7 +493,7 @@ mod tests {
             assert!(queue.senders.len() <= SENDERS_MAX);
         }
 
-        assert_eq!(queue.total.messages, 5_007);
+        assert_eq!(queue.by_kind[agent(1).kind_index()].messages, 5_007);
         assert!(
             queue.counted_at_ms.is_none(),
             "it is counted before the next one"

@@ -103,6 +103,13 @@ impl Quotas {
         Some(limit).filter(|limit| limit.value > 0)
     }
 
+    /// Returns the estimated room in the owner's quota, or `None` if storage is unlimited. Call
+    /// [`Self::admit`] first, which refreshes the estimate.
+    pub(crate) fn free_bytes(&self, owner: QuotaOwner) -> Option<u64> {
+        let limit = self.limit_for(owner)?;
+        Some(limit.value.saturating_sub(self.estimate(owner).total()))
+    }
+
     /// Records stored bytes without checking the quota.
     pub fn add(&self, owner: QuotaOwner, bytes: usize) {
         *self.unflushed_bytes.lock().entry(owner).or_default() += bytes as u64;

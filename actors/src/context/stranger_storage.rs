@@ -1,10 +1,10 @@
 //! Limits the storage of the tasks that handle other owners' messages, offers and votes.
 //!
-//! Such a task belongs to the recipient, who has not asked for it. So it does not count against the
-//! recipient's storage quota. Instead, each owner has a second *pool* of the same size for these
-//! tasks. A *stranger* (another owner) is rejected once its tasks take up as much as is still free
-//! in the pool. One stranger can therefore fill half of the pool, the next one a quarter, and so
-//! on, and there is always room for a newcomer.
+//! Such a task belongs to the recipient, who has not asked for it. So neither it nor its children
+//! count against the recipient's storage quota. Instead, each owner has a second *pool* of the same
+//! size for these tasks. A *stranger* (another owner) is rejected once its tasks take up as much as
+//! is still free in the pool. One stranger can therefore fill half of the pool, the next one a
+//! quarter, and so on, and there is always room for a newcomer.
 //!
 //! As in [`super::quotas`], a node adds up what it admits, and corrects that estimate by counting
 //! the rows in the store. A count also finds what the handlers have stored, and what was deleted.
@@ -47,10 +47,14 @@ struct PoolEstimate {
 }
 
 impl PoolEstimate {
-    /// Adds a stranger's bytes. Returns `false` and adds nothing if the stranger has used its share.
-    fn try_add(&mut self, stranger: Stranger, bytes: u64, pool_bytes: u64) -> bool {
+    /// Returns how much a stranger may have stored and still send something new.
+    fn share_bytes(&self, pool_bytes: u64) -> u64 {
         let free_bytes = pool_bytes.saturating_sub(self.total_bytes);
-        let share_bytes = free_bytes.max(pool_bytes.div_ceil(GUARANTEED_SHARES_PER_POOL));
+        free_bytes.max(pool_bytes.div_ceil(GUARANTEED_SHARES_PER_POOL))
+    }
+
+    /// Adds a stranger's bytes. Returns `false` and adds nothing if it has used `share_bytes`.
+    fn try_add(&mut self, stranger: Stranger, bytes: u64, share_bytes: u64) -> bool {
         let used_bytes = self.bytes_by_stranger.entry(stranger).or_default();
         if *used_bytes >= share_bytes {
             return false;
@@ -125,27 +129,57 @@ impl StrangerStorage {
             return Ok(());
         };
 
-        let try_add = || {
-            self.pools.upsert(recipient, |pool| {
-                pool.try_add(stranger, bytes as u64, limit.value)
-            })
+        let try_add = |pool: &mut PoolEstimate| {
+            pool.try_add(stranger, bytes as u64, pool.share_bytes(limit.value))
         };
-        let running_count = self.spawn_count_if_due(recipient);
-        if try_add() {
-            return Ok(());
-        }
-
-        // The recipient may have deleted tasks since the last count.
-        if let Some(count) = running_count
-            && tokio::time::timeout(WAIT_MAX, count).await.is_ok()
-            && try_add()
-        {
+        if self.reserve(recipient, try_add).await {
             return Ok(());
         }
 
         let message = "your messages, offers and votes have filled your share of the recipient's \
             storage. Retry after the recipient's tasks for them have been deleted or have expired";
         Err(Refusal::field(ErrorCode::LimitReached, "to_agent_id", message).with_limit(&limit))
+    }
+
+    /// Records a child or a retry of a task that [`Self::admit`] has accepted. So that accepted work
+    /// can finish, these may take a stranger's use up to the size of the whole pool. Without any
+    /// limit, an owner could avoid its quota by working under a stranger's message.
+    pub(crate) async fn admit_further_task(
+        self: &Arc<Self>,
+        stranger: Stranger,
+        owner: QuotaOwner,
+        bytes: usize,
+    ) -> Result<(), Refusal> {
+        let Some(limit) = self.quotas.limit_for(owner) else {
+            return Ok(());
+        };
+
+        let try_add = |pool: &mut PoolEstimate| pool.try_add(stranger, bytes as u64, limit.value);
+        if self.reserve(owner, try_add).await {
+            return Ok(());
+        }
+
+        let message = "the tasks that handle this sender's messages have reached the storage quota. \
+            Delete some that have finished, or ask the operator to raise the quota";
+        Err(Refusal::with_message(ErrorCode::QuotaExceeded, message).with_limit(&limit))
+    }
+
+    /// Returns whether `try_add` succeeds on the owner's estimate, either now or after a new count.
+    async fn reserve(
+        self: &Arc<Self>,
+        owner: QuotaOwner,
+        try_add: impl Fn(&mut PoolEstimate) -> bool + Send + Sync,
+    ) -> bool {
+        let running_count = self.spawn_count_if_due(owner);
+        if self.pools.upsert(owner, &try_add) {
+            return true;
+        }
+
+        // The owner may have deleted tasks since the last count.
+        let Some(count) = running_count else {
+            return false;
+        };
+        tokio::time::timeout(WAIT_MAX, count).await.is_ok() && self.pools.upsert(owner, &try_add)
     }
 
     fn spawn_count_if_due(
@@ -190,7 +224,7 @@ mod tests {
     /// Adds one byte at a time until the stranger is rejected, and returns the number of bytes.
     fn fill(pool: &mut PoolEstimate, stranger: Stranger) -> usize {
         (0..POOL_BYTES)
-            .take_while(|_| pool.try_add(stranger, 1, POOL_BYTES))
+            .take_while(|_| pool.try_add(stranger, 1, pool.share_bytes(POOL_BYTES)))
             .count()
     }
 

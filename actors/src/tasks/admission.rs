@@ -47,6 +47,12 @@ impl TaskAdmission {
 
     async fn admit_bytes(&self, task: &Task) -> Result<(), Refusal> {
         let bytes = RECORD_BYTES + task.input_bytes();
+        if let Some(stranger) = task.stranger() {
+            let storage = &self.context.stranger_storage;
+            return storage
+                .admit_further_task(stranger, task.client_owner, bytes)
+                .await;
+        }
         if task.parent().is_some() {
             return self
                 .context

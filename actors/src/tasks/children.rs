@@ -550,7 +550,13 @@ impl ChildTasks {
         let depth = ancestors.iter().position(|task| Some(*task) == budget_root);
         let has_budget = depth.is_some();
         let budget_depth = depth.unwrap_or_default();
+        let stranger = if has_same_owner {
+            parent.stranger()
+        } else {
+            None
+        };
         Ok(TaskLinks {
+            stranger,
             conversation,
             ancestors,
             inherits_budget: has_budget,

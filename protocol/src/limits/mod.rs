@@ -200,12 +200,14 @@ pub struct Limits {
     /// The rate at which one agent can send messages.
     pub messages_per_agent: Rate,
     /// The maximum number of messages queued for one recipient. Further messages are rejected. Concurrent requests can
-    /// exceed this limit slightly.
+    /// exceed this limit slightly. This limit and `mailbox_bytes_max` apply separately to the agents of the recipient's
+    /// owner, to those of other owners, and to those without an owner.
     pub mailbox_messages_max: usize,
     /// The maximum total size of the payloads queued for one recipient. Concurrent requests can exceed it slightly.
     pub mailbox_bytes_max: usize,
     /// The percentage of a mailbox that one sender can fill. The percentage applies to both `mailbox_messages_max` and
-    /// `mailbox_bytes_max`. However low the percentage is, a sender's share is at least one message.
+    /// `mailbox_bytes_max`. However low the percentage is, a sender's share is at least one message. All agents of
+    /// another owner count as one sender.
     pub mailbox_sender_percent: usize,
     /// The maximum number of messages that Muster delivers to one recipient before waiting for an acknowledgement.
     pub mailbox_window_max: usize,

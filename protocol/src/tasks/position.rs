@@ -107,7 +107,7 @@ pub fn quota_key(task: &Task) -> [u8; 16] {
         b"deals"
     };
 
-    match task.queue.as_ref().and_then(|record| record.stranger) {
+    match task.stranger() {
         Some(Stranger::User(owner)) => derive_id(&[kind, owner.as_bytes()]),
         Some(Stranger::Ownerless) | None => derive_id(&[kind, trigger.from_agent_id.as_bytes()]),
     }

@@ -33,7 +33,7 @@ impl TriggeredTask<'_> {
     pub fn build(self, id: TaskId, now: Timestamp) -> Task {
         let mut record = QueueRecord::for_named_provider(self.recipient, now, None);
         record.trigger = Some(self.trigger);
-        record.stranger = Stranger::between(self.sender_owner, self.owner);
+        record.links.stranger = Stranger::between(self.sender_owner, self.owner);
         // The audience says who may claim the task. Here, only the recipient's own workers may.
         record.options.audience = QueueAudience::Handler(self.recipient);
         record.options.policy = JobPolicy {

@@ -84,6 +84,8 @@ pub enum MailboxSender {
 }
 
 impl MailboxSender {
+    pub const KINDS: usize = 3;
+
     #[must_use]
     pub fn new(sender: AgentId, owner: Option<UserId>, recipient_owner: Option<UserId>) -> Self {
         match owner {
@@ -93,9 +95,14 @@ impl MailboxSender {
         }
     }
 
+    /// Returns the index of this kind of sender in [`MailboxSize::by_kind`].
     #[must_use]
-    pub const fn is_colleague(self) -> bool {
-        matches!(self, Self::Colleague(_))
+    pub const fn kind_index(self) -> usize {
+        match self {
+            Self::Colleague(_) => 0,
+            Self::OtherOwner(_) => 1,
+            Self::Ownerless(_) => 2,
+        }
     }
 }
 
@@ -105,8 +112,8 @@ pub struct MailboxSize {
     pub messages: usize,
     /// Bytes of the waiting messages' payloads.
     pub bytes: usize,
-    /// The `(messages, bytes)` that agents of the recipient's owner have sent.
-    pub from_colleagues: (usize, usize),
+    /// The `(messages, bytes)` from each kind of [`MailboxSender`].
+    pub by_kind: [(usize, usize); MailboxSender::KINDS],
     /// The senders that occupy a large part of the queue, each with its `(messages, bytes)`.
     pub heavy_senders: Vec<(MailboxSender, (usize, usize))>,
 }
@@ -134,10 +141,9 @@ impl MailboxSize {
         for (sender, (messages, bytes)) in totals {
             size.messages += messages;
             size.bytes += bytes;
-            if sender.is_colleague() {
-                size.from_colleagues.0 += messages;
-                size.from_colleagues.1 += bytes;
-            }
+            let of_kind = &mut size.by_kind[sender.kind_index()];
+            of_kind.0 += messages;
+            of_kind.1 += bytes;
             if messages >= heavy_messages || bytes >= heavy_bytes {
                 size.heavy_senders.push((sender, (messages, bytes)));
             }

@@ -16,6 +16,8 @@ pub trait TeamStore: Send + Sync + 'static {
     /// Adds a team, unless its owner has already created `teams_max` teams.
     async fn create_team(&self, team: Team, teams_max: usize) -> StoreResult<()>;
     async fn team(&self, id: TeamId) -> StoreResult<Team>;
+    /// Returns how much of its owner's storage quota a team's log uses.
+    async fn team_log_bytes(&self, id: TeamId) -> StoreResult<u64>;
     /// Returns the team that this owner created with the idempotency key `key`. Teams that were
     /// created before `since` are ignored.
     async fn team_created_with(

@@ -248,7 +248,7 @@ pub async fn markers_match_the_records_that_have_their_fact(store: &dyn Store) {
     record.cleanup_of = Some(cleanup_of(1));
     record.recent_workers.push(fleet.worker.agent);
     record.retry_of = Some(task_id(1));
-    record.stranger = Some(Stranger::Ownerless);
+    record.links.stranger = Some(Stranger::Ownerless);
     record.is_erased = true;
     record.is_follow_up = true;
     record.is_instruction = true;

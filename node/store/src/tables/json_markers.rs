@@ -112,7 +112,7 @@ impl TaskMarker {
             Self::Cleanup => record.cleanup_of.is_some(),
             Self::Erased => record.is_erased,
             Self::FollowUp => record.is_follow_up,
-            Self::FromStranger => record.stranger.is_some(),
+            Self::FromStranger => record.links.stranger.is_some(),
             Self::HasWorkers => !record.recent_workers.is_empty(),
             Self::Instruction => record.is_instruction,
             Self::Orphaned => record.waits.is_orphaned,

@@ -7,6 +7,7 @@
 
 use async_trait::async_trait;
 use muster_actors::ports::store::deals::DealWrites;
+use muster_actors::ports::store::storage::ROW_BYTES;
 use muster_actors::ports::store::{PageRequest, ResultPage, StoreError, StoreResult, TeamStore};
 use muster_protocol::base::ids::{AgentId, EntryId, TeamId};
 use muster_protocol::base::json::Json;
@@ -376,6 +377,14 @@ impl TeamStore for SqlStore {
 
     async fn team(&self, id: TeamId) -> StoreResult<Team> {
         self.read(transaction!(|sql| team(sql, id).await)).await
+    }
+
+    async fn team_log_bytes(&self, id: TeamId) -> StoreResult<u64> {
+        let query = format!(
+            "SELECT (entry_bytes + entries * {ROW_BYTES})::bigint FROM teams WHERE id = ?1"
+        );
+        self.read(transaction!(|sql| sql.count(&query, &values![id]).await))
+            .await
     }
 
     async fn save_team(

@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use super::trigger::Stranger;
 use crate::base::ids::{ConversationId, TaskId};
 use crate::base::json::is_default;
 
@@ -35,6 +36,10 @@ pub struct TaskLinks {
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "budget_depth")]
     pub budget_ancestor_index: usize,
+    /// Set if this task, or an ancestor of the same owner, handles another owner's message, offer or
+    /// vote. The task then does not count against the storage quota of its client's owner.
+    #[serde(skip_serializing_if = "is_default")]
+    pub stranger: Option<Stranger>,
     /// The tasks outside this task's tree whose `@paid` budgets cover its price. A cleanup has no
     /// parent, so this list ties the cleanup's purchases to the task that registered it.
     #[serde(skip_serializing_if = "is_default")]

@@ -23,7 +23,7 @@ use super::policy::{ExplicitOptions, JobPolicy};
 use super::post_chain::PostChain;
 use super::questions::Respondent;
 use super::tags::Tags;
-use super::trigger::{Stranger, Trigger};
+use super::trigger::Trigger;
 use super::waits::TaskWaits;
 use super::warnings::TaskWarning;
 use crate::agents::capability::normalized;
@@ -258,10 +258,6 @@ pub struct QueueRecord {
     /// Set if the server created the task to handle an incoming message, offer or vote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trigger: Option<Trigger>,
-    /// Set if the sender in `trigger` has another owner. The task then does not count against the
-    /// storage quota of its client's owner. Clients never see this field.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub stranger: Option<Stranger>,
     /// Set if the task is paid by usage. Its price is then the maximum that the worker may charge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub charges: Option<Charges>,
@@ -331,7 +327,6 @@ impl QueueRecord {
             agreement: None,
             handoff: None,
             trigger: None,
-            stranger: None,
             charges: None,
             wakes_parent: false,
             cleanup_of: None,

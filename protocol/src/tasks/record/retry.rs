@@ -48,7 +48,6 @@ impl QueueRecord {
             agreement: self.agreement,
             handoff: None,
             trigger: self.trigger,
-            stranger: self.stranger,
             charges: self.charges.map(|_| Charges::default()),
             wakes_parent: self.wakes_parent,
             cleanup_of: self.cleanup_of.clone().map(|ended| {

@@ -22,7 +22,7 @@ use super::progress::TaskProgress;
 use super::questions::{Respondent, TaskQuestion};
 use super::queue_record::{QueueRecord, ScheduledBy};
 use super::tags::{CAPABILITY, CONVERSATION, Tags, USER, normalized_value};
-use super::trigger::Trigger;
+use super::trigger::{Stranger, Trigger};
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, AgreementId, ConversationId, HiringId, TaskId, UserId};
 use crate::base::json::Json;
@@ -401,6 +401,12 @@ impl Task {
     #[must_use]
     pub fn trigger(&self) -> Option<Trigger> {
         self.queue.as_ref()?.trigger
+    }
+
+    /// Returns the other owner whose message, offer or vote has caused this task.
+    #[must_use]
+    pub fn stranger(&self) -> Option<Stranger> {
+        self.queue.as_ref()?.links.stranger
     }
 
     /// If this is a cleanup task, returns its link to the ended task that registered it.

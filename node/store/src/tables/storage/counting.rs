@@ -255,7 +255,7 @@ async fn sum_tasks_by_stranger(
             Ok(MeasuredTask {
                 id: row.take()?,
                 bytes: row.take()?,
-                stranger: parse_record(row.cell()?)?.and_then(|record| record.stranger),
+                stranger: parse_record(row.cell()?)?.and_then(|record| record.links.stranger),
             })
         };
         let tasks: Vec<MeasuredTask> = store
