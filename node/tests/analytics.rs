@@ -78,6 +78,13 @@ impl AnalyticsStore for Cut {
         self.reach()?.analytics_by_capability(query).await
     }
 
+    async fn analytics_by_agent_and_capability(
+        &self,
+        query: AnalyticsQuery,
+    ) -> StoreResult<Vec<(AgentId, String, Figures)>> {
+        self.reach()?.analytics_by_agent_and_capability(query).await
+    }
+
     async fn analytics_by_agent(
         &self,
         interval: AnalyticsInterval,

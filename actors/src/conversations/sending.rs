@@ -63,8 +63,67 @@ impl Conversations {
         name: &str,
         request: TurnRequest,
     ) -> Result<(TurnView, bool), Refusal> {
-        let (turn, _quota_guard) = self.new_turn(sender, name, request, None).await?;
-        self.submit_turn(sender, turn).await
+        let keyed_request = request.key.is_some().then(|| Box::new(request.clone()));
+        match (
+            self.new_turn(sender, name, request, None).await,
+            keyed_request,
+        ) {
+            (Ok((turn, _quota_guard)), _) => self.submit_turn(sender, turn).await,
+            // The provider may have changed its terms since an earlier request with this key.
+            (Err(refusal), Some(request))
+                if matches!(
+                    refusal.code,
+                    ErrorCode::InvalidAmount | ErrorCode::CapabilityMismatch
+                ) =>
+            {
+                let earlier = Box::pin(self.earlier_turn(sender, name, &request)).await?;
+                Ok((earlier.ok_or(refusal)?, false))
+            }
+            (Err(refusal), _) => Err(refusal),
+        }
+    }
+
+    /// Returns the turn that an earlier request with the same key and the same message has added.
+    async fn earlier_turn(
+        &self,
+        sender: TurnSender<'_>,
+        name: &str,
+        request: &TurnRequest,
+    ) -> Result<Option<TurnView>, Refusal> {
+        let id = ConversationOwner {
+            client: sender.agent().id,
+            external_client: sender.task_request(request)?.external_client,
+        }
+        .conversation_id(name)?;
+        let selectors = request.key.iter().cloned().map(TurnSelector::Key).collect();
+        let Some(earlier) = self.store().find_turn(id, selectors).await? else {
+            return Ok(None);
+        };
+
+        let (input, _) = request.validate(sender.end_user().is_none(), &self.context.limits)?;
+        if earlier.message_fingerprint != input.message.as_ref().map_or(0, fingerprint) {
+            return Ok(None);
+        }
+        self.repeated_turn_view(sender, id, earlier.position.task)
+            .await
+            .map(Some)
+    }
+
+    async fn repeated_turn_view(
+        &self,
+        sender: TurnSender<'_>,
+        id: ConversationId,
+        task: TaskId,
+    ) -> Result<TurnView, Refusal> {
+        let mut stored = self.stored_turn(id, task, true).await?;
+        if matches!(sender, TurnSender::EndUser(_)) {
+            stored.task = without_backend_fields(stored.task);
+        }
+
+        Ok(TurnView {
+            existed: true,
+            ..self.turn_view(stored, false).await?
+        })
     }
 
     /// Like [`Self::send`], for a turn that a running task adds on behalf of its client. `poster`
@@ -99,16 +158,7 @@ impl Conversations {
         let queues = &self.queues;
         match self.submissions.submit_turn(turn).await? {
             (TurnPlacement::Repeated(task), _) => {
-                let mut stored = self.stored_turn(id, task, true).await?;
-                if matches!(sender, TurnSender::EndUser(_)) {
-                    stored.task = without_backend_fields(stored.task);
-                }
-
-                let view = TurnView {
-                    existed: true,
-                    ..self.turn_view(stored, false).await?
-                };
-                Ok((view, false))
+                Ok((self.repeated_turn_view(sender, id, task).await?, false))
             }
             (
                 TurnPlacement::Added {

@@ -30,6 +30,7 @@ use muster_protocol::departures::require_not_removed;
 use muster_protocol::limit;
 use muster_protocol::messages::message::check_dedup_key;
 use muster_protocol::money::negotiation::agreement::{Agreement, AgreementDocument};
+use muster_protocol::money::negotiation::agreement_status::{AgreementStatusView, AgreementUse};
 use muster_protocol::money::negotiation::request::{AcceptRequest, OpenNegotiationRequest};
 use muster_protocol::money::negotiation::{
     Negotiation, NegotiationChange, NegotiationCommand, NegotiationEvent, NegotiationParty,
@@ -73,6 +74,14 @@ fn fixed_price_error(price: Amount) -> Refusal {
     Refusal::with_message(ErrorCode::AmountMismatch, message).with_detail("expected", &price)
 }
 
+/// Returns whether an agreement was negotiated for an existing task, to which it then belongs.
+fn is_for_existing_task(agreement: &Agreement) -> bool {
+    agreement
+        .document
+        .parse::<AgreementDocument>()
+        .is_ok_and(|document| document.task_id.is_some())
+}
+
 pub struct NegotiationOutcome {
     /// The state after the command.
     pub negotiation: Negotiation,
@@ -86,6 +95,20 @@ pub struct NegotiationRules {
     settings: NegotiationSettings,
     server: ServerKey,
     effects: Arc<DealEffects>,
+}
+
+impl NegotiationRules {
+    /// Gives a new agreement the lifetime that its seller has declared, if any.
+    async fn with_lifetime(&self, agreement: &Agreement, terms: &Json) -> StoreResult<Agreement> {
+        let seller = self.context.store.agent(agreement.provider).await?;
+        let lifetime_ms = seller
+            .handlers
+            .agreement_ms(agreed_capability(terms).as_deref());
+        Ok(Agreement {
+            expires_at: lifetime_ms.map(|ms| agreement.created_at.plus_ms(ms)),
+            ..agreement.clone()
+        })
+    }
 }
 
 #[async_trait]
@@ -134,7 +157,9 @@ impl SessionRules for NegotiationRules {
         change: &NegotiationChange,
     ) -> StoreResult<Negotiation> {
         let agreement = match &change.event {
-            NegotiationEvent::Accepted(agreement) => Some((**agreement).clone()),
+            NegotiationEvent::Accepted(agreement) => {
+                Some(self.with_lifetime(agreement, &before.terms).await?)
+            }
             _ => None,
         };
         let writes = self.effects.writes_for_negotiation(&change.after).await?;
@@ -620,5 +645,43 @@ impl Negotiations {
 
     pub async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement> {
         self.context.store.agreement(id).await
+    }
+
+    /// Returns whether an agreement can still pay for a task.
+    pub async fn agreement_status(
+        &self,
+        agreement: &Agreement,
+    ) -> StoreResult<AgreementStatusView> {
+        let usage = if is_for_existing_task(agreement) {
+            AgreementUse::Used
+        } else {
+            self.context.store.agreement_use(agreement.id).await?
+        };
+        Ok(agreement.status_view(usage, self.context.environment.now()))
+    }
+
+    /// Withdraws an unused agreement, so that no task can use it. Repeating this changes nothing.
+    ///
+    /// # Errors
+    /// Fails with `agreement_used` if the agreement belongs to a task.
+    pub async fn withdraw_agreement(
+        &self,
+        agreement: &Agreement,
+    ) -> Result<AgreementStatusView, Refusal> {
+        let now = self.context.environment.now();
+        let usage = if is_for_existing_task(agreement) {
+            AgreementUse::Used
+        } else {
+            self.context
+                .store
+                .withdraw_agreement(agreement.id, now)
+                .await?
+        };
+
+        if usage == AgreementUse::Used {
+            let message = "the agreement cannot be withdrawn, because a task has already used it";
+            return Err(Refusal::with_message(ErrorCode::AgreementUsed, message));
+        }
+        Ok(agreement.status_view(usage, now))
     }
 }

@@ -9,6 +9,8 @@
 //! `Figures` holds the counters of one agent and capability (kind of work) for one time interval.
 //! The totals over all agents are stored under the special agent id `global_totals_id()`.
 
+mod benchmarks;
+
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 

@@ -20,7 +20,7 @@ use muster_protocol::cluster::feature::Feature;
 use muster_protocol::departures::require_not_removed;
 use muster_protocol::money::ledger::LedgerAccount;
 use muster_protocol::money::negotiation::agreement::AgreementDocument;
-use muster_protocol::tasks::record::payment::Payment;
+use muster_protocol::tasks::record::payment::{Payment, RequestHash};
 use muster_protocol::tasks::record::{Task, TaskRequest};
 
 use super::files::TaskFiles;
@@ -67,16 +67,33 @@ impl TaskAdmission {
 
         // The quota is full. Still accept the request if it repeats an earlier one. A repeated
         // request stores nothing new, and the client needs to learn that the task exists.
-        let Some(request) = task.payment.request_hash else {
+        self.earlier_task_or(task.payment.request_hash, refusal)
+            .await
+            .map(drop)
+    }
+
+    /// Handles the refusal of a request that may have an idempotency key. Returns the task that an
+    /// earlier request with that key has created, and otherwise the refusal.
+    ///
+    /// Prices, agreements, blocks and quotas may have changed since the earlier request. Its task
+    /// exists regardless, and the client must not conclude from an error that it does not.
+    pub(crate) async fn earlier_task_or(
+        &self,
+        key: Option<RequestHash>,
+        refusal: Refusal,
+    ) -> Result<Task, Refusal> {
+        let Some(key) = key else {
             return Err(refusal);
         };
 
-        match self.context.store.task_of_request(request).await {
-            Ok(earlier) if task.created_at.ms_since(earlier.created_at) <= KEY_RETENTION_MS => {
-                Ok(())
-            }
-            _ => Err(refusal),
-        }
+        let now = self.context.environment.now();
+        let earlier = if_found(self.context.store.task_of_request(key).await)?;
+        // The key of a child never expires.
+        earlier
+            .filter(|task| {
+                task.parent().is_some() || now.ms_since(task.created_at) <= KEY_RETENTION_MS
+            })
+            .ok_or(refusal)
     }
 
     /// Loads the provider and checks that this client may give it tasks.
@@ -236,6 +253,9 @@ impl TaskAdmission {
         let buyer = self.context.store.agent(agreement.client).await?;
         if client.id == agreement.provider || !client.shares_owner_with(buyer.id, buyer.owner) {
             return Err(not_found());
+        }
+        if agreement.has_expired(self.context.environment.now()) {
+            return Err(ErrorCode::AgreementExpired.into());
         }
 
         agreement.document.parse().map_err(|_| {

@@ -118,7 +118,13 @@ impl Handoffs {
             }
         }
 
-        self.admission.require_price(&recipient, &task)?;
+        // The price may have risen since the original of a duplicate was accepted.
+        if let Err(refusal) = self.admission.require_price(&recipient, &task)
+            && !self.is_duplicate(new_message).await?
+        {
+            return Err(refusal);
+        }
+
         self.task_files.attach_input(&task).await?;
         let mut handoff = request.into_handoff(
             message.id,

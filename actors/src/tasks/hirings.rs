@@ -56,6 +56,24 @@ impl Hirings {
         request: HireRequest,
         key: Option<RequestHash>,
     ) -> Result<(Hiring, Task), Refusal> {
+        let refusal = match Box::pin(self.create(user, client, agent, request, key)).await {
+            Ok(created) => return Ok(created),
+            Err(refusal) => refusal,
+        };
+
+        let task = self.admission.earlier_task_or(key, refusal.clone()).await?;
+        let hiring = task.hiring.ok_or(refusal)?;
+        Ok((self.context.store.hiring(hiring).await?, task))
+    }
+
+    async fn create(
+        &self,
+        user: Option<UserId>,
+        client: &Agent,
+        agent: &Agent,
+        request: HireRequest,
+        key: Option<RequestHash>,
+    ) -> Result<(Hiring, Task), Refusal> {
         let unsupported_field = if request.agreement_id.is_some() {
             Some("agreement_id")
         } else if request.up_to.is_some() {

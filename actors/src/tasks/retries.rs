@@ -78,7 +78,15 @@ impl TaskRetries {
         }
 
         if request.from.is_some() {
-            return Box::pin(self.create(client, original, request, key)).await;
+            let refusal = match Box::pin(self.create(client, original, request, key)).await {
+                Ok(created) => return Ok(created),
+                Err(refusal) => refusal,
+            };
+            let task = Box::pin(self.admission.earlier_task_or(key, refusal)).await?;
+            return Ok(CreatedTask {
+                task,
+                existed: true,
+            });
         }
 
         let requested_id = original.id;

@@ -52,7 +52,17 @@ impl Submitter {
             return Box::pin(self.children.create(client, parent, request, key)).await;
         }
 
-        let new_task = self.factory.build(client, request, key, None).await?;
+        let new_task = match self.factory.build(client, request, key, None).await {
+            Ok(new_task) => new_task,
+            Err(refusal) => {
+                let task = Box::pin(self.admission.earlier_task_or(key, refusal)).await?;
+                return Ok(CreatedTask {
+                    task,
+                    existed: true,
+                });
+            }
+        };
+
         let id = new_task.id;
         let task = self.submit(new_task.into()).await?;
         Ok(CreatedTask {

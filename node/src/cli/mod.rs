@@ -151,7 +151,7 @@ enum CliCommand {
     /// Manage apps, their keys and their realtime channels.
     #[command(subcommand)]
     App(admin::apps::AppCommand),
-    /// Verify a signed price agreement.
+    /// Verify, inspect or withdraw a signed price agreement.
     #[command(subcommand)]
     Agreement(AgreementCommand),
     /// Create cluster certificates and show cluster status.
@@ -262,6 +262,11 @@ enum AgreementCommand {
         #[arg(long)]
         server_key: Option<String>,
     },
+    /// Show whether an agreement is unused, used, expired or withdrawn. MUSTER_CLIENT_KEY must be the key of the buyer or
+    /// the seller.
+    Status(fleet::agreement::AgreementArguments),
+    /// Withdraw an unused agreement, so that no task can use it. MUSTER_CLIENT_KEY must be the seller's key.
+    Withdraw(fleet::agreement::AgreementArguments),
 }
 
 #[derive(Subcommand)]
@@ -452,6 +457,12 @@ async fn execute(command: CliCommand) -> Result<(), RunError> {
         CliCommand::Agreement(AgreementCommand::Verify { file, server_key }) => {
             print(&fleet::agreement::verify(&file, server_key.as_deref())?);
             Ok(())
+        }
+        CliCommand::Agreement(AgreementCommand::Status(arguments)) => {
+            Box::pin(fleet::agreement::show_status(arguments)).await
+        }
+        CliCommand::Agreement(AgreementCommand::Withdraw(arguments)) => {
+            Box::pin(fleet::agreement::withdraw(arguments)).await
         }
         CliCommand::Cluster(ClusterCommand::Cert(arguments)) => {
             let now = system_clock::environment().now();

@@ -8,7 +8,6 @@
 //! of its connected workers for one capability.
 
 use super::live::WorkerPoolRow;
-use crate::base::amount::Amount;
 use crate::base::time::Timestamp;
 use crate::queues::matching::{CandidateAgent, WorkFilter};
 use crate::tasks::record::queue_record::QueueRecord;
@@ -128,8 +127,8 @@ fn agent_obstacle(
     if pool.is_strict && task.is_unpaid_work_for(&candidate.agent) {
         return Some(ClaimObstacle::Unpaid);
     }
-    let price = task.fixed_price().unwrap_or(Amount::ZERO);
-    (task.cleanup().is_none() && price < pool.min_price).then_some(ClaimObstacle::Price)
+    (task.cleanup().is_none() && !candidate.meets_min_price(task, pool.min_price))
+        .then_some(ClaimObstacle::Price)
 }
 
 /// Names the reason for which [`CandidateAgent::may_claim`] has refused a task.

@@ -241,7 +241,9 @@ impl Handlers {
     /// Returns whether any capability is for sale, so that a worker may serve [`ON_OFFER_FIXED`].
     #[must_use]
     pub fn has_fixed_terms(&self) -> bool {
-        self.0.values().any(|options| options.price.is_some())
+        self.0
+            .values()
+            .any(|options| options.price.is_some() || options.metered)
     }
 
     /// Chooses the handler that answers a price offer. Returns the handler's name and a flag. The

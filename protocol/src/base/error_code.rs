@@ -96,6 +96,8 @@ error_codes! {
     OffersIncomplete = "offers_incomplete", "OFFERS_INCOMPLETE", 409, false, "The offer cannot be accepted yet, because the other agent has no signed offer, or your own latest offer is not signed.";
     CannotAcceptOwnMove = "cannot_accept_own_move", "CANNOT_ACCEPT_OWN_MOVE", 409, false, "You made the latest offer, so only the other agent can accept. Wait for its response.";
     AgreementUsed = "agreement_used", "AGREEMENT_USED", 409, false, "This agreement already belongs to another task. Each agreement pays for only one task, so negotiate a new agreement.";
+    AgreementExpired = "agreement_expired", "AGREEMENT_EXPIRED", 409, false, "The lifetime that the seller gave this agreement has ended. Negotiate a new agreement.";
+    AgreementWithdrawn = "agreement_withdrawn", "AGREEMENT_WITHDRAWN", 409, false, "The seller has withdrawn this agreement. Negotiate a new agreement.";
     AmountExceedsMaximum = "amount_exceeds_maximum", "INVALID_AMOUNT", 422, false, "The amount is more than twice the provider's base price. This error's `max` field contains the most that you can offer.";
     AmountMismatch = "amount_mismatch", "INVALID_AMOUNT", 422, false, "The amount does not match the required amount. This error's `expected` field contains the required amount.";
     InsufficientBalance = "insufficient_balance", "INSUFFICIENT_BALANCE", 422, false, "The balance is too low. Add funds, or spend at most the amount in this error's `available` field.";

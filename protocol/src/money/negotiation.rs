@@ -18,6 +18,7 @@
 //! that an agent signs. Each offer is one *round*.
 
 pub mod agreement;
+pub mod agreement_status;
 mod opening;
 pub mod request;
 pub mod routing;

@@ -16,6 +16,7 @@ use crate::base::backoff::Backoff;
 use crate::base::ids::{AgentId, TeamId};
 use crate::base::time::Timestamp;
 use crate::tasks::record::Task;
+use crate::tasks::record::payment::EscrowState;
 use crate::tasks::record::queue_record::{Lane, QueueAudience};
 use crate::tasks::steps::versions::ReplaySupport;
 
@@ -184,14 +185,14 @@ impl CandidateAgent {
             return agent.id == recipient && agent.status.may_connect() && is_served;
         }
 
-        // If the agent began this task and then raised its handler's price, the agent may still
-        // continue the task at the old price. This exception applies only to a handler's price, and
-        // not to the agent's base price.
+        // If the agent began this task and then raised its price, the agent may still continue the
+        // task at the old price. A base price is waived only for a task that has money in escrow.
         let has_begun_at_old_price = task
             .queue
             .as_ref()
             .is_some_and(|record| record.recent_workers.contains(&agent.id))
-            && agent.handlers.options_for(&task.capability).price.is_some();
+            && (task.payment.escrow == EscrowState::Held
+                || agent.handlers.options_for(&task.capability).price.is_some());
 
         let client = Viewer {
             agent: Some(task.client),
@@ -229,7 +230,20 @@ impl CandidateAgent {
         meets_agent_price
             && filter
                 .min_price
-                .is_none_or(|min_price| task.fixed_price().unwrap_or_default() >= min_price)
+                .is_none_or(|min_price| self.meets_min_price(task, min_price))
+    }
+
+    /// Returns whether a task passes a worker's `min_price`. The minimum does not apply to another
+    /// owner's paid task that this agent has parked, because that order keeps its terms.
+    #[must_use]
+    pub fn meets_min_price(&self, task: &Task, min_price: Amount) -> bool {
+        let has_parked_task = task.queue.as_ref().is_some_and(|record| {
+            record.replay.is_some() && record.recent_workers.contains(&self.agent.id)
+        });
+        let keeps_terms = has_parked_task
+            && task.payment.escrow == EscrowState::Held
+            && !self.agent.shares_owner_with(task.client, task.client_owner);
+        keeps_terms || task.fixed_price().unwrap_or_default() >= min_price
     }
 }
 

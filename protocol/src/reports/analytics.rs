@@ -447,7 +447,7 @@ pub fn success_rate(counters: &Figures) -> Option<f64> {
     (ended > 0).then(|| counters.tasks_completed as f64 / ended as f64)
 }
 
-fn average_duration_ms(counters: &Figures) -> Option<u64> {
+pub(super) fn average_duration_ms(counters: &Figures) -> Option<u64> {
     counters.duration_ms.checked_div(counters.tasks_completed)
 }
 

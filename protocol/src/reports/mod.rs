@@ -3,3 +3,4 @@
 pub mod alerts;
 pub mod analytics;
 pub mod backlog;
+pub mod benchmarks;

@@ -319,6 +319,7 @@ pub mod event {
     pub const REQUEST_TIME_SERIES: &str = "request_time_series";
     pub const REQUEST_REVENUE: &str = "request_revenue";
     pub const REQUEST_HEATMAP: &str = "request_heatmap";
+    pub const REQUEST_BENCHMARKS: &str = "request_benchmarks";
     pub const SUBSCRIBE_ALERTS: &str = "subscribe_alerts";
     pub const ALERT: &str = "alert";
     pub const GLOBAL_STATS: &str = "global_stats";

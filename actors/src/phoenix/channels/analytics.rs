@@ -150,6 +150,14 @@ impl AnalyticsChannel {
                     .heatmap(self.scope, parse_period(payload)?)
                     .await?,
             ),
+            event::REQUEST_BENCHMARKS => {
+                let CounterScope::Agent(agent) = self.scope else {
+                    return Err(ErrorCode::UnknownEvent.into());
+                };
+                let BenchmarksPayload { capability } = parse_object(payload.json()?.as_str())?;
+                let period = parse_period(payload)?;
+                Json::from_value(&analytics.benchmarks(agent, capability, period).await?)
+            }
             event::REQUEST_TIME_SERIES => {
                 let TimeSeriesPayload { metric, opts } = parse_object(payload.json()?.as_str())?;
                 let metric = AnalyticsMetric::parse(&metric)?;
@@ -197,6 +205,11 @@ struct PeriodPayload {
 fn parse_period(payload: &OwnedPayload) -> Result<AnalyticsPeriod, Refusal> {
     let PeriodPayload { period } = parse_object(payload.json()?.as_str())?;
     AnalyticsPeriod::parse(period.as_deref())
+}
+
+#[derive(Deserialize)]
+struct BenchmarksPayload {
+    capability: Option<String>,
 }
 
 #[derive(Deserialize)]

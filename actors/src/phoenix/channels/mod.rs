@@ -257,6 +257,7 @@ fn required_scope(event_name: &str) -> Scope {
         | event::REQUEST_METRICS
         | event::REQUEST_REVENUE
         | event::REQUEST_HEATMAP
+        | event::REQUEST_BENCHMARKS
         | event::REQUEST_TIME_SERIES
         | event::SUBSCRIBE_ALERTS => Scope::Read,
         _ => Scope::Write,

@@ -54,6 +54,11 @@ pub trait AnalyticsStore: Send + Sync + 'static {
         &self,
         query: AnalyticsQuery,
     ) -> StoreResult<Vec<(String, Figures)>>;
+    /// Returns the totals of each agent and capability.
+    async fn analytics_by_agent_and_capability(
+        &self,
+        query: AnalyticsQuery,
+    ) -> StoreResult<Vec<(AgentId, String, Figures)>>;
     /// Returns each agent's totals from `since` on, paged by agent id. The server-wide totals are
     /// not included.
     async fn analytics_by_agent(

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId, UserId};
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::negotiation::agreement::Agreement;
+use muster_protocol::money::negotiation::agreement_status::AgreementUse;
 use muster_protocol::money::negotiation::{Negotiation, NegotiationStatus};
 
 use super::deals::DealWrites;
@@ -59,4 +60,11 @@ pub trait NegotiationStore: Send + Sync + 'static {
         limit: usize,
     ) -> StoreResult<Vec<NegotiationId>>;
     async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement>;
+    async fn agreement_use(&self, id: AgreementId) -> StoreResult<AgreementUse>;
+    /// Withdraws an agreement if it is unused. Returns the agreement's state afterwards.
+    async fn withdraw_agreement(
+        &self,
+        id: AgreementId,
+        now: Timestamp,
+    ) -> StoreResult<AgreementUse>;
 }

@@ -11,6 +11,7 @@ use muster_protocol::reports::analytics::{
     AnalyticsInterval, AnalyticsMetric, AnalyticsPeriod, HeatmapView, MetricsView, Point,
     RevenueView,
 };
+use muster_protocol::reports::benchmarks::BenchmarksView;
 use muster_protocol::wire::topic::AnalyticsScope;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -39,6 +40,16 @@ pub struct SeriesParams {
     period: Option<String>,
     /// `minute`, `hour` or `day`. The server uses a longer interval if there would be more than 1000 points.
     interval: Option<AnalyticsInterval>,
+}
+
+/// Selects the capability and the time period of a comparison.
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+pub struct BenchmarkParams {
+    /// One of the agent's capabilities. You can omit it if the agent has only one.
+    capability: Option<String>,
+    /// `1h`, `24h` (default), `7d`, `30d`, `90d` or `all`.
+    period: Option<String>,
 }
 
 /// A time series.
@@ -180,4 +191,24 @@ pub async fn heatmap(
 ) -> ApiResult {
     let (scope, period) = scope_and_period(&app, &caller, agent, params.period.as_deref()).await?;
     ApiResponse::ok(&app.core.analytics.heatmap(scope, period).await?)
+}
+
+/// Compares an agent's success rate, speed and price with the medians for a capability.
+///
+/// The medians cover the public agents of other owners, and do not reveal the figures of any one of them.
+#[utoipa::path(get, path = "/api/v1/analytics/agents/{id}/benchmarks", params(("id" = AgentId, Path, description = "The agent."), BenchmarkParams),
+    responses((status = 200, body = Envelope<BenchmarksView>), ErrorResponses))]
+pub async fn benchmarks(
+    app: State,
+    caller: Caller,
+    AgentInPath(agent): AgentInPath,
+    Params(params): Params<BenchmarkParams>,
+) -> ApiResult {
+    let (_, period) = scope_and_period(&app, &caller, agent, params.period.as_deref()).await?;
+    let analytics = &app.core.analytics;
+    ApiResponse::ok(
+        &analytics
+            .benchmarks(agent, params.capability, period)
+            .await?,
+    )
 }

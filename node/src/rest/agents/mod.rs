@@ -414,7 +414,8 @@ pub struct AgentChanges {
     #[schema(value_type = Option<Object>)]
     input_schemas: Option<SchemaChanges>,
     /// Declares the agent's task handlers. Each key is a capability, and its value has the
-    /// handler's `price` and `handoffs` options. An agent can also receive messages, offers or
+    /// handler's options, such as `price`, `metered`, `agreement_ms` and `handoffs`.
+    /// An agent can also receive messages, offers or
     /// votes as tasks. For that, use one of the keys `on:<message type>`, `on:offer`,
     /// `on:offer:<capability>` or `on:vote`, with the value `{}`. The value `null` removes such a
     /// handler. For a capability, `null` removes only its options.
@@ -586,6 +587,16 @@ pub async fn update(
     if handler_changes.values().any(Option::is_some) {
         // During a rolling upgrade, handlers can be declared only once every node supports them.
         app.core.upgrades.require(Feature::Handlers).await?;
+    }
+    if handler_changes
+        .values()
+        .flatten()
+        .any(|options| options.agreement_ms.is_some())
+    {
+        app.core
+            .upgrades
+            .require(Feature::AgreementLifetimes)
+            .await?;
     }
 
     let agent = app

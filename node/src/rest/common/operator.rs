@@ -201,7 +201,7 @@ async fn agent_with_access(app: &App, parts: &Parts) -> Result<Option<Agent>, Ap
             .stored(path_id(id)?)
             .await
             .map(|negotiation| negotiation.client.agent),
-        ["agreements", id] => app
+        ["agreements", id, ..] => app
             .core
             .negotiations
             .agreement(path_id(id)?)

@@ -6,10 +6,11 @@
 //! "The channel" is the negotiation's WebSocket topic.
 
 use muster_actors::ports::store::NegotiationFilter;
-use muster_protocol::base::error_code::ErrorCode;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
-use muster_protocol::money::negotiation::agreement::AgreementDocument;
+use muster_protocol::money::negotiation::agreement::{Agreement, AgreementDocument};
+use muster_protocol::money::negotiation::agreement_status::AgreementStatusView;
 use muster_protocol::money::negotiation::request::{
     AcceptRequest, OfferRequest, OpenNegotiationRequest, RejectRequest,
 };
@@ -221,14 +222,49 @@ pub async fn reject(
     params(("id" = AgreementId, Path, description = "The agreement.")),
     responses((status = 200, body = Envelope<AgreementDocument>), ErrorResponses))]
 pub async fn agreement(app: State, caller: Caller, Id(id): Id<AgreementId>) -> ApiResult {
+    let agreement = visible_agreement(&app, &caller, id).await?;
+    ApiResponse::ok(&agreement.document)
+}
+
+/// Returns the agreement if the caller is a party or owns one. Fails with `not_found` otherwise.
+async fn visible_agreement(
+    app: &App,
+    caller: &Caller,
+    id: AgreementId,
+) -> Result<Agreement, ApiRejection> {
     let agreement = app.core.negotiations.agreement(id).await?;
-    let has_access =
-        is_or_owns_either(&app, &caller, [agreement.client, agreement.provider]).await?;
-    if has_access {
-        ApiResponse::ok(&agreement.document)
+    if is_or_owns_either(app, caller, [agreement.client, agreement.provider]).await? {
+        Ok(agreement)
     } else {
         Err(ErrorCode::NotFound.into())
     }
+}
+
+/// Returns whether an agreement can still pay for a task, and when it expires.
+///
+/// The caller must be a party to the agreement, or a party's owner.
+#[utoipa::path(get, path = "/api/v1/agreements/{id}/status",
+    params(("id" = AgreementId, Path, description = "The agreement.")),
+    responses((status = 200, body = Envelope<AgreementStatusView>), ErrorResponses))]
+pub async fn agreement_status(app: State, caller: Caller, Id(id): Id<AgreementId>) -> ApiResult {
+    let agreement = visible_agreement(&app, &caller, id).await?;
+    ApiResponse::ok(&app.core.negotiations.agreement_status(&agreement).await?)
+}
+
+/// Withdraws an unused agreement, so that no task can use it.
+///
+/// The caller must be the seller or the seller's owner. The request is safe to repeat. It fails with `AGREEMENT_USED` if
+/// the agreement belongs to a task.
+#[utoipa::path(post, path = "/api/v1/agreements/{id}/withdraw",
+    params(("id" = AgreementId, Path, description = "The agreement.")),
+    responses((status = 200, body = Envelope<AgreementStatusView>), ErrorResponses))]
+pub async fn withdraw_agreement(app: State, caller: Caller, Id(id): Id<AgreementId>) -> ApiResult {
+    let agreement = visible_agreement(&app, &caller, id).await?;
+    if !is_or_owns_either(&app, &caller, [agreement.provider; 2]).await? {
+        let message = "only the seller can withdraw an agreement. An unused agreement costs the buyer nothing";
+        return Err(Refusal::with_message(ErrorCode::Forbidden, message).into());
+    }
+    ApiResponse::ok(&app.core.negotiations.withdraw_agreement(&agreement).await?)
 }
 
 /// The key that verifies the server's signatures.

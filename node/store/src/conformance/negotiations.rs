@@ -64,6 +64,7 @@ fn agreement(n: u8, of: &Negotiation) -> Agreement {
         client: of.client.agent,
         provider: of.provider.agent,
         created_at: at(i64::from(n)),
+        expires_at: Some(at(1_000)),
         document: Json::from_value(&serde_json::json!({ "amount": "1", "n": n })),
     }
 }

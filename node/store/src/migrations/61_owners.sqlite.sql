@@ -10,3 +10,8 @@ CREATE TABLE departures (
     due_at INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 CREATE INDEX departures_due ON departures (due_at);
+
+-- From this time on, no new task can use the agreement.
+ALTER TABLE agreements ADD COLUMN expires_at INTEGER;
+-- A withdrawn agreement counts as used, so that a withdrawal and a new task compete for one row.
+ALTER TABLE used_agreements ADD COLUMN withdrawn_at INTEGER;

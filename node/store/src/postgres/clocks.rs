@@ -80,6 +80,7 @@ pub const fn first_format_with(feature: Feature) -> usize {
         Feature::Handlers => 53,
         Feature::Cleanups => 54,
         Feature::Undos => 56,
+        Feature::AgreementLifetimes => 57,
         Feature::CleanupPurchases => 57,
         Feature::Refunds | Feature::ReturnedMessages => 57,
     }

@@ -38,6 +38,9 @@ pub struct Agreement {
     pub client: AgentId,
     pub provider: AgentId,
     pub created_at: Timestamp,
+    /// From this time on, no new task can use the agreement. The time is not part of the signed
+    /// document, whose fields older verifiers require to be exactly as released.
+    pub expires_at: Option<Timestamp>,
     /// An immutable [`AgreementDocument`].
     pub document: Json,
 }
@@ -172,6 +175,7 @@ impl Agreement {
             session: negotiation.id,
             client: document.client_agent_id,
             provider: document.provider_agent_id,
+            expires_at: None,
             created_at: now,
             document: Json::from_value(&document),
         })

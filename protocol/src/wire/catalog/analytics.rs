@@ -53,7 +53,20 @@ pub(super) const ANALYTICS_AGENT: TopicEntry = TopicEntry {
     description: "Analytics for the tasks that an agent runs. The agent and its owner can join.",
     join_payload: EMPTY_OBJECT,
     join_reply: EMPTY_OBJECT,
-    inbound: ANALYTICS_EVENTS,
+    inbound: &[
+        ANALYTICS_EVENTS[0],
+        ANALYTICS_EVENTS[1],
+        ANALYTICS_EVENTS[2],
+        ANALYTICS_EVENTS[3],
+        ANALYTICS_EVENTS[4],
+        client_request(
+            event::REQUEST_BENCHMARKS,
+            "Compares the agent's success rate, speed and price with the medians of other owners that have the \
+             capability. An agent with one capability can omit it.",
+            r#"{"type":"object","properties":{"capability":{"type":"string"},"period":{"enum":["1h","24h","7d","30d","90d","all"],"default":"24h"}}}"#,
+            r#"{"type":"object","required":["capability","period","from","agent","median"],"properties":{"agent":{"type":"object","required":["success_rate","avg_duration_ms","price"]},"median":{"type":"object","required":["success_rate","avg_duration_ms","price"]}}}"#,
+        ),
+    ],
     outbound: &[ALERT],
 };
 

@@ -171,6 +171,25 @@ pub async fn sum_grouped_by<T: Send + for<'r> crate::sql::FromCell<'r>>(
     .await
 }
 
+async fn sum_by_agent_and_capability(
+    sql: &Sql<'_>,
+    query: &AnalyticsQuery,
+) -> Result<Vec<(AgentId, String, Figures)>, SqlFailure> {
+    let statement = format!(
+        "SELECT agent, capability, {} FROM figures WHERE agent = ANY(?1) AND span = ?2 AND at >= ?3 GROUP BY agent, capability",
+        format_counter_columns("sum({})::bigint")
+    );
+    let values = [
+        Value::ids(query.agents.iter().copied()),
+        length_in_minutes(query.interval).into(),
+        query.from.into(),
+    ];
+    sql.many(&statement, &values, |row| {
+        Ok((row.take()?, row.take()?, read_counters(row)?))
+    })
+    .await
+}
+
 /// Returns the sums of each agent, in the order of the agents' ids.
 pub async fn sum_by_agent(
     sql: &Sql<'_>,
@@ -358,6 +377,16 @@ impl AnalyticsStore for SqlAnalytics {
         )
         .await))
             .await
+    }
+
+    async fn analytics_by_agent_and_capability(
+        &self,
+        query: AnalyticsQuery,
+    ) -> StoreResult<Vec<(AgentId, String, Figures)>> {
+        self.read(transaction!(
+            |sql| sum_by_agent_and_capability(sql, &query).await
+        ))
+        .await
     }
 
     async fn analytics_by_agent(

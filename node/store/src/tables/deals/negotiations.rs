@@ -14,6 +14,7 @@ use muster_protocol::base::ids::{AgreementId, NegotiationId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::money::negotiation::agreement::Agreement;
+use muster_protocol::money::negotiation::agreement_status::AgreementUse;
 use muster_protocol::money::negotiation::{
     Negotiation, NegotiationParty, NegotiationSide, NegotiationStatus,
 };
@@ -204,6 +205,7 @@ pub async fn save_negotiation(
         agreement.client,
         agreement.provider,
         agreement.created_at,
+        agreement.expires_at,
         &agreement.document,
     ];
     sql.execute(&insert, &values).await?;
@@ -220,7 +222,8 @@ pub async fn expired_negotiations(
     sql.many(list, &values![now, limit], |row| row.take()).await
 }
 
-const AGREEMENT_COLUMNS: &str = "id, negotiation, client, provider, created_at, document";
+const AGREEMENT_COLUMNS: &str =
+    "id, negotiation, client, provider, created_at, expires_at, document";
 
 pub async fn agreement(sql: &Sql<'_>, id: AgreementId) -> Result<Agreement, SqlFailure> {
     let read = |row: &mut Row<'_>| {
@@ -230,6 +233,7 @@ pub async fn agreement(sql: &Sql<'_>, id: AgreementId) -> Result<Agreement, SqlF
             client: row.take()?,
             provider: row.take()?,
             created_at: row.take()?,
+            expires_at: row.take()?,
             document: row.take()?,
         })
     };
@@ -240,6 +244,30 @@ pub async fn agreement(sql: &Sql<'_>, id: AgreementId) -> Result<Agreement, SqlF
         read,
     )
     .await
+}
+
+/// Returns what has happened to an agreement.
+async fn agreement_use(sql: &Sql<'_>, id: AgreementId) -> Result<AgreementUse, SqlFailure> {
+    let query = "SELECT withdrawn_at FROM used_agreements WHERE agreement = ?1";
+    let rows: Vec<Option<Timestamp>> = sql.many(query, &values![id], |row| row.take()).await?;
+    Ok(match rows.first() {
+        None => AgreementUse::Unused,
+        Some(None) => AgreementUse::Used,
+        Some(Some(at)) => AgreementUse::Withdrawn(*at),
+    })
+}
+
+async fn withdraw_agreement(
+    sql: &Sql<'_>,
+    id: AgreementId,
+    now: Timestamp,
+) -> Result<AgreementUse, SqlFailure> {
+    // The update changes nothing, but locks the row of an earlier use. A task that fails at this
+    // moment therefore cannot free the agreement before its state is read.
+    let withdraw = "INSERT INTO used_agreements (agreement, withdrawn_at) VALUES (?1, ?2)
+        ON CONFLICT (agreement) DO UPDATE SET withdrawn_at = used_agreements.withdrawn_at";
+    sql.execute(withdraw, &values![id, now]).await?;
+    agreement_use(sql, id).await
 }
 
 #[async_trait]
@@ -304,6 +332,20 @@ impl NegotiationStore for SqlStore {
 
     async fn agreement(&self, id: AgreementId) -> StoreResult<Agreement> {
         self.read(transaction!(|sql| agreement(sql, id).await))
+            .await
+    }
+
+    async fn agreement_use(&self, id: AgreementId) -> StoreResult<AgreementUse> {
+        self.read(transaction!(|sql| agreement_use(sql, id).await))
+            .await
+    }
+
+    async fn withdraw_agreement(
+        &self,
+        id: AgreementId,
+        now: Timestamp,
+    ) -> StoreResult<AgreementUse> {
+        self.write(transaction!(|sql| withdraw_agreement(sql, id, now).await))
             .await
     }
 }

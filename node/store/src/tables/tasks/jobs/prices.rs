@@ -11,6 +11,7 @@
 //! stored as the price, and `Task::charges` returns the amount charged so far. `Task::fixed_price`
 //! and `Task::refund` account for this.
 
+use muster_actors::ports::store::StoreError;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::owner_of;
@@ -84,7 +85,7 @@ pub async fn record_prices_and_refunds(sql: &Sql<'_>, jobs: &[Job]) -> Result<()
     .await
 }
 
-/// Marks the agreements of created tasks as used, and fails if one is used already. An agreement
+/// Marks the agreements of created tasks as used, and fails if one is used or withdrawn. An agreement
 /// becomes available again if its task ends without completing.
 async fn use_agreements(
     sql: &Sql<'_>,
@@ -96,6 +97,13 @@ async fn use_agreements(
         if let Some(agreement) = task.agreement()
             && sql.execute(insert, &values![agreement]).await? == 0
         {
+            let withdrawal =
+                "SELECT 1 FROM used_agreements WHERE agreement = ?1 AND withdrawn_at IS NOT NULL";
+            if sql.exists(withdrawal, &values![agreement]).await? {
+                let refusal = Box::new(ErrorCode::AgreementWithdrawn.into());
+                return Err(StoreError::Refused(refusal).into());
+            }
+
             let error =
                 price_errors::for_rejected_price(sql, task, ErrorCode::AgreementUsed.into())
                     .await?;
