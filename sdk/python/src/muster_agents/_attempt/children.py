@@ -19,7 +19,7 @@ from .._rest.api import path_of
 from .._rest.targets import agent_id
 from .._shared.documents import Child, ChildRequest, CreatedChild, Refusal
 from .._shared.encoding import checked_depth
-from .._shared.errors import Fatal, MusterError, NotFound, error_class
+from .._shared.errors import Fatal, MusterError, NoDeal, NotFound, error_class
 from .._shared.values import copy_json, encode
 
 if TYPE_CHECKING:
@@ -48,8 +48,10 @@ def has_ended(child: Child) -> bool:
     return child["status"] not in ("pending", "in_progress")
 
 
-def refusal_error(refusal: Refusal) -> MusterError:
+def refusal_error(refusal: Refusal) -> MusterError | NoDeal:
     code = refusal["reason"]
+    if code in ("agreement_expired", "agreement_withdrawn"):
+        return NoDeal(refusal.get("message", code))
     return error_class(_STATUSES.get(code, 400), code)(refusal.get("message", code), code, refusal)
 
 

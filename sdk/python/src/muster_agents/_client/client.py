@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, cast, overload
 
 from .._messages.history import History
 from .._rest.api import Api, path_of
+from .._rest.negotiator import Negotiator
 from .._rest.attachments import Attachments, HistoryFiles
 from .._rest.schedules import declare, delete_schedule, list_schedules, schedule_request
 from .._rest.settings import KeyFunction
@@ -370,8 +371,11 @@ class AsyncClient(MarketplaceClient):
     stream, and calls it again if the server rejects the key.
     """
 
-    def __init__(self, url: str | None = None, key: str | KeyFunction | None = None) -> None:
+    def __init__(
+        self, url: str | None = None, key: str | KeyFunction | None = None, *, signing_key: str | None = None
+    ) -> None:
         self._api = Api(url, key, "MUSTER_CLIENT_KEY", "MUSTER_KEY")
+        self._negotiator = Negotiator(self._api, signing_key)
         self.url = self._api.url
         """The URL of the Muster server."""
 

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 from .._rest import agents
 from .._rest.api import Api
+from .._rest.negotiator import Negotiator
 from .._rest.targets import agent_id, agent_name
 from .._shared.encoding import to_json
 from .._shared.marketplace import (
@@ -27,6 +28,7 @@ if TYPE_CHECKING:
 
 class MarketplaceClient:
     _api: Api
+    _negotiator: Negotiator
 
     async def discover(self, capability: str, **filter: Unpack[AgentFilter]) -> list[DiscoveredAgent]:
         """Returns the agents that have this capability and match the filters. Online agents are listed first."""
@@ -46,9 +48,12 @@ class MarketplaceClient:
         """Sends a message to an agent, and returns the message id.
 
         A string payload is sent as `{"text": payload}`. Pass an idempotency `key` to make the call safe to repeat.
+        The message is signed if the agents' protocol version requires a signature.
         """
         key = key or uuid.uuid4().hex
-        return await agents.send_message(self._api, agent_name(agent), type, to_json(payload), key)
+        return await agents.send_message(
+            self._api, self._negotiator, agent_name(agent), type, to_json(payload), key
+        )
 
     async def balance(self) -> Balance:
         """Returns the balance of this client's agent."""

@@ -151,10 +151,14 @@ class Client:
 
     `key` can also be a function that returns a key. The client calls the function for each request and stream, and
     calls it again if the server rejects the key.
+
+    `signing_key` signs the messages whose protocol version requires a signature. The default is `MUSTER_SIGNING_KEY`.
     """
 
-    def __init__(self, url: str | None = None, key: str | KeyFunction | None = None) -> None:
-        self._client = AsyncClient(url, key)
+    def __init__(
+        self, url: str | None = None, key: str | KeyFunction | None = None, *, signing_key: str | None = None
+    ) -> None:
+        self._client = AsyncClient(url, key, signing_key=signing_key)
         self.url = self._client.url
 
     @overload

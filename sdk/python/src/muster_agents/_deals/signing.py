@@ -23,7 +23,7 @@ class SigningKey:
             from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
         except ImportError:
             message = (
-                "Negotiating requires the optional signing dependency. Run: pip install "
+                "Offers and signed messages require the optional signing dependency. Run: pip install "
                 "'muster-agents[signing]'."
             )
             raise MusterError(message, "no_signing_key") from None

@@ -1,4 +1,4 @@
-"""Builds the texts that agents sign in a price negotiation, as docs/signing.md defines them.
+"""Builds the texts that agents sign in price negotiations and messages, as docs/signing.md defines them.
 
 The library builds these texts itself, so that a server cannot choose what is signed.
 
@@ -27,6 +27,10 @@ def accept_statement(
     return _statement(
         "negotiation.accept", session, signer, amount, client_offer, provider_offer, _hash(terms)
     )
+
+
+def message_statement(sender: str, recipient: str, type: str, version: str, key: str, payload: object) -> str:
+    return _statement("message", sender, recipient, type, version, key, _hash(payload))
 
 
 def canonical_json(value: object) -> str:

@@ -52,7 +52,7 @@ async def send(attempt: Attempt, agent: AgentTarget, type: str, payload: Any) ->
 
     async def post() -> str:
         key = await request_key(attempt, *message)
-        return await agents.send_message(attempt.api, *message, key, attempt.task["id"])
+        return await agents.send_message(attempt.api, attempt.negotiator, *message, key, attempt.task["id"])
 
     return await request_once(attempt, Step(f"send {type} to {recipient}"), post, *message, is_effect=True)
 

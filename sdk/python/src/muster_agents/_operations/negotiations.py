@@ -8,7 +8,8 @@ Amounts of money are in millionths of a unit (*micros*).
 """
 
 import functools
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from typing import TypedDict
 
 from .._attempt.attempt import Attempt
@@ -16,10 +17,11 @@ from .._deals.bargaining import Offers, buyer_move
 from .._rest.targets import agent_id, agent_name
 from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import Negotiation
-from .._shared.errors import Fatal, NoDeal, NotFound
+from .._shared.errors import Fatal, MusterError, NoDeal, NotFound
 from .._shared.marketplace import AgentTarget, Deal
 from .._shared.options import Amount
-from .._shared.values import without_none
+from .._shared.values import Duration, milliseconds, timestamp_ms, without_none
+from .._shared.warnings import option_ignored
 from .events import DEAL_PREFIX, receive
 from .messaging import request_once
 from .steps import Step, idempotency_key
@@ -27,6 +29,7 @@ from .steps import Step, idempotency_key
 # When a task ends, the server rejects its open negotiations on the buyer's behalf, with this reason. A retry
 # of the task then opens a new negotiation.
 _TASK_ENDED = "its task has ended"
+_SELLER_ERRORS = ("agent_unavailable", "capability_mismatch", "amount_exceeds_maximum")
 
 
 class _NegotiationState(TypedDict):
@@ -58,8 +61,30 @@ def _to_state(attempt: Attempt, negotiation: Negotiation) -> _NegotiationState:
     }
 
 
+@contextmanager
+def _seller_errors_as_no_deal(seller: str) -> Iterator[None]:
+    """Converts the errors that the seller has caused. The buyer's own mistakes stay as they are.
+
+    Use this inside a step. A step that an earlier release recorded with the original error then raises the
+    same error in a replay.
+    """
+    try:
+        yield
+    except MusterError as error:
+        is_about_seller = error.code in _SELLER_ERRORS or error.details.get("field") == "to_agent_id"
+        # `negotiate` converts `NotFound`, as earlier releases did.
+        if is_about_seller and not isinstance(error, NotFound):
+            raise NoDeal(f"there is no deal with {seller}: {error}") from error
+        raise
+
+
 async def negotiate(
-    attempt: Attempt, agent: AgentTarget, offer: Amount, limit: Amount | None, capability: str | None
+    attempt: Attempt,
+    agent: AgentTarget,
+    offer: Amount,
+    limit: Amount | None,
+    capability: str | None,
+    timeout: Duration | None,
 ) -> Deal:
     # Fail early if the caller is a LangGraph node, because a node could open the negotiation but not wait for
     # the seller. `scope()` raises an error inside a node.
@@ -74,6 +99,10 @@ async def negotiate(
             "that you will pay"
         )
 
+    timeout_ms = None if timeout is None else milliseconds(timeout)
+    if timeout_ms == 0:
+        raise Fatal("`timeout` must be positive")
+
     if (
         capability is None
         and isinstance(agent, Mapping)
@@ -82,9 +111,9 @@ async def negotiate(
         capability = agent_capability
 
     try:
-        result = await _bargain(attempt, seller, bid, limit_micros, capability)
+        result = await _bargain(attempt, seller, bid, limit_micros, capability, timeout_ms)
         while result["status"] in ("withdrawn", "expired"):
-            result = await _bargain(attempt, seller, bid, limit_micros, capability)
+            result = await _bargain(attempt, seller, bid, limit_micros, capability, timeout_ms)
     except NotFound as error:
         raise NoDeal(f"the agent {seller} was not found, or does not accept work from you") from error
 
@@ -98,7 +127,7 @@ async def negotiate(
 
 
 async def _bargain(
-    attempt: Attempt, seller: str, bid: int, limit: int, capability: str | None
+    attempt: Attempt, seller: str, bid: int, limit: int, capability: str | None, timeout_ms: int | None
 ) -> _NegotiationState:
     """Runs one negotiation to its end.
 
@@ -110,10 +139,17 @@ async def _bargain(
         seller_id = await agent_id(attempt.api, seller)
         terms = without_none(capability=capability)
         id = await idempotency_key(attempt)
-        return _to_state(
-            attempt, await attempt.negotiator.open(id, seller_id, bid, terms, attempt.task["id"])
-        )
+        with _seller_errors_as_no_deal(seller):
+            negotiation = await attempt.negotiator.open(
+                id, seller_id, bid, terms, attempt.task["id"], timeout_ms
+            )
 
+        lifetime_ms = timestamp_ms(negotiation["expires_at"]) - timestamp_ms(negotiation["created_at"])
+        if timeout_ms and lifetime_ms > timeout_ms:
+            attempt.warn(option_ignored("timeout", "the server is too old for it"))
+        return _to_state(attempt, negotiation)
+
+    # The timeout is not among the step's arguments, so that adding one does not disturb parked tasks.
     opening = Step(f"negotiate with {seller}")
     state = await request_once(attempt, opening, open, bid, limit, capability)
     id = state["negotiation_id"]
@@ -135,9 +171,9 @@ async def _respond(attempt: Attempt, id: str, limit: int, opening_task_id: str) 
     negotiation = await attempt.negotiator.read(id)
     is_own_turn = negotiation["offers"][-1]["agent_id"] == negotiation["provider_agent_id"]
     if negotiation["status"] == "open" and is_own_turn:
-        negotiation = await attempt.negotiator.move(
-            negotiation, buyer_move(Offers.from_negotiation(negotiation), limit)
-        )
+        move = buyer_move(Offers.from_negotiation(negotiation), limit)
+        with _seller_errors_as_no_deal(negotiation["provider_agent_id"]):
+            negotiation = await attempt.negotiator.move(negotiation, move)
     # Raise `NoDeal` inside the step, so that the step fails. If the task then fails and is retried, the retry
     # runs this step again and opens a new negotiation.
     if negotiation["status"] == "expired" and opening_task_id == attempt.task["id"]:

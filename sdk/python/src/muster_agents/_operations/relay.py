@@ -28,6 +28,10 @@ from .._shared.errors import MusterError, Unavailable
 _FIRST_CHECK_SECONDS = 1
 _CHECK_SECONDS = 5
 _PAUSE_MS = 5_000
+# A task leaves the worker if its child is silent for this long, and the server wakes the task when the child
+# writes again. Leaving restarts the copied output, so the task stays longer if the worker has free slots.
+_SILENCE_SECONDS_IF_FULL = 5
+_SILENCE_SECONDS_MAX = 60
 
 
 class Relay:
@@ -39,8 +43,9 @@ class Relay:
         self._attempt = attempt
         self._scope = scope
         self._child_id = child_id
-        self._is_child_running = True
+        self._is_child_active = True
         self._next_check_at = 0.0
+        self._last_event_at = time.monotonic()
         self._tasks: list[asyncio.Task[None]] = []
 
     @asynccontextmanager
@@ -82,7 +87,7 @@ class Relay:
         The task need not stay while the handler has other open operations. In that case the child's output is
         only buffered, so readers lose nothing if the task leaves the worker (is parked).
         """
-        expects_parts = self._is_child_running or not self._stream.is_caught_up
+        expects_parts = self._is_child_active or not self._stream.is_caught_up
         return expects_parts and self._attempt.replay.may_send(self._scope)
 
     async def _follow(self) -> None:
@@ -136,6 +141,7 @@ class Relay:
 
     def _start(self) -> None:
         if not self._tasks:
+            self._last_event_at = time.monotonic()
             self._next_check_at = time.monotonic() + _FIRST_CHECK_SECONDS
             self._tasks = [asyncio.create_task(self._read()), asyncio.create_task(self._watch_child())]
 
@@ -150,7 +156,8 @@ class Relay:
                         self._stream.finish_from(await attempt.api.turn(self._child_id))
                     else:
                         self._stream.add(name, event)
-                    self._is_child_running = True
+                    self._is_child_active = True
+                    self._last_event_at = time.monotonic()
                     self._next_check_at = time.monotonic() + _FIRST_CHECK_SECONDS
                     attempt.wake(self._scope)
         except Unavailable as error:
@@ -161,12 +168,17 @@ class Relay:
             # with a gap in its output.
             attempt.fail_with(error)
 
+    def _is_silent(self) -> bool:
+        is_full = self._attempt.transport.needs_slot()
+        seconds_max = _SILENCE_SECONDS_IF_FULL if is_full else _SILENCE_SECONDS_MAX
+        return time.monotonic() - self._last_event_at >= seconds_max
+
     async def _watch_child(self) -> None:
         """Polls whether the child is running.
 
         If the child is not running, it may be waiting for the place that this task occupies on the worker.
         This task is then allowed to leave the worker (to be parked). The server resumes this task when a
-        worker claims the child.
+        worker claims the child. A child that has been silent for long is treated in the same way.
         """
         while True:
             if (seconds := self._next_check_at - time.monotonic()) > 0:
@@ -179,7 +191,7 @@ class Relay:
                 # The status alone is not enough. A child that is assigned to a specific agent stays
                 # `in_progress` even after its worker is lost.
                 is_waiting = child["status"] == "pending" or child.get("waiting_for")
-                self._is_child_running = not is_waiting or self._stream.read_seq > seq
+                self._is_child_active = not (is_waiting or self._is_silent()) or self._stream.read_seq > seq
                 # This worker may never be notified that the child has ended. The server notifies only the
                 # agent that created the child, and this worker may belong to a different agent.
                 if has_ended(child):

@@ -8,12 +8,17 @@ from typing import cast
 from .._deals.bargaining import Accept, Counter, Move, Offers, Reject
 from .._deals.signing import SigningKey
 from .._deals.statements import accept_statement, offer_statement
-from .._shared.amounts import format_amount
+from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import Negotiation
 from .._shared.errors import MusterError, Unavailable
 from .._shared.values import Object
 from .api import Api, path_of
 from .settings import find_signing_key
+
+
+def is_key_error(error: MusterError) -> bool:
+    """Returns whether the error says that this program has no usable signing key."""
+    return error.code in ("no_signing_key", "invalid_signing_key")
 
 
 class Negotiator:
@@ -29,17 +34,36 @@ class Negotiator:
             self._signer = await self._register(key), key
         return self._signer
 
-    async def open(self, id: str, seller: str, amount: int, terms: Object, task_id: str) -> Negotiation:
+    async def open(
+        self, id: str, seller: str, amount: int, terms: Object, task_id: str, timeout_ms: int | None
+    ) -> Negotiation:
         agent, key = await self.signer()
-        body = {
-            "session_id": id,
-            "to_agent_id": seller,
-            "amount": format_amount(amount),
-            "terms": terms,
-            "signature": key.sign(offer_statement(id, agent, 1, amount, terms)),
-            "waiting_task_id": task_id,
-        }
-        return cast(Negotiation, await self._api.request("POST", "/api/v1/negotiations", body))
+
+        async def send_offer(amount: int) -> Negotiation:
+            body = {
+                "session_id": id,
+                "to_agent_id": seller,
+                "amount": format_amount(amount),
+                "terms": terms,
+                "signature": key.sign(offer_statement(id, agent, 1, amount, terms)),
+                "waiting_task_id": task_id,
+                "timeout_ms": timeout_ms,
+            }
+            try:
+                return cast(Negotiation, await self._api.request("POST", "/api/v1/negotiations", body))
+            except MusterError as error:
+                if error.code != "already_exists":
+                    raise
+                # An earlier attempt has opened the negotiation, and the seller's price has changed since.
+                return await self.read(id)
+
+        try:
+            return await send_offer(amount)
+        except MusterError as error:
+            if error.code != "amount_exceeds_maximum":
+                raise
+            # The server allows at most twice the seller's price, so offer a cheap seller its price.
+            return await send_offer(micros_of(error.details["max"]) // 2)
 
     async def read(self, id: str) -> Negotiation:
         return cast(Negotiation, await self._api.request("GET", path_of("negotiations", id)))

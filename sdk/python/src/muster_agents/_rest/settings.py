@@ -58,7 +58,7 @@ def find_signing_key(argument: str | None) -> str:
     if seed := argument or setting("MUSTER_SIGNING_KEY"):
         return seed.strip(_BLANKS_AND_QUOTES)
     advice = "Set MUSTER_SIGNING_KEY, or run `muster init` to create a key"
-    raise MusterError(f"Negotiating needs a signing key. {advice}.", "no_signing_key")
+    raise MusterError(f"Offers and signed messages need a signing key. {advice}.", "no_signing_key")
 
 
 def _checked_key(value: object, error_message: str) -> str:

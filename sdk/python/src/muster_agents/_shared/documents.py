@@ -241,3 +241,5 @@ class Negotiation(TypedDict):
     ended_by: str | None
     reason: str | None
     agreement_id: str | None
+    created_at: str
+    expires_at: str

@@ -124,7 +124,7 @@ class StrictStop(Fatal):
 
 
 class NoDeal(Fatal):
-    """A negotiation ended without an agreement within the price limit.
+    """A seller will not deal within the price limit. The message gives the reason.
 
     If the handler does not catch `NoDeal`, the task fails immediately, even if it has tries left.
     """

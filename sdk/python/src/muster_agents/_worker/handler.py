@@ -22,6 +22,8 @@ task's stream.
 """
 
 ON_OFFER = "on:offer"
+# The server gives this handler the offers for all capabilities that are not negotiable.
+ON_OFFER_FIXED = "on:offer:*"
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from .._shared.amounts import format_amount, micros_of
 from .._shared.errors import Fatal, MusterError, NotFound, Unauthorized
 from .._shared.options import Amount
 from .._shared.values import Object
-from .handler import ON_OFFER, Handler, Registration, run_handler
+from .handler import ON_OFFER, ON_OFFER_FIXED, Handler, Registration, run_handler
 from .task import Task
 
 
@@ -58,6 +58,11 @@ def requiring_price(handler: Handler, price: int) -> Handler:
     return run
 
 
+def _needs_signing_key(registration: Registration) -> bool:
+    # A seller with fixed prices works without a key, and then rejects offers.
+    return registration.answers_offers and registration.capability != ON_OFFER_FIXED
+
+
 async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Collection[Registration]) -> str:
     """Declares the capabilities and handlers, and returns the agent's id."""
     # A value of None removes the schema or the options that an earlier deployment declared.
@@ -71,7 +76,7 @@ async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Coll
     body = {"add_capabilities": list(schemas), "input_schemas": schemas, "handlers": handlers}
 
     try:
-        if any(registration.answers_offers for registration in registrations):
+        if any(map(_needs_signing_key, registrations)):
             await negotiator.signer()
         agent = await api.request("PUT", "/api/v1/agents/me", body)
     except (NotFound, Unauthorized) as error:

@@ -303,10 +303,17 @@ class SyncTask(TaskFields):
         block_on(self._loop, self._task.publish(channel, data))
 
     def negotiate(
-        self, agent: AgentTarget, *, offer: Amount, limit: Amount | None = None, capability: str | None = None
+        self,
+        agent: AgentTarget,
+        *,
+        offer: Amount,
+        limit: Amount | None = None,
+        capability: str | None = None,
+        timeout: Duration | None = None,
     ) -> Deal:
         return block_on(
-            self._loop, self._task.negotiate(agent, offer=offer, limit=limit, capability=capability)
+            self._loop,
+            self._task.negotiate(agent, offer=offer, limit=limit, capability=capability, timeout=timeout),
         )
 
     def vote(

@@ -558,11 +558,18 @@ class Task(TaskFields):
         await messaging.publish(self._attempt, channel, data)
 
     async def negotiate(
-        self, agent: AgentTarget, *, offer: Amount, limit: Amount | None = None, capability: str | None = None
+        self,
+        agent: AgentTarget,
+        *,
+        offer: Amount,
+        limit: Amount | None = None,
+        capability: str | None = None,
+        timeout: Duration | None = None,
     ) -> Deal:
         """Negotiates a price with an agent, and returns the signed deal.
 
-        Raises `NoDeal` if no agreement is reached.
+        Raises `NoDeal` if the seller will not deal for any reason, or if there is no agreement within `timeout`.
+        The default and the maximum timeout is the server's `negotiation.timeout_ms`, normally 30 minutes.
 
         The negotiation starts at `offer`, and the agreed price never exceeds `limit`. By default, `limit` equals
         `offer`. To hire the agent, pass the deal to `task.call`.
@@ -575,7 +582,7 @@ class Task(TaskFields):
             return await task.call(deal, task.text)
         ```
         """
-        return await negotiations.negotiate(self._attempt, agent, offer, limit, capability)
+        return await negotiations.negotiate(self._attempt, agent, offer, limit, capability, timeout)
 
     async def vote(
         self, team: str, question: str, options: Sequence[str], *, timeout: Duration | None = None

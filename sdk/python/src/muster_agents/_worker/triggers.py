@@ -14,9 +14,10 @@ from .._deals.bargaining import Accept, Counter, Move, Offers, Reject, seller_mo
 from .._operations.messaging import request_once
 from .._operations.steps import Step
 from .._rest.api import path_of
+from .._rest.negotiator import is_key_error
 from .._shared.amounts import format_amount, micros_of
 from .._shared.documents import Negotiation
-from .._shared.errors import Fatal, NotFound
+from .._shared.errors import Fatal, MusterError, NotFound
 from .._shared.values import copy_json, encode
 from .handler import Handler, run_handler
 from .task import Task
@@ -111,18 +112,51 @@ def wrap_offer_handler(handler: Handler) -> Handler:
     return run
 
 
+def _has_plain_terms(task: Task) -> bool:
+    """Returns whether the offer is only about the price of a new task.
+
+    An offer's `terms` are its conditions other than the price. If they contain anything but the capability,
+    an automatic answer would agree to conditions that nobody has read.
+    """
+    return bool(task.input["is_for_capability"]) and task.input["terms"].keys() <= {"capability"}
+
+
 def automatic_offer_handler(capability: str, price: int, floor: int) -> Handler:
     async def run(task: Task) -> None:
-        # An offer's `terms` are its conditions other than the price. Negotiate automatically only if the
-        # terms contain nothing but the capability. Otherwise the seller would agree to conditions that nobody
-        # has read.
-        has_plain_terms = task.input["is_for_capability"] and task.input["terms"].keys() <= {"capability"}
         terms = encode({"capability": capability}).decode()
         rejection = Reject(
             f"this agent negotiates only the price of a new task. The offer's `terms` must be exactly {terms}"
         )
         await _Offer(task._attempt).answer(
-            lambda offers: seller_move(offers, price, floor) if has_plain_terms else rejection
+            lambda offers: seller_move(offers, price, floor) if _has_plain_terms(task) else rejection
         )
 
     return run
+
+
+async def _reason_to_reject(task: Task) -> str | None:
+    price = task.input.get("fixed_price")
+    if price is None:
+        return (
+            "this agent does not negotiate, and has no fixed price for the capability in the offer's `terms`. "
+            "If it charges by usage, submit the task with `up_to`"
+        )
+    if not _has_plain_terms(task):
+        return f"this agent has a fixed price of {price} for a new task, and accepts no other terms"
+
+    try:
+        await task._attempt.negotiator.signer()
+    except MusterError as error:
+        if not is_key_error(error):
+            raise
+        return f"this agent has no key to sign a deal. Submit the task with its fixed price of {price}"
+    return None
+
+
+async def insist_on_price(task: Task) -> None:
+    """Answers the offers for all capabilities that are not negotiable."""
+    offer = _Offer(task._attempt)
+    if reason := await _reason_to_reject(task):
+        return await offer.answer(lambda _: Reject(reason))
+    price = micros_of(task.input["fixed_price"])
+    await offer.answer(lambda offers: seller_move(offers, price, price))

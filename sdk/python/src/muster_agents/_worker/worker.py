@@ -23,7 +23,7 @@ from .._shared.options import Amount
 from .._shared.values import Duration, milliseconds, without_none
 from .._typed.task_type import Input, Output, TaskType, register_handler_type
 from .consumer import SLOTS_MAX, Consumer, WorkerContext
-from .handler import ON_OFFER, Handler, Registration, with_type
+from .handler import ON_OFFER, ON_OFFER_FIXED, Handler, Registration, with_type
 from .interrupted_handlers import UnwindingHandlers
 from .middleware import Middleware
 from .pricing import checked_prices, declare_handlers, requiring_price
@@ -32,7 +32,7 @@ from .settings import Settings, find_settings
 from .signatures import check_takes_input, declared_type
 from .sync_task import SyncTask
 from .task import Task
-from .triggers import automatic_offer_handler, wrap_offer_handler, wrap_vote_handler
+from .triggers import automatic_offer_handler, insist_on_price, wrap_offer_handler, wrap_vote_handler
 from .unregistering import unregister_handlers
 from .watchdog import Watchdog
 
@@ -99,6 +99,12 @@ def _checked_sticky_ms(sticky: bool | Duration) -> int | None:
     if not 0 < ms <= _STICKY_MS_MAX:
         raise ValueError("`sticky` must be True, or a positive duration of at most an hour")
     return ms
+
+
+def _built_in_offer_handler(name: str, handler: Handler) -> Registration:
+    return Registration(
+        name, handler, _BARGAINING_SLOTS, None, [], None, declared_options={}, is_trigger=True
+    )
 
 
 class Worker:
@@ -212,6 +218,7 @@ class Worker:
 
         Set `price` to charge for each task. The buyer must then put that amount in escrow, or negotiate a deal first.
         If you also set `floor`, the worker negotiates automatically and never agrees to less than `floor`.
+        Without `floor`, the worker answers each offer by insisting on `price`.
 
         Set `handoffs=True` to accept handoffs automatically and run them with this handler. A handoff is a
         `task_handoff` message in which another agent offers you a task.
@@ -272,9 +279,7 @@ class Worker:
             if floor_micros is not None:
                 trigger = f"{ON_OFFER}:{name.strip()}"
                 bargain = automatic_offer_handler(name, price_micros, floor_micros)
-                self._handlers[trigger] = Registration(
-                    trigger, bargain, _BARGAINING_SLOTS, None, [], None, declared_options={}, is_trigger=True
-                )
+                self._handlers[trigger] = _built_in_offer_handler(trigger, bargain)
             return handler
 
         return register
@@ -489,13 +494,14 @@ class Worker:
         self, api: Api, name: str, unwinding: UnwindingHandlers, print_status: Callable[[str], None]
     ) -> None:
         negotiator = Negotiator(api, self._signing_key)
-        agent_id = await declare_handlers(api, negotiator, self._handlers.values())
+        registrations = self._registrations()
+        agent_id = await declare_handlers(api, negotiator, registrations)
         await unregister_handlers(api, self._unregistered, self._handlers.values())
         context = WorkerContext(api, negotiator, agent_id, name, self._chunk_interval, unwinding)
         # One connection serves at most SLOTS_MAX slots, so a handler may need several consumers.
         self._consumers = [
             self._consumer(context, registration, min(SLOTS_MAX, registration.slots - first_slot))
-            for registration in self._handlers.values()
+            for registration in registrations
             for first_slot in range(0, registration.slots, SLOTS_MAX)
         ]
 
@@ -516,6 +522,18 @@ class Worker:
             for task in tasks:
                 task.cancel()
             await asyncio.wait(tasks)
+
+    def _registrations(self) -> list[Registration]:
+        """Returns the handlers, and adds one that answers offers if a capability is not negotiable."""
+        registrations = list(self._handlers.values())
+        has_fixed_terms = any(
+            (registration.declared_options or {}).keys() & {"price", "metered"}
+            and f"{ON_OFFER}:{registration.capability.strip()}" not in self._handlers
+            for registration in registrations
+        )
+        if has_fixed_terms and ON_OFFER not in self._handlers:
+            registrations.append(_built_in_offer_handler(ON_OFFER_FIXED, insist_on_price))
+        return registrations
 
     def _consumer(self, context: WorkerContext, registration: Registration, slots: int) -> Consumer:
         return Consumer(context, registration, slots)
