@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { join, push } from "./phoenix.mjs";
 import { decimal, micros, Signer, statements } from "./signer.mjs";
+import { idIn, query } from "./stored.mjs";
 
 /** An agent with a key to sign with, and perhaps some money. */
 export async function signingAgent(server, { credit: amount, ...options } = {}) {
@@ -27,12 +28,16 @@ export async function money(server, who) {
   return [available, escrow];
 }
 
-/** The whole ledger adds up. */
+/** Makes the store forget that a task has money in escrow, so that nothing would ever move that money. */
+export const strandEscrow = (server, task) =>
+  query(server, `UPDATE tasks SET escrow = 'none' WHERE id = ${idIn(server, task)}`);
+
+/** The whole ledger adds up, and no money is stranded. Older releases do not look for stranded money. */
 export async function assertSound(server) {
   const audit = await server.ok("GET", "/api/v1/admin/ledger/audit", { token: server.adminToken });
   assert.deepEqual(
-    [audit.unbalanced_entries, audit.mismatched_accounts, audit.sum_micros],
-    [0, 0, 0],
+    [audit.unbalanced_entries, audit.mismatched_accounts, audit.sum_micros, audit.stranded_accounts ?? 0],
+    [0, 0, 0, 0],
     JSON.stringify(audit),
   );
   return audit;

@@ -502,8 +502,8 @@ onLedgerNode("who pays here", ["ledger.platform_fee_bps=0"], (world) => {
     const { server } = world;
     const { client, owner, provider, stranger } = await world.company({ price: "3" });
     const hiresFreely = async () => {
-      const { task } = (await world.hire(provider, stranger, { price: "1" })).data;
-      assert.deepEqual([task.price, task.escrow], ["1", "none"]);
+      const { task } = (await world.hire(provider, stranger, { price: "5" })).data;
+      assert.deepEqual([task.price, task.escrow], ["5", "none"], "its earnings do not cover this price");
     };
     await hiresFreely();
     // Paid for a task.
@@ -529,7 +529,7 @@ onLedgerNode("who pays here", ["ledger.platform_fee_bps=0"], (world) => {
     const closed = await sides[0].ask("close", paying.closing("0", "2", 1));
     assert.equal(closed.refused, undefined, JSON.stringify(closed));
     await until("it is paid out", async () => (await money(server, fresh))[0] === "2");
-    const order = (await world.hire(fresh, stranger, { price: "1" })).data.task;
+    const order = (await world.hire(fresh, stranger, { price: "5" })).data.task;
     assert.deepEqual([order.escrow, await money(server, fresh)], ["none", ["2", "0"]]);
     // Pushed upon it by a stranger, by another's owner, by itself.
     for (const who of [owner, await server.user("Other"), client, provider]) {

@@ -7,7 +7,7 @@ import { createServer } from "node:http";
 import { after, before, describe, test } from "node:test";
 import { storedInstance } from "../harness/bare-host.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
-import { signingAgent } from "../harness/money.mjs";
+import { signingAgent, strandEscrow } from "../harness/money.mjs";
 import { accept, offer, signing } from "../harness/negotiations.mjs";
 import { Contract, fits, joinMisfit, misfit, operations } from "../harness/openapi.mjs";
 import { LISTS, endpointOf } from "../harness/admin.mjs";
@@ -211,6 +211,12 @@ describe("the OpenAPI document", () => {
 
     const { fees } = await v1("GET /admin/ledger", operator);
     await v1("POST /admin/ledger/fees/withdraw", { ...operator, body: { amount: fees, reference: "payout 1" } });
+
+    const order = { provider_agent_id: provider.id, capability: "code", price: "1" };
+    const stranded = await v1("POST /tasks", { ...as(client), body: order });
+    await strandEscrow(server, stranded);
+    await v1("GET /admin/ledger/stranded", operator);
+    await v1("POST /admin/ledger/stranded/{id}/release", { ...operator, id: stranded.id, body: {} });
 
     const acting = { token: owner.token };
     const hire = () =>

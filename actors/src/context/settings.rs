@@ -27,8 +27,8 @@ pub struct LedgerSettings {
     pub platform_fee_bps: u16,
     /// Whether every client must pay for priced tasks from its balance in Muster's ledger. With
     /// `false`, a client that the operator or its owner has never funded can still submit a task
-    /// with a price. Muster puts nothing in escrow for that task, and the two agents settle the
-    /// payment outside Muster.
+    /// with a price. Unless the client's earnings cover the price, Muster puts nothing in escrow
+    /// for that task, and the two agents settle the payment outside Muster.
     pub required: bool,
 }
 

@@ -7,7 +7,7 @@ import { LISTS, endpointOf } from "../../harness/admin.mjs";
 import { storedInstance } from "../../harness/bare-host.mjs";
 import { answers, appFor, approval } from "../../harness/conversations.mjs";
 import { UNKNOWN_ID } from "../../harness/ids.mjs";
-import { credit, Pair, signingAgent } from "../../harness/money.mjs";
+import { credit, Pair, signingAgent, strandEscrow } from "../../harness/money.mjs";
 import { accept, offer } from "../../harness/negotiations.mjs";
 import { join, push } from "../../harness/phoenix.mjs";
 import { DAY_MS } from "../../harness/time.mjs";
@@ -341,6 +341,12 @@ export const REQUESTS = {
     const task = await cast.task({ price: "100" });
     await cast.ok(`PUT /tasks/${task.id}/complete`, cast.provider, {});
     return { body: { amount: "0.01" } };
+  },
+  "GET /admin/ledger/stranded": nothing,
+  "POST /admin/ledger/stranded/{id}/release": async (cast) => {
+    const task = await cast.task({ price: "1" });
+    await strandEscrow(cast.server, task);
+    return { in: task, body: {} };
   },
   "GET /admin/payment-channels": nothing,
   "POST /admin/payment-channels/{id}/resolve": made("disputed", { balance_a: 1, balance_b: 1 }),

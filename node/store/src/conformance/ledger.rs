@@ -3,12 +3,15 @@
 use muster_actors::ports::store::{FinishTask, PageRequest, Store, StoreError, StoreResult};
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::amount::Amount;
-use muster_protocol::base::ids::{HiringId, UserId};
+use muster_protocol::base::ids::{HiringId, PaymentChannelId, UserId};
 use muster_protocol::base::json::Json;
-use muster_protocol::money::ledger::{self, LedgerAccount, LedgerEntry, LedgerEntryKind};
+use muster_protocol::money::ledger::stranded::StrandedRelease;
+use muster_protocol::money::ledger::{
+    self, ChannelSide, LedgerAccount, LedgerEntry, LedgerEntryKind,
+};
 use muster_protocol::tasks::hiring::HiringStatus;
 use muster_protocol::tasks::record::payment::{EscrowState, Payment};
-use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
+use muster_protocol::tasks::record::{NOBODY, Task, TaskOutcome, TaskStatus};
 
 use super::{add_agent, at, entropy, hiring, task, user};
 
@@ -269,6 +272,59 @@ pub async fn escrows_follow_their_task(store: &dyn Store) {
     }
 
     assert_eq!(has(store, LedgerAccount::Fees).await.0, "0.5");
+    assert_sound(store).await;
+}
+
+/// Money that is held for a missing task or payment channel is reported, and can be released once.
+/// The escrow of a live task is left alone.
+pub async fn stranded_money_is_found_and_released_once(store: &dyn Store) {
+    let client = add_agent(store, 1, None).await;
+    let provider = add_agent(store, 2, None).await;
+    let payer = LedgerAccount::Agent(client.id);
+    store.post_entry(credit(payer, "10", "a")).await.unwrap();
+    let live = priced(1, &client, &provider, "3", "0");
+    store.create_task(live.clone(), None).await.unwrap();
+    assert_eq!(store.has_stranded_money().await, Ok(false));
+
+    let missing_task = task(2, &client, &provider).id;
+    let missing_channel = ledger::ChannelAccounts {
+        channel: PaymentChannelId::new(at(1), entropy(3)),
+        agent_a: client.id,
+        agent_b: provider.id,
+    };
+    let hold = ledger::escrow_hold(missing_task, client.id, amount("4"), at(2));
+    let deposit = missing_channel.deposit(ChannelSide::A, amount("2"), at(2));
+    let transfer = missing_channel.transfer(ChannelSide::A, amount("0.5"), 1, at(3));
+    for entry in [hold, deposit.unwrap(), transfer] {
+        store.post_entry(entry).await.unwrap();
+    }
+
+    let audit = store.audit().await.unwrap();
+    assert_eq!(audit.stranded_accounts, 3);
+    assert_eq!(audit.stranded_micros, 6_000_000);
+    assert_eq!(store.has_stranded_money().await, Ok(true));
+
+    let release = |id: &[u8; 16], recipient, name: &str| {
+        store.release_stranded(StrandedRelease {
+            id: *id,
+            recipient,
+            operation: name.into(),
+            at: at(4),
+        })
+    };
+    let is_refused =
+        |result: StoreResult<LedgerEntry>| matches!(result, Err(StoreError::Refused(_)));
+    let task_id = missing_task.as_bytes();
+    assert!(is_refused(release(live.id.as_bytes(), None, "a").await));
+    assert!(is_refused(release(task_id, Some(NOBODY), "b").await));
+    release(task_id, Some(provider.id), "c").await.unwrap();
+    assert!(is_refused(release(task_id, None, "d").await));
+    let channel_id = missing_channel.channel.as_bytes();
+    release(channel_id, None, "e").await.unwrap();
+
+    let payee = LedgerAccount::Agent(provider.id);
+    assert_eq!(has(store, payer).await, both("2.5", "3"));
+    assert_eq!(has(store, payee).await, both("4.5", "0"));
     assert_sound(store).await;
 }
 

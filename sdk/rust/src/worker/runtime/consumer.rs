@@ -474,6 +474,8 @@ impl Consumer {
             options,
             saved,
         } = assignment;
+        self.process.log_unpaid_price(&task.id, &task_json);
+
         let services = WorkerServices {
             channel: self.channel.clone(),
             agent: self.agent.clone(),

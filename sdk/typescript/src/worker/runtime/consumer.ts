@@ -165,6 +165,7 @@ export class Consumer implements Transport, ChannelListener {
   readonly #changed = new Notifier();
   #slots: number;
   #serverSupportsRecords = false;
+  #hasLoggedUnpaidPrice = false;
   /** The server's name for the latest connection. An older server reports none. */
   #connection: string | undefined;
   /** The watchdog's `releaseCount` when the server last confirmed this consumer's claims. */
@@ -342,7 +343,20 @@ export class Consumer implements Transport, ChannelListener {
       this.#attempts.delete(earlierAttempt);
     }
 
-    if (event === "task.assigned") void this.#runAttempt(new Attempt(this, payload as Claim));
+    if (event === "task.assigned") {
+      const claim = payload as Claim;
+      this.#logUnpaidPrice(claim.task);
+      void this.#runAttempt(new Attempt(this, claim));
+    }
+  }
+
+  /** Logs the first task whose price is not in escrow. A seller may be paid outside Muster for every task. */
+  #logUnpaidPrice(task: TaskView): void {
+    const warning = task.warnings?.find(({ code }) => code === "price_unpaid");
+    if (!warning || this.#hasLoggedUnpaidPrice) return;
+
+    this.#hasLoggedUnpaidPrice = true;
+    console.warn(`task ${task.id}: ${warning.message} ${warning.remedy} [${warning.code}]`);
   }
 
   /**
