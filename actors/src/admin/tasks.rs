@@ -3,14 +3,14 @@
 //! A *period* is a stretch of the task's history, such as the time in the queue or one attempt. A
 //! `user` of `None` stands for the operator, who sees everything.
 
-use muster_protocol::admin::report::{CleanupRow, PeriodRow, TaskReport, TriggerRow};
+use muster_protocol::admin::report::{PeriodRow, TaskReport, TriggerRow};
 use muster_protocol::admin::stored::{StoredRow, TaskRow};
 use muster_protocol::admin::{AgentRef, ListFilter, StoredList};
 use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
 use muster_protocol::tasks::lifecycle::periods::{TaskPeriod, periods};
-use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::{Task, TaskReader};
 
 use super::Admin;
 use crate::ports::store::{PageRequest, StepSelection, StoreResult};
@@ -56,7 +56,7 @@ impl Admin {
 
         let tasks = &self.core.tasks;
         let inspector = user.map_or(TaskInspector::Operator, TaskInspector::User);
-        let mut periods = periods(&tasks.access.timeline_for(task.id, roles, inspector).await?);
+        let mut periods = periods(&tasks.access.timeline_for(task, roles, inspector).await?);
         periods.drain(..periods.len().saturating_sub(PERIODS_MAX));
         let worker_ids = periods
             .iter()
@@ -92,15 +92,21 @@ impl Admin {
             .await?;
         let events = Box::pin(tasks.events.previews(task, inspector)).await?;
 
-        let mut warnings = task.warnings(|author| user.is_none() || author.owner == user);
+        let mut usage = self.core.usage.task_usage(task).await?;
+        if !tasks.access.may_see_work(task, inspector).await? {
+            usage.steps.clear();
+        }
+
+        let view = task.view_for(TaskReader::administrator(user));
+        let mut warnings = view.warnings;
         warnings.extend(self.explain_unclaimed(task).await?);
         Ok(TaskReport {
             warnings,
             steps,
             step_count,
-            usage: self.core.usage.task_usage(task).await?,
+            usage,
             logs: tasks.steps.log_lines(task.id, None, inspector).await?,
-            failed_step: task.view().failed_step,
+            failed_step: view.failed_step,
             row: task_rows.pop().ok_or(ErrorCode::NotFound)?,
             schedule: task.schedule().cloned(),
             periods: periods.into_iter().map(to_period_row).collect(),
@@ -110,11 +116,11 @@ impl Admin {
             priced_child_count,
             trigger: self.trigger_row(task, user).await?,
             cleanup_of: task.cleanup().map(|cleanup| cleanup.task_id),
-            cleanups: Box::pin(self.cleanup_rows(task, user)).await?,
+            cleanups: Box::pin(tasks.cleanups.list(task, inspector)).await?,
             waiting_for_cleanup: task.awaited_cleanup().cloned(),
             last_seq: output.as_ref().map_or(0, |output| output.last_seq),
             parts: output.and_then(|output| output.parts),
-            questions: task.open_questions().cloned().collect(),
+            questions: view.questions.into_iter().flatten().cloned().collect(),
             awaited_events: task
                 .queue
                 .iter()
@@ -122,30 +128,8 @@ impl Admin {
                 .cloned()
                 .collect(),
             events,
-            error_reason: task.view().error_reason,
+            error_reason: view.error_reason,
         })
-    }
-
-    /// Lists the task's cleanups. A cleanup is a separate task that starts after this task has
-    /// ended.
-    async fn cleanup_rows(
-        &self,
-        task: &Task,
-        user: Option<UserId>,
-    ) -> StoreResult<Vec<CleanupRow>> {
-        let mut rows = Vec::new();
-        for cleanup in self.core.store.cleanups(task.id).await? {
-            let task_status = match user {
-                Some(_) => cleanup.task_status_for(task, user),
-                None => cleanup.task_status(),
-            };
-            rows.push(CleanupRow {
-                cleanup: cleanup.view,
-                task_status,
-            });
-        }
-
-        Ok(rows)
     }
 
     /// Describes the message, vote or offer that started the task. Returns `None` if the task was

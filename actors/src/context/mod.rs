@@ -14,6 +14,7 @@ pub mod history;
 pub(crate) mod journal_clearing;
 pub mod quotas;
 pub mod settings;
+mod sides;
 pub(crate) mod stranger_storage;
 pub mod upgrade_gate;
 

@@ -129,7 +129,7 @@ pub(super) fn build(
     let submitter =
         service!(Submitter: context, submissions, announcer, admission, factory, children);
     let checks = service!(RetryChecks: context);
-    let retries = service!(TaskRetries: context, submissions, admission, factory, continuation, submitter, checks);
+    let retries = service!(TaskRetries: context, access, submissions, admission, factory, continuation, submitter, checks);
     let hirings =
         service!(Hirings: context, online, announcer, admission, factory, submitter, children);
     let reassignment = service!(TaskReassignment: context, streams, analytics, queues, queries, announcer, admission);

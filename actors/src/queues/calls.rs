@@ -16,6 +16,7 @@ use std::time::Duration;
 use muster_protocol::agents::account::{Principal, Scope};
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
+use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::streams::chunk::ChunkClaim;
 use muster_protocol::tasks::lifecycle::era::{LostCommit, TaskLoss};
@@ -27,6 +28,7 @@ use muster_protocol::tasks::record::NOBODY;
 
 use super::caller::{AppliedEvent, ClaimCaller, StoredRenewal};
 use super::command::{BATCH_MAX, DispatcherCommand};
+use super::sellers;
 use super::state::QueueState;
 use crate::runtime::fair_semaphore::FairSemaphore;
 use crate::runtime::reply::Reply;
@@ -290,9 +292,18 @@ impl TaskCalls {
         if let WorkerAction::Wait(wait) = &mut action {
             self.state.context.upgrades.require(Feature::Waits).await?;
             self.check_wait(task_id, wait).await?;
-            if !wait.warnings.is_empty() {
-                wait.worker_owner = self.state.context.store.agent(caller.agent).await?.owner;
+            if !wait.warnings.is_empty() || !wait.questions.is_empty() {
+                Box::pin(sellers::prepare_wait(
+                    &self.state.context,
+                    caller.agent,
+                    task_id,
+                    wait,
+                ))
+                .await?;
             }
+        }
+        if let WorkerAction::Fail { error, .. } | WorkerAction::GiveUp(error) = &mut action {
+            Box::pin(self.keep_details_private(caller, task_id, attempt, error)).await?;
         }
 
         if action.must_follow_stored_chunks() {
@@ -318,6 +329,39 @@ impl TaskCalls {
         }
 
         Ok(JobEvent::WorkerCall(caller.into(), attempt, action))
+    }
+
+    /// Removes the private details from a seller's error, and stores the whole error for the seller.
+    async fn keep_details_private(
+        &self,
+        caller: ClaimCaller,
+        task_id: TaskId,
+        attempt: Option<u32>,
+        error: &mut Json,
+    ) -> Result<(), Refusal> {
+        let context = &self.state.context;
+        let Some(private_error) =
+            sellers::split_error(context, caller.agent, task_id, error).await?
+        else {
+            return Ok(());
+        };
+
+        let renewal = WaitRequest {
+            private_error: Some(Box::new(private_error)),
+            ..WaitRequest::new(WorkerAction::Renew(ProgressReport::default()))
+        };
+        let action = WorkerAction::Wait(Box::new(renewal));
+        match self
+            .apply(
+                task_id,
+                JobEvent::WorkerCall(caller.into(), attempt, action),
+            )
+            .await
+        {
+            Err(refusal) if refusal.code.retryable() => Err(refusal),
+            // If the claim has ended, the failure itself gets the proper response.
+            _ => Ok(()),
+        }
     }
 
     /// Applies a worker's action to its claim.

@@ -15,12 +15,10 @@
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
-use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::streams::chunk::restart_before;
 use muster_protocol::streams::generation::start_over_payload;
 use muster_protocol::tasks::record::TaskOutcome;
@@ -71,36 +69,6 @@ pub enum StreamEvent {
 }
 
 impl StreamService {
-    /// Checks that a principal may read a task's stream, and returns the identity to read it with.
-    /// A principal that has access to an ancestor of the task may read the stream too. Fails with
-    /// `not_found` if the task does not exist or the principal may not read it.
-    pub async fn authorize(
-        &self,
-        reader: &Principal,
-        task: TaskId,
-    ) -> Result<ReaderIdentity, Refusal> {
-        let identity = ReaderIdentity::from(reader);
-        let mut task_or_ancestor = task;
-        loop {
-            let parties = self
-                .parties(task_or_ancestor)
-                .await?
-                .ok_or(ErrorCode::NotFound)?;
-            if identity.may_read_stream(&parties) {
-                // The returned identity is checked again on later reads, but only against this
-                // task. A reader that has access through an ancestor task would fail those checks.
-                // Such a reader therefore gets the special identity `GRANTED`, which passes every
-                // check.
-                return Ok(if task_or_ancestor == task {
-                    identity
-                } else {
-                    ReaderIdentity::GRANTED
-                });
-            }
-            task_or_ancestor = parties.parent.ok_or(ErrorCode::NotFound)?;
-        }
-    }
-
     /// The events after the reader's cursor, in batches that are never empty.
     ///
     /// The sequence simply ends, without an `Ended` or `Interrupted` event, if the reader loses

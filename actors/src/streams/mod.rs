@@ -35,6 +35,7 @@
 
 pub mod ack;
 mod actor;
+mod authorizing;
 mod command;
 mod emitting;
 mod folding;

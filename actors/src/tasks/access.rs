@@ -1,5 +1,5 @@
 //! Determines a caller's role in a task, and what the caller may see. Every protocol endpoint uses
-//! these checks.
+//! these checks. They load the records that the policy in `protocol/src/tasks/access.rs` needs.
 //!
 //! A task's client is the agent that submitted it, and its provider is the agent that runs it. The
 //! root is the top-level task of a tree of child tasks.
@@ -18,6 +18,7 @@ use std::sync::Arc;
 
 use muster_protocol::agents::account::Principal;
 use muster_protocol::agents::agent::Agent;
+use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::conversations::conversation::ConversationOwner;
@@ -26,14 +27,18 @@ use muster_protocol::conversations::request::TurnRequest;
 use muster_protocol::join_rules::ReaderIdentity;
 use muster_protocol::limits::Limits;
 use muster_protocol::protocol_endpoints::forwarded;
+use muster_protocol::tasks::access::{self as policy, Actor, RoleFacts};
+use muster_protocol::tasks::lifecycle::history::STEPS_LEFT_BEHIND;
 use muster_protocol::tasks::record::questions::Respondent;
 use muster_protocol::tasks::record::{
-    NOBODY, Task, TaskOutcome, TaskRequest, TaskStatus, TimelineEntry,
+    NOBODY, Side, Task, TaskOutcome, TaskReader, TaskRequest, TaskStatus, TimelineEntry,
 };
 use muster_protocol::tasks::worker_check::check_provider;
 
+pub use muster_protocol::tasks::access::TaskRole;
+
 use crate::context::Context;
-use crate::ports::store::{StoreError, StoreResult};
+use crate::ports::store::{StoreError, StoreResult, if_found};
 use crate::streams::StreamService;
 
 /// The caller that wants to read or change a task.
@@ -119,19 +124,6 @@ impl TaskRequester<'_> {
     }
 }
 
-/// The caller's role in a task, directly or as an agent's owner.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TaskRole {
-    Client,
-    Provider,
-    /// The caller submitted the root (top-level ancestor) of this task. The role applies only if
-    /// the root's client and this task's client have the same owner.
-    ///
-    /// The caller may read, answer, notify and cancel this task, and change its budget. The caller
-    /// may not do anything that could spend the money of this task's client.
-    RootClient,
-}
-
 /// The caller that wants to read a task's step results or logs.
 #[derive(Clone, Copy)]
 pub enum TaskInspector {
@@ -147,14 +139,6 @@ impl TaskInspector {
             .acting_user()
             .map_or(Self::Agent(principal.agent.unwrap_or(NOBODY)), Self::User)
     }
-}
-
-/// Returns the agent that is running the task, or that ran it last.
-fn last_worker(task: &Task) -> Option<AgentId> {
-    if task.provider != NOBODY {
-        return Some(task.provider);
-    }
-    task.queue.as_ref()?.recent_workers.first().copied()
 }
 
 /// The sender of a message that starts a conversation turn.
@@ -210,56 +194,30 @@ impl TaskAccess {
             TaskRequester::EndUser(_) => return Ok(Vec::new()),
         };
 
-        let user = principal.acting_user();
-        let is_client_owner = user.is_some() && user == task.client_owner;
-        let mut is_client = principal.agent == Some(task.client) || is_client_owner;
-        if !is_client && let Some(parent_id) = task.parent() {
-            // The agent that is now running the parent also counts as the child's client. It may
-            // have taken over the parent from the agent that submitted the child.
-            let parent = self.context.store.task_without_input(parent_id).await?;
-            is_client = principal.agent == Some(parent.provider);
-        }
-
-        let is_provider = match user {
-            Some(user) if task.provider != NOBODY => {
-                self.context.store.agent(task.provider).await?.owner == Some(user)
+        // Each fact costs a read, so a fact is loaded only if it can add a role.
+        let actor = Actor::from(principal);
+        let mut facts = RoleFacts::default();
+        let Some(agent) = actor.agent else {
+            if task.provider != NOBODY {
+                facts.provider_owner = self.context.side_of(task.provider).await?.owner;
             }
-            _ => principal.agent == Some(task.provider),
+            return Ok(policy::roles(actor, task, &facts));
         };
 
-        let is_completed_child = task.parent().is_some() && task.status == TaskStatus::Completed;
-        if is_completed_child
-            && !is_client
-            && !is_provider
-            && let Some(agent) = principal.agent
-        {
-            // A retry of the parent reuses the parent's completed children. The agent that runs the
-            // retry therefore also counts as their client.
-            is_client = self
-                .context
-                .store
-                .is_inherited_child(task.id, agent)
-                .await?;
+        let store = &self.context.store;
+        if let Some(parent) = task.parent().filter(|_| agent != task.client) {
+            let parent = if_found(store.task_without_input(parent).await)?;
+            facts.parent_provider = parent.map(|parent| parent.provider);
         }
 
-        if !is_client
-            && !is_provider
-            && let Some(agent) = principal.agent
-        {
-            let root = self.root_with_same_owner(task).await?;
-            if root.is_some_and(|root| root.client == agent) {
-                return Ok(vec![TaskRole::RootClient]);
+        if task.parent().is_some() && policy::roles(actor, task, &facts).is_empty() {
+            if task.status == TaskStatus::Completed {
+                facts.is_inherited_child = store.is_inherited_child(task.id, agent).await?;
             }
+            let root = self.root_with_same_owner(task).await?;
+            facts.root_client = root.map(|root| root.client_side());
         }
-
-        let mut roles = Vec::new();
-        if is_client {
-            roles.push(TaskRole::Client);
-        }
-        if is_provider {
-            roles.push(TaskRole::Provider);
-        }
-        Ok(roles)
+        Ok(policy::roles(actor, task, &facts))
     }
 
     /// Loads a task without its input, and returns it with the caller's roles. Fails with
@@ -386,11 +344,14 @@ impl TaskAccess {
 
         let task = self.context.store.task_without_input(id).await?;
         let root = self.root_of(task).await?;
-        if user.owns(&root) {
-            Ok(ReaderIdentity::GRANTED)
-        } else {
-            Err(ErrorCode::NotFound.into())
+        if !user.owns(&root) {
+            return Err(ErrorCode::NotFound.into());
         }
+
+        let viewer = user.agent.viewer();
+        self.streams
+            .authorize_below(id, &viewer, &|ancestor| ancestor.parent.is_none())
+            .await
     }
 
     /// Returns whether the caller may see the task's step results. A result may contain the
@@ -401,8 +362,27 @@ impl TaskAccess {
         task: &Task,
         inspector: TaskInspector,
     ) -> StoreResult<bool> {
-        self.is_trusted_by_worker(inspector, last_worker(task).unwrap_or(NOBODY))
+        self.is_trusted_by_worker(inspector, task.last_working_agent())
             .await
+    }
+
+    /// Returns whether the caller may see how the task is done, such as the names of its steps.
+    pub async fn may_see_work(&self, task: &Task, inspector: TaskInspector) -> StoreResult<bool> {
+        let mut worker = task.last_working_agent();
+        let mut retried_id = task.queue.as_ref().and_then(|record| record.retry_of);
+
+        // A retry that nobody has claimed yet has the steps of the task that it retries.
+        while let (None, Some(id)) = (worker, retried_id) {
+            let Some(retried) = if_found(self.context.store.task_without_input(id).await)? else {
+                break;
+            };
+            worker = retried.last_working_agent();
+            retried_id = retried.queue.and_then(|record| record.retry_of);
+        }
+
+        let reader = self.reader_for(inspector).await?;
+        let worker = self.side_of_worker(worker).await?;
+        Ok(policy::may_see_work(reader, task, worker))
     }
 
     /// Returns a task's timeline, without the details that the caller may not see. The entries'
@@ -411,11 +391,16 @@ impl TaskAccess {
     /// itself and that owner's other agents.
     pub async fn timeline_for(
         &self,
-        id: TaskId,
+        task: &Task,
         roles: &[TaskRole],
         inspector: TaskInspector,
     ) -> StoreResult<Vec<TimelineEntry>> {
-        let mut timeline = self.context.store.timeline(id).await?;
+        let mut timeline = self.context.store.timeline(task.id).await?;
+        let names_steps = |entry: &TimelineEntry| entry.event == STEPS_LEFT_BEHIND;
+        if timeline.iter().any(names_steps) && !self.may_see_work(task, inspector).await? {
+            timeline.retain(|entry| !names_steps(entry));
+        }
+
         let agents_with_worker_name: BTreeSet<AgentId> = timeline
             .iter()
             .filter_map(|entry| entry.worker_name.as_ref().and(entry.agent_id))
@@ -423,7 +408,7 @@ impl TaskAccess {
 
         let mut visible_agents = BTreeSet::new();
         for agent in agents_with_worker_name {
-            if self.is_trusted_by_worker(inspector, agent).await? {
+            if self.is_trusted_by_worker(inspector, Some(agent)).await? {
                 visible_agents.insert(Some(agent));
             }
         }
@@ -440,20 +425,14 @@ impl TaskAccess {
         Ok(timeline)
     }
 
-    /// Returns whether the caller can act for the worker's agent, or is an agent of the same owner.
     async fn is_trusted_by_worker(
         &self,
         inspector: TaskInspector,
-        worker: AgentId,
+        worker: Option<AgentId>,
     ) -> StoreResult<bool> {
-        let has_same_owner = match inspector {
-            TaskInspector::Agent(agent) => {
-                let owner = self.owner_of(agent).await?;
-                owner.is_some() && owner == self.owner_of(worker).await?
-            }
-            TaskInspector::Operator | TaskInspector::User(_) => false,
-        };
-        Ok(has_same_owner || self.can_act_for(inspector, worker).await?)
+        let reader = self.reader_for(inspector).await?;
+        let worker = self.side_of_worker(worker).await?;
+        Ok(policy::may_see_secrets(reader, worker))
     }
 
     pub async fn can_act_for_last_worker(
@@ -461,27 +440,42 @@ impl TaskAccess {
         inspector: TaskInspector,
         task: &Task,
     ) -> StoreResult<bool> {
-        self.can_act_for(inspector, last_worker(task).unwrap_or(NOBODY))
-            .await
+        match task.last_working_agent() {
+            Some(worker) => self.may_read_log_of(inspector, worker).await,
+            None => Ok(matches!(inspector, TaskInspector::Operator)),
+        }
     }
 
     /// Returns whether the caller is the worker's agent, that agent's owner, or the operator.
-    pub(crate) async fn can_act_for(
+    pub(crate) async fn may_read_log_of(
         &self,
         inspector: TaskInspector,
         worker: AgentId,
     ) -> StoreResult<bool> {
+        let reader = self.reader_for(inspector).await?;
+        Ok(policy::may_read_log(
+            reader,
+            self.context.side_of(worker).await?,
+        ))
+    }
+
+    pub(crate) async fn reader_for(&self, inspector: TaskInspector) -> StoreResult<TaskReader> {
         Ok(match inspector {
-            TaskInspector::Operator => true,
-            TaskInspector::User(user) => self.owner_of(worker).await? == Some(user),
-            TaskInspector::Agent(agent) => agent == worker && agent != NOBODY,
+            TaskInspector::Operator => TaskReader::Operator,
+            TaskInspector::User(user) => TaskReader::administrator(Some(user)),
+            TaskInspector::Agent(agent) if agent == NOBODY => {
+                TaskReader::Account(Viewer::default())
+            }
+            TaskInspector::Agent(agent) => {
+                TaskReader::Account(self.context.side_of(agent).await?.viewer())
+            }
         })
     }
 
-    async fn owner_of(&self, agent: AgentId) -> StoreResult<Option<UserId>> {
-        match self.context.store.agent(agent).await {
-            Err(StoreError::NotFound) => Ok(None),
-            found => Ok(found?.owner),
+    async fn side_of_worker(&self, worker: Option<AgentId>) -> StoreResult<Option<Side>> {
+        match worker {
+            Some(agent) => self.context.side_of(agent).await.map(Some),
+            None => Ok(None),
         }
     }
 

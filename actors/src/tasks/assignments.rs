@@ -22,6 +22,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::lifecycle::job::{Assignment, Job};
 use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::TaskReader;
 use muster_protocol::tasks::record::progress::Checkpoint;
 
 use super::access::{TaskAccess, TaskInspector};
@@ -84,7 +85,7 @@ impl Assignments {
             None => None,
         };
         Ok(Json::from_value(&Assignment {
-            task: task.view(),
+            task: task.worker_view(),
             attempt: record.attempt + 1,
             lease_expires_at: None,
             last_seq: 0,
@@ -117,7 +118,7 @@ impl Assignments {
 
         Ok(Json::from_value(&job.assignment().map(|assignment| {
             Assignment {
-                task: task_with_input.view(),
+                task: task_with_input.worker_view(),
                 records,
                 ..assignment
             }
@@ -157,13 +158,15 @@ impl Assignments {
             Some(number) => if_found(self.context.store.step_record(original.id, number).await)?,
             None => None,
         };
+        let reader = TaskReader::Account(task.client_viewer());
+        let error = original.error_for(reader).cloned();
         if let Some(cleanup) = task
             .to_mut()
             .queue
             .as_mut()
             .and_then(|record| record.cleanup_of.as_mut())
         {
-            cleanup.document = original.output.or(original.error);
+            cleanup.document = original.output.or(error);
             if let Some((step, record)) = cleanup.undoes.as_mut().zip(step_record) {
                 step.load_result(record);
             }

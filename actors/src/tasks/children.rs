@@ -518,6 +518,7 @@ impl ChildTasks {
         let TaskLinks {
             conversation,
             mut ancestors,
+            foreign_ancestor_count,
             mut outer_payers,
             ..
         } = parent
@@ -555,7 +556,13 @@ impl ChildTasks {
         } else {
             None
         };
+        let foreign_ancestor_count = if has_same_owner {
+            foreign_ancestor_count
+        } else {
+            ancestors.len()
+        };
         Ok(TaskLinks {
+            foreign_ancestor_count,
             stranger,
             conversation,
             ancestors,

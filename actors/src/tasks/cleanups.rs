@@ -13,6 +13,7 @@ use muster_protocol::agents::agent::Agent;
 use muster_protocol::base::error_code::Refusal;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::tasks::access::may_see_cleanup;
 use muster_protocol::tasks::cleanups::stopping::{LateResult, StoppedRequest, StoppingAttempt};
 use muster_protocol::tasks::cleanups::undos::UndoRequest;
 use muster_protocol::tasks::cleanups::{
@@ -23,7 +24,7 @@ use muster_protocol::tasks::lifecycle::event::{
 };
 use muster_protocol::tasks::record::Task;
 
-use super::access::TaskAccess;
+use super::access::{TaskAccess, TaskInspector};
 use crate::context::Context;
 use crate::files::attaching::attach_output;
 use crate::ports::store::StoreResult;
@@ -128,16 +129,29 @@ impl TaskCleanups {
             .await
     }
 
-    /// Lists the task's cleanups, oldest first. The caller must check who may see them.
-    pub async fn list(&self, task: &Task) -> StoreResult<Vec<CleanupRow>> {
+    /// Lists those of the task's cleanups that the caller may see, oldest first.
+    pub async fn list(
+        &self,
+        task: &Task,
+        inspector: TaskInspector,
+    ) -> StoreResult<Vec<CleanupRow>> {
         if !task.has_cleanups() {
             return Ok(Vec::new());
         }
 
+        let reader = self.access.reader_for(inspector).await?;
+        let sees_work = self.access.may_see_work(task, inspector).await?;
         let mut rows = Vec::new();
         for cleanup in self.context.store.cleanups(task.id).await? {
+            let task_status = if may_see_cleanup(reader, &cleanup) {
+                cleanup.task_status()
+            } else if sees_work {
+                cleanup.shared_task_status(task)
+            } else {
+                continue;
+            };
             rows.push(CleanupRow {
-                task_status: cleanup.task_status_for(task, None),
+                task_status,
                 cleanup: cleanup.view,
             });
         }

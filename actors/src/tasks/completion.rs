@@ -21,6 +21,7 @@ use muster_protocol::tasks::record::{Task, TaskOutcome, TaskStatus};
 use super::announcer::TaskAnnouncer;
 use crate::context::Context;
 use crate::files::attaching::attach_output;
+use crate::queues::sellers::split_error;
 use crate::queues::{Queues, into_task};
 use crate::runtime::reply::Reply;
 use crate::streams::StreamService;
@@ -63,7 +64,7 @@ impl TaskCompletion {
         provider: Option<AgentId>,
         closing: FinishOptions,
     ) -> Result<Task, Refusal> {
-        let outcome = outcome.apply_size_limits(&self.context.limits)?;
+        let mut outcome = outcome.apply_size_limits(&self.context.limits)?;
         if let Some(worker) = provider {
             attach_output(&self.context, worker, task, &outcome.document).await?;
         }
@@ -96,6 +97,19 @@ impl TaskCompletion {
                 _ => calls.apply(task, JobEvent::End(outcome, ended_by)).await?,
             };
             return into_task(applied);
+        }
+
+        // A direct task has no queue record, so a seller's private details are not kept.
+        if outcome.status == TaskStatus::Failed
+            && let Some(worker) = provider
+        {
+            Box::pin(split_error(
+                &self.context,
+                worker,
+                task,
+                &mut outcome.document,
+            ))
+            .await?;
         }
 
         let task = self

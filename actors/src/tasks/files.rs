@@ -32,7 +32,7 @@ use muster_protocol::limit;
 use muster_protocol::streams::part::StreamPart;
 use muster_protocol::tasks::record::Task;
 
-use super::access::{TaskAccess, TaskRequester, TurnSender};
+use super::access::{TaskAccess, TaskInspector, TaskRequester, TurnSender};
 use super::end_user_quotas::{EndUserQuotaGuard, EndUserQuotas};
 use crate::context::Context;
 use crate::files::attaching::{attach, reader_for, unreadable_file_error};
@@ -195,7 +195,7 @@ impl TaskFiles {
     }
 
     /// Stores a file for the task that a worker is running. Like all task output, the file belongs
-    /// to the client of the top-level task.
+    /// to the client of the top-level task. The file of a seller's child belongs to the seller.
     pub async fn upload_for_task(
         &self,
         worker: &Agent,
@@ -208,14 +208,18 @@ impl TaskFiles {
             .load_claimed_task(worker, task, "task_id")
             .await?;
         let root = self.access.root_of(task.clone()).await?;
-        let owner = ConversationOwner {
-            client: root.client,
-            external_client: root.external_client,
+        let (side, external_client) = if root.client_side().trusts(&task.client_viewer()) {
+            (root.client_side(), root.external_client)
+        } else {
+            (task.client_side(), None)
         };
 
         let uploader = Uploader {
-            owner,
-            quota_owner: root.client_owner,
+            owner: ConversationOwner {
+                client: side.agent,
+                external_client,
+            },
+            quota_owner: side.owner,
             end_user: None,
             is_for_task: true,
         };
@@ -418,7 +422,16 @@ impl TaskFiles {
         let mut reader = FileReader::from(file_party_for(requester)?);
         if let Some(task) = task {
             let task = self.access.load_for_history(requester, task).await?;
-            reader = reader_for(reader.party, &task);
+            // A task's scope includes the files of its children, which a buyer may not read.
+            let inspector = match requester {
+                TaskRequester::Account(principal) | TaskRequester::Forwarded(principal, _) => {
+                    TaskInspector::from_principal(principal)
+                }
+                TaskRequester::EndUser(user) => TaskInspector::Agent(user.agent.id),
+            };
+            if self.access.may_see_work(&task, inspector).await? {
+                reader = reader_for(reader.party, &task);
+            }
         }
 
         Ok(self

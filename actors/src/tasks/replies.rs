@@ -12,17 +12,20 @@
 //! * An *end user* is a person who uses an app that is built on this server, and has no account of
 //!   their own.
 //! * A *turn* is the task that answers one message of a conversation.
-//! * A `Respondent` is the role in which a caller answers: `Owner` may answer every question, and
-//!   `Client` only those that are meant for end users.
+//! * A `Respondent` is the role in which a caller answers: `Owner` may answer every question for the
+//!   client's side, and `Client` only those that are meant for end users. `Provider` answers the
+//!   questions for the worker's side.
 //! * `TaskRequester::Forwarded` is an app's backend that passes on an end user's request.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
+use muster_protocol::agents::account::Principal;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::conversations::end_user_quota::EndUserUsage;
 use muster_protocol::conversations::request::TurnInput;
+use muster_protocol::tasks::access::answers_as_provider;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::questions::{
     AnswerPermissions, AnswersRequest, OpenTaskQuestions, Respondent, asking_task,
@@ -58,6 +61,12 @@ impl TaskReplies {
         id: TaskId,
         mut request: AnswersRequest,
     ) -> Result<OpenTaskQuestions, Refusal> {
+        if let TaskRequester::Account(principal) = requester
+            && Box::pin(self.is_provider_answering(principal, id, &request)).await?
+        {
+            return Box::pin(self.answer_as_provider(id, request)).await;
+        }
+
         let task = Box::pin(
             self.access
                 .load_as_client_or_root_end_user(requester, id, |_, _| true),
@@ -117,6 +126,42 @@ impl TaskReplies {
         drop(quota_guard);
         Ok(OpenTaskQuestions {
             questions: task.open_questions().cloned().collect(),
+        })
+    }
+
+    async fn is_provider_answering(
+        &self,
+        principal: &Principal,
+        id: TaskId,
+        request: &AnswersRequest,
+    ) -> Result<bool, Refusal> {
+        let task = self.context.store.task_without_input(id).await?;
+        if task.asked_provider().is_none() {
+            return Ok(false);
+        }
+
+        let viewer = self.context.viewer_of(principal).await?;
+        Ok(answers_as_provider(&viewer, &task, &request.answers))
+    }
+
+    /// Stores the answers to questions with `to: "provider"`.
+    async fn answer_as_provider(
+        &self,
+        id: TaskId,
+        mut request: AnswersRequest,
+    ) -> Result<OpenTaskQuestions, Refusal> {
+        // A turn's options belong to its client.
+        request.options = None;
+        request.check(&self.context.limits)?;
+
+        let event = JobEvent::Answers(Box::new(request), Respondent::Provider);
+        let task = into_task(self.queues.calls.apply(id, event).await?)?;
+        let open_questions = task.all_open_questions();
+        Ok(OpenTaskQuestions {
+            questions: open_questions
+                .filter(|open| open.is_for_provider())
+                .cloned()
+                .collect(),
         })
     }
 

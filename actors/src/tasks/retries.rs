@@ -28,6 +28,7 @@ use muster_protocol::tasks::record::queue_record::QueueRecord;
 use muster_protocol::tasks::record::{NOBODY, Task, TaskStatus, error_type, underlying_error};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 
+use super::access::{TaskAccess, TaskInspector};
 use super::admission::TaskAdmission;
 use super::continuation::TaskContinuation;
 use super::factory::{CreatedTask, TaskFactory};
@@ -36,6 +37,10 @@ use super::submitter::Submitter;
 use crate::context::Context;
 use crate::ports::store::StoreError;
 use crate::queues::{Submission, Submissions};
+
+/// Replaces the reasons why a retry needs `from`, because they name a seller's steps and cleanups.
+const CANNOT_CONTINUE_HIDDEN_WORK: &str = "is required for this retry, because the provider cannot continue \
+    where it stopped. Set `from` to \"start\" to run the whole task again, which may repeat its effects";
 
 const fn may_be_retried(task: &Task) -> bool {
     matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled)
@@ -49,6 +54,7 @@ pub struct TaskRetries {
     pub(crate) continuation: Arc<TaskContinuation>,
     pub(crate) submitter: Arc<Submitter>,
     pub(crate) checks: Arc<RetryChecks>,
+    pub(crate) access: Arc<TaskAccess>,
 }
 
 impl TaskRetries {
@@ -103,7 +109,18 @@ impl TaskRetries {
         // one retry. The prefix must stay "bulk retry", because older nodes use this key for bulk
         // retries.
         let key = hash(&[b"bulk retry", id.as_bytes()]);
+        let inspector = TaskInspector::Agent(client.id);
+        let has_records = newest.has_cleanups()
+            || newest
+                .queue
+                .as_ref()
+                .is_some_and(|record| record.replay.is_some());
+        let is_work_hidden = has_records && !self.access.may_see_work(&newest, inspector).await?;
         Box::pin(self.create(client, newest, request, Some(key))).await.map_err(|mut refusal| {
+            if is_work_hidden && refusal.field.as_deref() == Some("from") {
+                refusal = Refusal::field(ErrorCode::InvalidPayload, "from", CANNOT_CONTINUE_HIDDEN_WORK);
+            }
+
             // If the error asks the client to retry with `from`, also tell the client to use the
             // newest retry for that. Retrying the original task would repeat the steps that its
             // retries have completed.

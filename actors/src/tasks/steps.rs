@@ -29,7 +29,7 @@ pub struct StepQueries {
 }
 
 impl StepQueries {
-    /// Returns the selected steps, and the task's total number of steps.
+    /// Returns the selected steps, and the task's total number of steps. A buyer sees no steps.
     ///
     /// A step may have an error from which the handler recovered. Such an error is as private as a
     /// step's result, so it is left out unless the caller may see step results.
@@ -40,6 +40,10 @@ impl StepQueries {
         inspector: TaskInspector,
     ) -> StoreResult<(Vec<StepView>, u64)> {
         let StepList { steps, total } = self.context.store.steps(task.id, selection).await?;
+        if total > 0 && !self.access.may_see_work(task, inspector).await? {
+            return Ok((Vec::new(), 0));
+        }
+
         let now = self.context.environment.now();
         let is_private =
             |record: &StepRecord| record.error.is_some() && record.status != StepStatus::Failed;
@@ -109,7 +113,7 @@ impl StepQueries {
         for (agent, line) in self.context.store.log_lines(task, key).await? {
             let may_see = match visibility_by_agent.get(&agent) {
                 Some(cached) => *cached,
-                None => self.access.can_act_for(inspector, agent).await?,
+                None => self.access.may_read_log_of(inspector, agent).await?,
             };
             visibility_by_agent.insert(agent, may_see);
             if may_see {

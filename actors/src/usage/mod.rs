@@ -11,6 +11,7 @@ use std::sync::Arc;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId, UserId};
 use muster_protocol::cluster::feature::Feature;
+use muster_protocol::tasks::access::is_seller;
 use muster_protocol::tasks::lifecycle::event::{JobEvent, Signal};
 use muster_protocol::tasks::position::owner_of_client;
 use muster_protocol::tasks::record::Task;
@@ -190,7 +191,13 @@ impl UsageService {
             .apply_and_sync_stream(task.id, JobEvent::Signal(signal))
             .await?;
         let root = into_task(applied)?;
-        Ok(self.task_usage(&root).await?)
+        let mut usage = self.task_usage(&root).await?;
+        if let Some(worker) = root.last_working_agent()
+            && is_seller(self.context.side_of(worker).await?, &root)
+        {
+            usage.steps.clear();
+        }
+        Ok(usage)
     }
 
     pub async fn task_usage(&self, task: &Task) -> StoreResult<TaskUsage> {

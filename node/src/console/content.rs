@@ -187,7 +187,7 @@ pub fn questions(open: &[TaskQuestion]) -> Vec<Value> {
     let visible = |question: &TaskQuestion| {
         json!({
             "id": question.id, "kind": question.kind, "prompt": question.prompt.as_ref().unwrap_or(&question.id),
-            "schema": question.schema.as_ref().map(format_json),
+            "schema": question.schema.as_ref().map(format_json), "is_for_provider": question.is_for_provider(),
         })
     };
     open.iter().map(visible).collect()

@@ -6,13 +6,13 @@
 //! The signed-in `Administrator` is either a user or the operator of the server. For the operator,
 //! `user()` is `None`.
 
-use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::admin::stored::TaskRow;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::files::file::StoredFile;
 use muster_protocol::tasks::lifecycle::periods::{TaskPeriod, periods};
+use muster_protocol::tasks::record::TaskReader;
 use muster_protocol::tasks::record::questions::{AnswersRequest, TaskAnswer};
 use serde_json::{Value, json};
 
@@ -21,8 +21,8 @@ use super::timeline;
 use crate::app::App;
 use crate::http::api_response::ApiRejection;
 use crate::rest::admin::administrator::Administrator;
-use crate::rest::admin::report;
-use crate::rest::tasks::TaskRole;
+use crate::rest::admin::{actions, report};
+use crate::rest::tasks::{TaskRole, visible_task};
 use crate::typed_answer::read_answer;
 
 /// Limits the work of showing a task with many child tasks. The page reads the children's timeline
@@ -45,7 +45,7 @@ pub async fn page(
         None
     };
 
-    let view = task.view();
+    let view = task.view_for(TaskReader::administrator(administrator.user()));
     let usage = &report.usage;
     let by_step: Vec<String> = usage
         .steps
@@ -147,9 +147,13 @@ pub async fn answer(
     let tasks = &app.core.tasks;
     let caller =
         administrator.caller_on_behalf_of(tasks.queries.get_without_input(id).await?.client);
-    let requester = TaskRequester::Account(&caller.principal);
-    let task = tasks.access.load_as_client(requester, id).await?;
-    let open = task.open_questions().find(|open| open.id == question);
+    let (task, _) = visible_task(app, &caller, id).await?;
+    let view = task.view_for(TaskReader::administrator(administrator.user()));
+    let open = view
+        .questions
+        .into_iter()
+        .flatten()
+        .find(|open| open.id == question);
     let open = open.ok_or_else(|| {
         Refusal::with_message(
             ErrorCode::AlreadyAnswered,
@@ -169,10 +173,7 @@ pub async fn answer(
         value: Some(Json::from_value(&value)),
         ..TaskAnswer::default()
     };
-    tasks
-        .replies
-        .answer(requester, id, AnswersRequest::new(vec![answer]))
-        .await?;
-    administrator.audit("answer question", &id);
+    let request = AnswersRequest::new(vec![answer]);
+    actions::answer_questions(app, administrator, &task, request).await?;
     Ok(())
 }

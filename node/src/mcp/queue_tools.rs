@@ -38,7 +38,7 @@ fn renew_or_release_arguments(mut properties: Value) -> Value {
         "prompt": { "type": "string" },
         "call": { "type": "string", "description": "The id of the tool call that the question is about." },
         "default": { "description": "The answer to use if the question expires." },
-        "to": { "type": "string", "enum": ["client", "owner"] },
+        "to": { "type": "string", "enum": ["client", "owner", "provider"] },
     });
 
     properties["attempt"] = attempt_schema();

@@ -140,6 +140,7 @@ fn account_routes(routes: Routes) -> Routes {
     admin::lists::routes(routes.current_area("admin", API))
         .endpoint(endpoints!(report::explain_task))
         .endpoint(endpoints!(actions::cancel_task))
+        .endpoint(endpoints!(actions::answer_task))
         .endpoint(endpoints!(actions::retry_task))
         .endpoint(endpoints!(actions::reassign_task))
         .endpoint(endpoints!(actions::redeliver_message))

@@ -46,6 +46,8 @@ pub enum Feature {
     /// Steps that name their undo. An older node would give an undo no idempotency key, and would
     /// let a retry skip a step that was undone.
     Undos,
+    /// Questions with `to: "provider"`. An older node could not read a task that has asked one.
+    ProviderQuestions,
     /// Agreements that expire. An older node would accept an expired agreement.
     AgreementLifetimes,
     /// Counting a cleanup's purchases against the `@paid` budget of the task that registered the

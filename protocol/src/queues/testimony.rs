@@ -67,8 +67,12 @@ impl HeldClaim {
         // running a later attempt. An answer or event must then have woken the task, and the store
         // has lost it.
         let reasons = waits.waiting_for();
-        let is_input =
-            |reason: &WaitingFor| matches!(reason, WaitingFor::Input | WaitingFor::Event);
+        let is_input = |reason: &WaitingFor| {
+            matches!(
+                reason,
+                WaitingFor::Input | WaitingFor::Provider | WaitingFor::Event
+            )
+        };
         let is_parked_for_input =
             waits.is_blocked && !reasons.is_empty() && reasons.iter().all(is_input);
         is_parked_for_input && self.is_ahead_of(task)

@@ -299,7 +299,7 @@ pub struct CleanupView {
     pub undoes: Option<String>,
 }
 
-/// Returns whether everyone who may read `task` may also see the status of a cleanup's own task.
+/// Returns whether everyone who may read `task` may learn that a cleanup's own task has failed.
 /// Another owner's cleanups are that owner's business. An undo is the exception, because a failed
 /// undo leaves an effect that the task's client has to know about.
 fn shares_status(task: &Task, cleanup_owner: [u8; 16], is_undo: bool) -> bool {
@@ -366,6 +366,7 @@ pub fn build_cleanup_tasks(
             next,
             document: None,
             shares_status: shares_status(ended_task, cleanup_owner, cleanup.undoes.is_some()),
+            is_private: cleanup_owner != owner_of(ended_task),
             undoes: cleanup.undoes,
         }));
 

@@ -1,9 +1,12 @@
 //! The logic of a single task. [`record`] defines the data that is stored for a task, and
 //! [`lifecycle`] changes that data in response to events.
 //!
+//! [`access`] decides who may see and do what with a task.
+//!
 //! Conversations, rules, usage and schedules build on this module. [`crate::queues`] builds on all
 //! of those modules, and assigns tasks to workers.
 
+pub mod access;
 pub mod agreements;
 pub mod bulk;
 pub mod channel;

@@ -3,7 +3,7 @@
 //!
 //! A task can ask a question and wait for the answer. `Respondent::Owner` means that only the
 //! application that submitted the task may answer. `Respondent::Client` also allows the end user to
-//! answer.
+//! answer. `Respondent::Provider` asks the staff of the worker's owner instead.
 
 use serde::Serialize;
 
@@ -14,7 +14,7 @@ use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 
-/// An open question with `to: "owner"`, and the task that asks it.
+/// An open question with `to: "owner"` or `to: "provider"`, and the task that asks it.
 #[derive(Clone, Debug, Serialize, utoipa::ToSchema)]
 pub struct StaffQuestion {
     /// The question's id within its task.
@@ -38,19 +38,19 @@ pub struct StaffQuestion {
 }
 
 impl StaffQuestion {
-    /// Iterates over the open questions that this task asked and that only the owner may answer. A
-    /// root task also holds copies of its descendants' questions. Those copies are skipped, so that
-    /// each question is listed once.
-    pub fn list_for_task(task: &Task) -> impl Iterator<Item = Self> {
+    /// Iterates over the open questions that this task asked with this value of `to`. A root task also
+    /// holds copies of its descendants' questions. Those copies are skipped, so that each question
+    /// is listed once.
+    pub fn list_for_task(task: &Task, to: Respondent) -> impl Iterator<Item = Self> {
         let is_own =
             |question: &TaskQuestion| question.task_id.is_none_or(|asking| asking == task.id);
         let questions = task
-            .open_questions()
-            .filter(move |open| is_own(open) && !open.is_answerable_by(Respondent::Client));
-        questions.map(|question| Self {
+            .all_open_questions()
+            .filter(move |open| is_own(open) && open.to == Some(to));
+        questions.map(move |question| Self {
             id: question.id.clone(),
             kind: question.kind,
-            to: Respondent::Owner,
+            to,
             prompt: question.prompt.clone(),
             schema: question.schema.clone(),
             extra: question.extra.clone(),

@@ -131,6 +131,19 @@ impl WebhookEvent {
             }));
         }
 
+        if job.effects.contains(&JobEffect::AskedProvider)
+            && let Some(side) = task.asked_provider()
+        {
+            events.push(Self {
+                event: WebhookEventKind::TaskInputNeeded,
+                subject: *task.id.as_bytes(),
+                agents: vec![side.agent],
+                users: Vec::new(),
+                data: task_data(task.worker_view()),
+                at: task.updated_at,
+            });
+        }
+
         if !job.effects.is_empty() {
             events.extend(Self::for_task_event_kinds(
                 task,

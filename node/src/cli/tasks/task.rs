@@ -1,13 +1,13 @@
-//! `muster task`: shows, watches, cancels, retries, reassigns or deletes one task.
+//! `muster task`: shows, watches, answers, cancels, retries, reassigns or deletes one task.
 
 use clap::{Args, Subcommand};
 use http::Method;
 use muster_protocol::base::ids::{AgentId, TaskId};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{task_report, watch};
 use crate::cli::admin::lists;
-use crate::cli::common::output;
+use crate::cli::common::{input, output};
 use crate::cli::{RunError, ServerArguments, print};
 
 #[derive(Subcommand)]
@@ -22,6 +22,15 @@ pub(crate) enum TaskCommand {
         /// Start after the chunk with this sequence number.
         #[arg(long, value_name = "SEQ", default_value = "0", value_parser = watch::parse_position)]
         after: String,
+    },
+    /// Answer one of a task's open questions.
+    Answer {
+        #[command(flatten)]
+        target: SingleTaskArguments,
+        /// The id of the question, which `muster task show` prints.
+        question: String,
+        /// The answer. For an approval, pass `yes` or `no`. For other questions, pass JSON or text.
+        value: String,
     },
     /// Cancel an open task.
     Cancel {
@@ -70,6 +79,21 @@ pub(crate) fn parse_task_id(text: &str) -> Result<TaskId, &'static str> {
         .map_err(|_| "must be an id from `muster tasks`")
 }
 
+async fn answer(target: SingleTaskArguments, question: &str, text: String) -> Result<(), RunError> {
+    let value = input::parse_json(&text).unwrap_or(Value::String(text));
+    let body = json!({ "answers": [{ "question": question, "value": value }] });
+    let path = format!("/api/v1/admin/tasks/{}/answers", target.id);
+    let client = target.server.client()?;
+    let response = client.send(Method::POST, &path, Some(&body)).await?;
+
+    print(&if target.json {
+        output::json_array(vec![response])
+    } else {
+        format!("Answered task {}", target.id)
+    });
+    Ok(())
+}
+
 pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
     let (target, action, verb, body) = match command {
         TaskCommand::Show(SingleTaskArguments { id, json, server }) => {
@@ -101,6 +125,11 @@ pub(crate) async fn run(command: TaskCommand) -> Result<(), RunError> {
             });
             return Ok(());
         }
+        TaskCommand::Answer {
+            target,
+            question,
+            value,
+        } => return answer(target, &question, value).await,
         TaskCommand::Cancel {
             target,
             descendants,

@@ -20,6 +20,17 @@ fn as_slice(list: &Value) -> &[Value] {
     list.as_array().map_or(&[], Vec::as_slice)
 }
 
+/// Describes an open question, with the id that `muster task answer` needs.
+fn question_line(question: &Value) -> String {
+    let id = format_value(&question["id"]);
+    let respondent = if question["to"] == "provider" {
+        ", for the provider"
+    } else {
+        ""
+    };
+    format!("{} (id {id}{respondent})", format_prompt(question))
+}
+
 fn format_prompt(question: &Value) -> String {
     format_value(question.get("prompt").unwrap_or(&question["id"]))
 }
@@ -287,7 +298,7 @@ pub(crate) fn render(task: &Value, now: Timestamp) -> String {
 
     let questions = as_slice(&task["questions"])
         .iter()
-        .map(|question| ("Question", format_prompt(question)));
+        .map(|question| ("Question", question_line(question)));
     let fields = fields
         .into_iter()
         .chain(questions)

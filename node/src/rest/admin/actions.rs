@@ -5,6 +5,7 @@
 //! `caller_on_behalf_of(agent)` lets the operator act with that agent's rights. A user gains
 //! nothing from the call, and acts with their own rights.
 
+use muster_actors::tasks::access::TaskRequester;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::base::ids::{ConnectionId, MessageId, ScheduleId, TaskId};
 use muster_protocol::messages::message::StatusView;
@@ -12,7 +13,8 @@ use muster_protocol::schedules::request::SchedulePatch;
 use muster_protocol::schedules::schedule::{Schedule, ScheduleRun};
 use muster_protocol::schedules::view::ScheduleView;
 use muster_protocol::tasks::finish_requests::CancelRequest;
-use muster_protocol::tasks::record::TaskView;
+use muster_protocol::tasks::record::questions::{AnswersRequest, OpenTaskQuestions};
+use muster_protocol::tasks::record::{Task, TaskView};
 use muster_protocol::tasks::steps::retry::RetryRequest;
 use serde::Serialize;
 use utoipa::ToSchema;
@@ -50,6 +52,59 @@ pub async fn cancel_task(
         .await?;
     administrator.audit("cancel task", &id);
     ApiResponse::ok(&task.client_view())
+}
+
+/// Answers a task's open questions.
+///
+/// The caller must be the operator or the owner of the task's client. For a question with `to: "provider"`, the caller must
+/// be the operator or the worker's owner. Text is converted to the type that the question needs.
+#[utoipa::path(post, path = "/api/v1/admin/tasks/{id}/answers", request_body = AnswersRequest,
+    params(("id" = TaskId, Path, description = "The task.")), security(("operator" = []), ("bearer" = [])),
+    responses((status = 200, body = Envelope<OpenTaskQuestions>), ErrorResponses))]
+pub async fn answer_task(
+    app: State,
+    administrator: Administrator,
+    Id(id): Id<TaskId>,
+    Body(request): Body<AnswersRequest>,
+) -> ApiResult {
+    let task = app.core.tasks.queries.get_without_input(id).await?;
+    ApiResponse::ok(&answer_questions(&app, &administrator, &task, request).await?)
+}
+
+/// Answers questions. The operator answers on behalf of whichever side the questions are for.
+pub async fn answer_questions(
+    app: &App,
+    administrator: &Administrator,
+    task: &Task,
+    mut request: AnswersRequest,
+) -> Result<OpenTaskQuestions, ApiRejection> {
+    let mut respondent = task.client;
+    for answer in &mut request.answers {
+        let mut open_questions = task.all_open_questions();
+        let Some(question) = open_questions.find(|open| open.id == answer.question) else {
+            continue;
+        };
+
+        if let Some(value) = &mut answer.value
+            && let Some(converted) = question.coerce_value(value)
+        {
+            *value = converted;
+        }
+        if let Some(side) = task.asked_provider().filter(|_| question.is_for_provider()) {
+            respondent = side.agent;
+        }
+    }
+
+    let caller = administrator.caller_on_behalf_of(respondent);
+    let requester = TaskRequester::Account(&caller.principal);
+    let open_questions = app
+        .core
+        .tasks
+        .replies
+        .answer(requester, task.id, request)
+        .await?;
+    administrator.audit("answer question", &task.id);
+    Ok(open_questions)
 }
 
 /// Retries a failed or cancelled task as a new task.

@@ -2,6 +2,7 @@
 //! that Muster submits once the worker's own task has ended. A cleanup waits for that task's steps
 //! to stop, so the workers' reports on their steps are here too.
 
+use muster_actors::tasks::access::TaskInspector;
 use muster_protocol::admin::report::CleanupRow;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::cleanups::stopping::{StoppedRequest, StoppingRequest};
@@ -143,11 +144,14 @@ pub struct CleanupList {
 }
 
 /// Lists a task's cleanups with their status.
+///
+/// A client does not see the cleanups of another owner's worker.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/cleanups", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<CleanupList>), ErrorResponses))]
 pub async fn list_cleanups(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
     let task = inspectable_task(&app, &caller, id).await?;
+    let inspector = TaskInspector::from_principal(&caller.principal);
     ApiResponse::ok(&CleanupList {
-        cleanups: app.core.tasks.cleanups.list(&task).await?,
+        cleanups: app.core.tasks.cleanups.list(&task, inspector).await?,
     })
 }

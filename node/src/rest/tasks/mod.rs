@@ -26,6 +26,7 @@ use muster_protocol::base::ids::{AgentId, HiringId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::conversations::end_user::redact_error;
 use muster_protocol::queues::view::QueueOutlook;
+use muster_protocol::tasks::access::{self as policy, Actor};
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::finish_requests::{CancelRequest, CompleteRequest, FailRequest};
 use muster_protocol::tasks::record::payment::Payment;
@@ -33,7 +34,7 @@ use muster_protocol::tasks::record::progress::Checkpoint;
 use muster_protocol::tasks::record::questions::{AnswersRequest, OpenTaskQuestions};
 use muster_protocol::tasks::record::tags::Tags;
 use muster_protocol::tasks::record::{
-    Task, TaskMessage, TaskRequest, TaskStatus, TaskView, TimelineEntry,
+    Task, TaskMessage, TaskReader, TaskRequest, TaskStatus, TaskView, TimelineEntry,
 };
 use muster_protocol::tasks::selection::RawTaskFilters;
 use serde::{Deserialize, Serialize};
@@ -68,8 +69,7 @@ pub async fn visible_task(
 
 /// Whether the caller is the task's client or that agent's owner.
 fn is_client_or_its_owner(caller: &Caller, task: &Task) -> bool {
-    let user = caller.principal.acting_user();
-    caller.principal.agent == Some(task.client) || user.is_some() && user == task.client_owner
+    Actor::from(&caller.principal).acts_for(task.client_side())
 }
 
 /// Narrows a filter to the tasks that the caller has submitted, and their descendants. A descendant
@@ -98,16 +98,11 @@ pub fn submitted_by(caller: &Caller, filter: TaskFilter) -> TaskFilter {
 
 /// A task as the caller sees it.
 pub fn task_view_for<'a>(caller: &Caller, task: &'a Task) -> TaskView<'a> {
-    let view = if is_client_or_its_owner(caller, task) {
-        task.client_view()
-    } else {
-        task.view()
-    };
-    let viewer = viewer_of(caller);
-    TaskView {
-        warnings: task.warnings(|author| author.trusts(&viewer)),
-        ..view
+    let mut view = task.view_for(TaskReader::Account(viewer_of(caller)));
+    if is_client_or_its_owner(caller, task) {
+        view.max_price = task.max_price;
     }
+    view
 }
 
 fn viewer_of(caller: &Caller) -> Viewer {
@@ -146,11 +141,8 @@ pub async fn require_role(
     role: TaskRole,
 ) -> Result<Task, ApiRejection> {
     let (task, roles) = visible_task(app, caller, id).await?;
-    if roles.contains(&role) {
-        Ok(task)
-    } else {
-        Err(ErrorCode::Forbidden.into())
-    }
+    policy::require_role(&roles, role)?;
+    Ok(task)
 }
 
 /// Returns the agent on whose behalf the caller completes or fails a task. This is normally the
@@ -267,7 +259,8 @@ pub struct TaskListParams {
     /// Only the tasks of this hiring.
     #[param(value_type = Option<HiringId>)]
     hiring_id: Option<HiringId>,
-    /// Returns the children of this task. The caller must be a party to it.
+    /// Returns the children of this task. The caller must be a party to it. A client does not see the children of
+    /// another owner's worker.
     #[param(value_type = Option<TaskId>)]
     parent_task_id: Option<TaskId>,
     /// Lists the tasks that the caller has submitted, together with their descendants.
@@ -333,10 +326,9 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
         None => Vec::new(),
     };
 
-    // A caller with a role in the parent task may normally list all of its children, including
-    // children that belong to other owners. The tags of those children are hidden from the caller,
-    // but filtering by tag would reveal them. So if the request filters by tag, ignore the caller's
-    // roles in the parent.
+    // A caller with a role in the parent task may list children in which it has no role. The tags
+    // of those children are hidden from the caller, but filtering by tag would reveal them. So if
+    // the request filters by tag, ignore the caller's roles in the parent.
     let parent_roles = if filter.selection.tags.is_empty() {
         parent_roles
     } else {
@@ -344,8 +336,11 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
     };
 
     match (caller.principal.agent, caller.principal.user) {
-        // A party to the parent task may list all of its children.
-        _ if !parent_roles.is_empty() => {}
+        _ if policy::may_list_all_children(&parent_roles) => {}
+        (agent, _) if !parent_roles.is_empty() => match viewer_of(&caller).owner {
+            Some(owner) => filter.user = Some(owner),
+            None => filter.agent = agent,
+        },
         _ if params.descendants == Some(true) => filter = submitted_by(&caller, filter),
         (Some(agent), _) => filter.agent = Some(agent),
         (None, user) => filter.user = user,
@@ -566,8 +561,9 @@ pub async fn cancel(
 
 /// Answers some or all of a task's open questions.
 ///
-/// The caller must be the client. The first answer to a question is final. Repeating that answer has no effect, and a
-/// different answer is rejected.
+/// The caller must be the client. A question with `to: "provider"` is answered by the worker's owner or one of that owner's
+/// agents instead. The first answer to a question is final. Repeating that answer has no effect, and a different answer
+/// is rejected.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/answers", request_body = AnswersRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<OpenTaskQuestions>), ErrorResponses))]
@@ -620,13 +616,13 @@ pub async fn reassign(
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/timeline", params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<Vec<TimelineEntry>>), ErrorResponses))]
 pub async fn timeline(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
-    let (_, roles) = visible_task(&app, &caller, id).await?;
+    let (task, roles) = visible_task(&app, &caller, id).await?;
     let inspector = TaskInspector::from_principal(&caller.principal);
     let timeline = app
         .core
         .tasks
         .access
-        .timeline_for(id, &roles, inspector)
+        .timeline_for(&task, &roles, inspector)
         .await?;
     ApiResponse::ok(&timeline)
 }

@@ -1,14 +1,18 @@
-//! The endpoint that lists the open questions with `to: "owner"`. A task addresses such a question
-//! to the staff who run the product, instead of to its client or end user.
+//! The endpoint that lists the open questions with `to: "owner"` or `to: "provider"`. A task
+//! addresses such a question to an owner's staff, instead of to its client or end user.
+
+use std::cmp::Reverse;
 
 use muster_actors::ports::store::{ResultPage, TaskFilter};
 use muster_protocol::base::json::Json;
+use muster_protocol::tasks::record::Task;
+use muster_protocol::tasks::record::questions::Respondent;
 use muster_protocol::tasks::selection::RawTaskFilters;
 use muster_protocol::tasks::staff_questions::StaffQuestion;
 use serde::Deserialize;
 use utoipa::IntoParams;
 
-use super::submitted_by;
+use super::{submitted_by, viewer_of};
 use crate::auth::Caller;
 use crate::http::api_response::{ApiResponse, ApiResult};
 use crate::rest::common::extract::{PageParams, Params, State};
@@ -28,15 +32,16 @@ pub struct QuestionParams {
     created_after: Option<String>,
     /// Only questions from tasks created before this time.
     created_before: Option<String>,
-    /// Maximum number of tasks to look at.
+    /// Maximum number of tasks to look at, for each of the two kinds of question.
     limit: Option<usize>,
     /// The `cursor` of the previous page.
     cursor: Option<String>,
 }
 
-/// Lists open questions that have `to: "owner"`.
+/// Lists the open questions for the caller's staff, newest task first.
 ///
-/// The list covers the tasks that the caller submitted and their descendants, newest task first.
+/// Questions with `to: "owner"` come from the tasks that the caller submitted and their descendants.
+/// Questions with `to: "provider"` come from the workers of the caller's owner.
 /// `limit` and `total_count` count tasks rather than questions. If the tasks of a page have no
 /// questions to list, the page is empty but can still have a cursor.
 #[utoipa::path(get, path = "/api/v1/questions", params(QuestionParams),
@@ -62,24 +67,42 @@ pub async fn list_staff_questions(
         selection: raw_selection.parse(app.core.environment.now())?,
         capability: params.capability,
         external_client: params.external_client,
-        asks_owner: true,
         ..TaskFilter::default()
     };
 
-    let ResultPage { items, total, next } = app
-        .core
-        .tasks
-        .queries
-        .list(submitted_by(&caller, filter), page)
-        .await?;
+    let viewer = viewer_of(&caller);
+    let provider_filter = TaskFilter {
+        asks_provider: Some(viewer),
+        ..filter.clone()
+    };
+    let owner_filter = TaskFilter {
+        asks_owner: true,
+        ..submitted_by(&caller, filter)
+    };
+    let queries = &app.core.tasks.queries;
+    let submitted = queries.list(owner_filter, page).await?;
+    let provided = queries.list(provider_filter, page).await?;
 
-    let questions = items
-        .iter()
-        .flat_map(StaffQuestion::list_for_task)
-        .collect();
+    // The page ends where the first of the two lists ends. The next page lists the older tasks.
+    let next = submitted.next.max(provided.next);
+    let is_on_page = |task: &&Task| next.is_none_or(|last_id| *task.id.as_bytes() >= last_id);
+    let mut questions = Vec::new();
+    for task in submitted.items.iter().filter(is_on_page) {
+        questions.extend(StaffQuestion::list_for_task(task, Respondent::Owner));
+    }
+    for task in provided.items.iter().filter(is_on_page) {
+        if task
+            .asked_provider()
+            .is_some_and(|side| side.trusts(&viewer))
+        {
+            questions.extend(StaffQuestion::list_for_task(task, Respondent::Provider));
+        }
+    }
+    questions.sort_by_key(|question| Reverse(question.task_id));
+
     let page = ResultPage {
         items: questions,
-        total,
+        total: submitted.total + provided.total,
         next,
     };
     ApiResponse::page(&page, Json::from_value)

@@ -90,6 +90,8 @@ pub async fn steps_page(
 }
 
 /// Lists a task's steps, questions, calls and sleeps, in the order in which they were recorded.
+///
+/// The list is empty for a client whose owner is not the worker's owner.
 #[utoipa::path(get, path = "/api/v1/tasks/{id}/steps", params(("id" = TaskId, Path, description = "The task."), PageParams),
     responses((status = 200, body = Envelope<Vec<StepView>>), ErrorResponses))]
 pub async fn list_steps(

@@ -5,7 +5,7 @@
 //! and its *descendants* (the tasks that it started, directly or indirectly). A tag is a label on a
 //! task, such as `org=acme`.
 
-use muster_actors::tasks::access::TaskRequester;
+use muster_actors::tasks::access::{TaskInspector, TaskRequester};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::limits::Tenant;
 use muster_protocol::tasks::record::budget::BudgetChange;
@@ -56,7 +56,11 @@ pub async fn report_usage(
     responses((status = 200, body = Envelope<TaskUsage>), ErrorResponses))]
 pub async fn show_task_usage(app: State, caller: Caller, Id(id): Id<TaskId>) -> ApiResult {
     let task = inspectable_task(&app, &caller, id).await?;
-    let usage = app.core.usage.task_usage(&task).await?;
+    let mut usage = app.core.usage.task_usage(&task).await?;
+    let inspector = TaskInspector::from_principal(&caller.principal);
+    if !app.core.tasks.access.may_see_work(&task, inspector).await? {
+        usage.steps.clear();
+    }
     ApiResponse::ok(&usage)
 }
 

@@ -277,6 +277,7 @@ fn question_for_owner() -> OpenQuestion {
 
 fn cleanup_of(number: u8) -> Box<CleanupOf> {
     Box::new(CleanupOf {
+        is_private: false,
         task_id: task_id(number),
         status: TaskStatus::Failed,
         next: None,

@@ -108,7 +108,7 @@ impl TaskMarker {
             Self::AsksOwner => record
                 .waits
                 .questions()
-                .any(|question| !question.is_answerable_by(Respondent::Client)),
+                .any(|question| question.to == Some(Respondent::Owner)),
             Self::Cleanup => record.cleanup_of.is_some(),
             Self::Erased => record.is_erased,
             Self::FollowUp => record.is_follow_up,
@@ -179,8 +179,12 @@ impl RecordFilter {
         match self {
             Self::Only(marker) => marker.holds_in(cell),
             Self::Except(marker) => Ok(!marker.holds_in(cell)?),
-            Self::OpenQuestion(id) => Ok(parse_record(cell)?
-                .is_some_and(|record| record.waits.questions().any(|open| open.id == *id))),
+            Self::OpenQuestion(id) => Ok(parse_record(cell)?.is_some_and(|record| {
+                record
+                    .waits
+                    .questions()
+                    .any(|open| open.id == *id && !open.is_for_provider())
+            })),
         }
     }
 }

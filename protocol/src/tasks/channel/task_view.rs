@@ -18,7 +18,7 @@ use crate::tasks::record::{Task, TaskView};
 pub fn view(task: &Task, side: TaskSide) -> TaskView<'_> {
     match side {
         TaskSide::Client => task.client_view(),
-        TaskSide::Provider => task.view(),
+        TaskSide::Provider => task.worker_view(),
     }
 }
 

@@ -4,7 +4,7 @@
 
 use super::{CleanupStatus, CleanupView, shares_status};
 use crate::base::error_code::Refusal;
-use crate::base::ids::{TaskId, UserId};
+use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 use crate::tasks::record::hold::{AwaitedCleanup, CleanupProgress};
 use crate::tasks::record::options::invalid_field;
@@ -19,6 +19,8 @@ pub struct StoredCleanup {
     pub registered_in: TaskId,
     /// The id of the user who owns the registering agent, or that agent's own id.
     pub owner: [u8; 16],
+    /// Whether the registering task's client has another owner.
+    pub is_private: bool,
     /// The number of the step record that the cleanup reverses, if the cleanup is an undo.
     pub undone_step: Option<u32>,
     /// The cleanup's task, or that task's newest retry. It is `None` if the cleanup was not
@@ -33,13 +35,12 @@ impl StoredCleanup {
         self.newest_task.map(|(_, status)| status)
     }
 
-    /// Returns the status of the cleanup's newest task, if a reader of `task` may see that status.
-    /// `task` registered the cleanup, and `user` is the reader's user if that is known.
+    /// Returns the status of the cleanup's newest task, if another owner's worker may see that status.
+    /// `task` registered the cleanup.
     #[must_use]
-    pub fn task_status_for(&self, task: &Task, user: Option<UserId>) -> Option<TaskStatus> {
-        let is_own = user.is_some_and(|user| *user.as_bytes() == self.owner);
-        let may_see = is_own || shares_status(task, self.owner, self.undone_step.is_some());
-        self.task_status().filter(|_| may_see)
+    pub fn shared_task_status(&self, task: &Task) -> Option<TaskStatus> {
+        let is_shared = shares_status(task, self.owner, self.undone_step.is_some());
+        self.task_status().filter(|_| is_shared)
     }
 
     const fn is_submitted(&self) -> bool {
@@ -104,6 +105,7 @@ pub fn progress_of(cleanups: &[StoredCleanup], needs_undos: bool) -> CleanupProg
             progress = CleanupProgress::Open(AwaitedCleanup {
                 task_id,
                 capability: cleanup.view.capability.clone(),
+                is_private: cleanup.is_private,
             });
         } else if must_complete && status != TaskStatus::Completed {
             return CleanupProgress::UndoFailed(undo_failure_message(cleanups, cleanup));
@@ -125,6 +127,14 @@ fn earliest_undone_step(cleanups: &[StoredCleanup], task: TaskId) -> Option<u32>
 /// reversed, and with a new key its effect might happen twice. Only a person can tell which.
 fn undo_failure_message(cleanups: &[StoredCleanup], undo: &StoredCleanup) -> String {
     let original = undo.registered_in;
+    if undo.is_private {
+        return format!(
+            "the provider has not finished undoing its work, so a retry could repeat an effect. Ask the \
+             provider to retry its undo. To run the task again regardless, retry the task {original} with \
+             `from` set to \"start\""
+        );
+    }
+
     let step = undo.view.undoes.as_deref().unwrap_or_default();
     let earliest_number = earliest_undone_step(cleanups, original).unwrap_or(0);
 

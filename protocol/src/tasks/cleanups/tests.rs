@@ -11,6 +11,7 @@ use crate::tasks::record::hold::CleanupProgress;
 fn submitted(name: &str, undone_step: Option<u32>, status: TaskStatus) -> StoredCleanup {
     let task = TaskId::from_bytes([name.as_bytes()[0]; 16]);
     StoredCleanup {
+        is_private: false,
         view: CleanupView {
             id: name.into(),
             capability: name.into(),

@@ -30,6 +30,7 @@ use crate::tasks::cleanups::CleanupChange;
 use crate::tasks::events::event::{AwaitedEvents, NewEvent};
 use crate::tasks::record::amounts::MeterAmounts;
 use crate::tasks::record::budget::RuleIncreaseRequest;
+use crate::tasks::record::private_error::PrivateError;
 use crate::tasks::record::progress::Percent;
 use crate::tasks::record::questions::{
     AnswerPermissions, AnsweredBy, AnswersRequest, Respondent, TaskAnswer, TaskQuestion,
@@ -116,8 +117,10 @@ pub struct WaitRequest {
     /// The new total that the worker charges for a task that is paid by usage.
     pub charged: Option<Amount>,
     pub warnings: Vec<NewWarning>,
-    /// The owner of the worker's agent, who may read the warnings. It is set only if there are any.
+    /// The owner of the worker's agent. It is set only if the request has warnings or questions.
     pub worker_owner: Option<UserId>,
+    /// The whole error of a seller that is about to fail the task.
+    pub private_error: Option<Box<PrivateError>>,
     pub cleanup: Option<Arc<CleanupChange>>,
 }
 
@@ -140,6 +143,7 @@ impl WaitRequest {
             charged: None,
             warnings: Vec::new(),
             worker_owner: None,
+            private_error: None,
             cleanup: None,
         }
     }
@@ -423,6 +427,7 @@ impl JobEvent {
                     &wait.checkpoint,
                     &wait.until_any,
                     &wait.events,
+                    &wait.private_error,
                 );
                 let inline_bytes = Json::from_value(&inline_fields).as_bytes().len();
                 let step_bytes = wait.steps.as_ref().map_or(0, |writes| writes.bytes());
@@ -509,6 +514,8 @@ pub enum JobEffect {
     Charge(Amount),
     /// The task or a descendant has asked these questions, which expire at this time.
     Asked(Vec<TaskQuestion>, Timestamp),
+    /// The task has asked a question with `to: "provider"`.
+    AskedProvider,
     Answered {
         answer: Box<TaskAnswer>,
         by: AnsweredBy,
@@ -535,6 +542,11 @@ pub enum JobEffect {
     Warned(Box<TaskWarning>),
     /// Add this entry to the task's output stream.
     Part(ServerPart),
+    /// Store this answer to a question with `to: "provider"`, but keep it out of the stream. These
+    /// answers are numbered separately.
+    ProviderAnswer(ServerPart),
+    /// Keep this error in the queue record.
+    PrivateError(Box<PrivateError>),
     Checkpoint(NewCheckpoint),
     /// Store the step records and log lines that this agent has written.
     Steps(AgentId, Arc<StepWrites>),

@@ -16,6 +16,8 @@ use crate::base::time::Timestamp;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::queue_record::QueueAudience;
 
+/// The timeline event whose message names the steps that a replay has skipped.
+pub const STEPS_LEFT_BEHIND: &str = "task_steps_left_behind";
 const MESSAGE_CHARS_MAX: usize = 300;
 
 /// A new entry of a task's timeline.
@@ -92,7 +94,7 @@ pub fn timeline_events(job: &Job) -> Vec<TimelineEvent> {
         };
         let (name, agent) = match effect {
             JobEffect::Steps(agent, _) if skipped_steps_message.is_some() => {
-                ("task_steps_left_behind", Some(*agent))
+                (STEPS_LEFT_BEHIND, Some(*agent))
             }
             JobEffect::Claimed(agent) if is_start => ("task_started", Some(*agent)),
             JobEffect::Claimed(agent) => ("task_claimed", Some(*agent)),

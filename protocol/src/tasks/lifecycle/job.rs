@@ -557,6 +557,13 @@ impl Job {
                         "a task with children cannot be reassigned",
                     ));
                 }
+                // The new provider would gain access to the questions and their answers.
+                JobEvent::Reassign { .. } if record.waits.asked_provider.is_some() => {
+                    return Err(Refusal::with_message(
+                        ErrorCode::TaskNotActive,
+                        "a task that has asked its provider a question cannot be reassigned",
+                    ));
+                }
                 // A refund can put money back into a budget that was used up. The tasks that were
                 // waiting for that budget must then wake, and the request for more budget must be
                 // withdrawn. `ChangeBudget` already does both, so send that signal with the
@@ -758,6 +765,12 @@ impl Job {
                 JobEffect::OutputRestarted => record.output_restart = Some(self.state.attempt),
                 JobEffect::Cleanup(_) => record.has_cleanups = true,
                 JobEffect::DeadLetter => record.is_dead_letter = true,
+                JobEffect::PrivateError(error) => record.private_error = Some(error.clone()),
+                JobEffect::Ended(outcome, _) => {
+                    let reported = record.private_error.take();
+                    let ending = reported.and_then(|error| error.for_ending(&outcome.document));
+                    record.private_error = ending.map(Box::new);
+                }
                 JobEffect::ReplaceOptions {
                     by, is_forwarded, ..
                 } => record.record_options_change(*by, *is_forwarded),

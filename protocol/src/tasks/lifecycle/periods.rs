@@ -81,6 +81,7 @@ impl TaskPeriod {
             "delay" => "scheduled for later",
             "retry" => "for the next try",
             "input" => "for an answer",
+            "provider" => "for its provider's answer",
             "tasks" => "for its children",
             "event" => "for an event",
             "time" => "for its sleep to end",

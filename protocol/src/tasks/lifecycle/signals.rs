@@ -10,9 +10,12 @@ use super::event::{JobEffect, Signal};
 use super::job::Job;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
+use crate::base::time::Timestamp;
 use crate::tasks::position::owner_of;
 use crate::tasks::record::links::TaskLinks;
-use crate::tasks::record::questions::{AnsweredBy, TaskAnswer, forwarded_id, original_id};
+use crate::tasks::record::questions::{
+    AnsweredBy, Respondent, TaskAnswer, TaskQuestion, forwarded_id, original_id,
+};
 use crate::tasks::record::{Task, TaskOutcome, TaskStatus};
 
 /// Returns the signals that one of a job's effects causes, each with the id of its receiver.
@@ -23,13 +26,7 @@ pub fn caused_by(job: &Job, effect: &JobEffect) -> Vec<(TaskId, Signal)> {
     };
 
     match effect {
-        JobEffect::Asked(questions, expires_at) => {
-            let copies = questions
-                .iter()
-                .map(|question| question.forwarded(job.id))
-                .collect();
-            question_signals(job, links, Signal::Ask(copies, *expires_at))
-        }
+        JobEffect::Asked(questions, expires_at) => ask_signals(job, links, questions, *expires_at),
         JobEffect::Answered {
             answer,
             by,
@@ -100,26 +97,56 @@ fn with_question_id(answer: &TaskAnswer, question_id: String) -> Box<TaskAnswer>
     })
 }
 
+/// Returns the signals for a task's new questions. A question for the owner concerns only the
+/// ancestors of the same owner, so a buyer's root task gets no copy of it.
+fn ask_signals(
+    job: &Job,
+    links: &TaskLinks,
+    questions: &[TaskQuestion],
+    expires_at: Timestamp,
+) -> Vec<(TaskId, Signal)> {
+    let mut copies = Vec::new();
+    for question in questions {
+        if links.foreign_ancestor_count == 0 || question.is_answerable_by(Respondent::Client) {
+            copies.push(question.forwarded(job.id));
+        }
+    }
+
+    let has_private_question = copies.len() < questions.len();
+    let mut signals = question_signals(job, links, Signal::Ask(copies, expires_at));
+
+    // The buyer's deadline is not paused, but a default deadline makes room for the question.
+    if has_private_question && let Some(task) = job.task() {
+        let needs_time = Signal::NeedsTime(expires_at.ms_since(task.updated_at));
+        for ancestor in links.ancestors.iter().take(links.foreign_ancestor_count) {
+            signals.push((*ancestor, needs_time.clone()));
+        }
+    }
+    signals
+}
+
 /// Returns the signals that tell a task's ancestors that the task's questions have changed. The
 /// root task receives `signal_for_root`. The other ancestors only learn whether the task has any
-/// open question. They need to know this because an ancestor's deadline is paused while a
-/// descendant waits for an answer.
+/// open question that their side can answer. They need to know this because an ancestor's deadline
+/// is paused meanwhile.
 fn question_signals(
     job: &Job,
     links: &TaskLinks,
     signal_for_root: Signal,
 ) -> Vec<(TaskId, Signal)> {
-    let Some((root, other_ancestors)) = links.ancestors.split_first() else {
+    let Some(root) = links.root() else {
         return Vec::new();
     };
 
-    let has_open_questions = job.state.waits.has_own_open_questions();
-    let mut signals = vec![(*root, signal_for_root)];
-    for ancestor in other_ancestors {
-        signals.push((
-            *ancestor,
-            Signal::DescendantAsks(job.id, has_open_questions),
-        ));
+    let mut signals = vec![(root, signal_for_root)];
+    for (index, ancestor) in links.ancestors.iter().enumerate().skip(1) {
+        let respondent = if index < links.foreign_ancestor_count {
+            Respondent::Client
+        } else {
+            Respondent::Owner
+        };
+        let is_asking = job.state.waits.has_own_question_for(respondent);
+        signals.push((*ancestor, Signal::DescendantAsks(job.id, is_asking)));
     }
     signals
 }

@@ -450,7 +450,7 @@ impl JobState {
     /// Returns whether the worker is waiting for a person, and is therefore allowed to be inactive.
     #[must_use]
     pub const fn waits_for_input(&self) -> bool {
-        self.input_needed || self.waits.paused_at.is_some()
+        self.input_needed || self.waits.paused_at.is_some() || !self.waits.open_questions.is_empty()
     }
 
     /// Returns whether a worker is excluded because it recently lost or released the job.

@@ -27,6 +27,9 @@ pub struct CleanupOf {
     /// Whether the ended task's readers may learn that this cleanup has failed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub shares_status: bool,
+    /// Whether the ended task's client has another owner than this cleanup.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_private: bool,
 }
 
 /// The step that an undo reverses.

@@ -26,11 +26,13 @@ impl Task {
         self.queue.as_ref()?.waits.hold.as_deref()
     }
 
-    /// Returns the cleanup that keeps this open retry from starting.
+    /// Returns the cleanup that keeps this open retry from starting, unless it is another owner's.
     #[must_use]
     pub fn awaited_cleanup(&self) -> Option<&AwaitedCleanup> {
         match &self.hold()?.cleanup_wait()?.progress {
-            CleanupProgress::Open(cleanup) if !self.status.is_final() => Some(cleanup),
+            CleanupProgress::Open(cleanup) if !self.status.is_final() && !cleanup.is_private => {
+                Some(cleanup)
+            }
             _ => None,
         }
     }

@@ -48,6 +48,10 @@ pub struct AwaitedCleanup {
     /// The cleanup's own task.
     pub task_id: TaskId,
     pub capability: String,
+    /// Whether the cleanup belongs to another owner than the retry, whose readers then do not see it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[schema(ignore)]
+    pub is_private: bool,
 }
 
 impl Hold {

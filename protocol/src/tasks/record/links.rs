@@ -36,6 +36,10 @@ pub struct TaskLinks {
     #[serde(skip_serializing_if = "is_default")]
     #[serde(rename = "budget_depth")]
     pub budget_ancestor_index: usize,
+    /// How many of the first `ancestors` lie above the nearest change of owner. For a seller's child,
+    /// these are the purchased task and that task's ancestors.
+    #[serde(skip_serializing_if = "is_default")]
+    pub foreign_ancestor_count: usize,
     /// Set if this task, or an ancestor of the same owner, handles another owner's message, offer or
     /// vote. The task then does not count against the storage quota of its client's owner.
     #[serde(skip_serializing_if = "is_default")]
@@ -56,6 +60,16 @@ impl TaskLinks {
     #[must_use]
     pub fn root(&self) -> Option<TaskId> {
         self.ancestors.first().copied()
+    }
+
+    /// Forgets the first `count` ancestors and their conversation, because they are being deleted.
+    pub fn drop_ancestors(&mut self, count: usize) {
+        let count = count.min(self.ancestors.len());
+        self.ancestors.drain(..count);
+        self.conversation = None;
+        self.inherits_budget &= self.budget_ancestor_index >= count;
+        self.budget_ancestor_index = self.budget_ancestor_index.saturating_sub(count);
+        self.foreign_ancestor_count = self.foreign_ancestor_count.saturating_sub(count);
     }
 
     /// Returns the conversation if this task is one of its turns. A turn's descendants are not

@@ -7,6 +7,7 @@
 //!   queued task has.
 //! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`],
 //!   [`progress`] and [`warnings`] define the other values in the record.
+//! * [`Side`] names one owner's part in a task, and [`private_error`] keeps a seller's tracebacks.
 
 pub mod amounts;
 mod answer_values;
@@ -22,12 +23,14 @@ pub(crate) mod options;
 pub mod payment;
 pub mod policy;
 pub mod post_chain;
+pub mod private_error;
 pub mod progress;
 pub mod questions;
 pub mod queue_record;
 mod request;
 mod retry;
 pub mod sender;
+mod side;
 mod status;
 pub mod tags;
 mod task;
@@ -42,6 +45,7 @@ pub mod warnings;
 
 pub use self::errors::{error_reason, error_type, underlying_error};
 pub use self::request::TaskRequest;
+pub use self::side::{Side, TaskReader};
 pub use self::status::{TaskAction, TaskStatus};
 pub use self::task::{NOBODY, Task, TaskParties};
 pub use self::task_message::{TaskMessage, check_task_message};

@@ -2,6 +2,9 @@
 //!
 //! A child task's questions are also forwarded to its root task, so that the client only needs to
 //! watch the root.
+//!
+//! A question with `to: "provider"` is the exception. It goes to the worker's own side, and neither
+//! the question nor its answer appears in a stream or on the root task.
 
 use std::collections::HashSet;
 
@@ -39,6 +42,8 @@ pub enum Respondent {
     Client,
     /// Only the client agent or its owner.
     Owner,
+    /// Only the worker's agent, its owner or that owner's other agents. Nobody else sees the question.
+    Provider,
 }
 
 /// Says which questions the sender of a text message may answer. A text message can answer a
@@ -125,7 +130,15 @@ impl TaskQuestion {
 
     #[must_use]
     pub fn is_answerable_by(&self, respondent: Respondent) -> bool {
-        self.to != Some(Respondent::Owner) || respondent == Respondent::Owner
+        match self.to {
+            None | Some(Respondent::Client) => respondent != Respondent::Provider,
+            Some(only) => respondent == only,
+        }
+    }
+
+    #[must_use]
+    pub fn is_for_provider(&self) -> bool {
+        self.to == Some(Respondent::Provider)
     }
 
     /// Returns whether the value suits the question's kind, which requires a boolean for an

@@ -21,6 +21,7 @@ use super::last_worker::LastWorker;
 use super::links::TaskLinks;
 use super::policy::{ExplicitOptions, JobPolicy};
 use super::post_chain::PostChain;
+use super::private_error::PrivateError;
 use super::questions::Respondent;
 use super::tags::Tags;
 use super::trigger::Trigger;
@@ -284,6 +285,9 @@ pub struct QueueRecord {
     /// The task's warnings, oldest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<TaskWarning>,
+    /// The error of another owner's worker, with the details that the client may not see.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub private_error: Option<Box<PrivateError>>,
 }
 
 /// The progress of a handoff, in which one agent offers a task to another. The recipient's workers
@@ -335,6 +339,7 @@ impl QueueRecord {
             restored_at: None,
             possible_loss_at: None,
             warnings: Vec::new(),
+            private_error: None,
         })
     }
 

@@ -61,6 +61,7 @@ impl QueueRecord {
             restored_at: None,
             possible_loss_at: None,
             warnings: Vec::new(),
+            private_error: None,
             retry_of: Some(task),
             first_task: None,
             attempt: 0,

@@ -8,6 +8,7 @@ use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
 
 use super::{error_type, underlying_error};
+use crate::agents::audience::Viewer;
 use crate::agents::capability::normalized;
 use crate::base::charset::without_byte_order_mark;
 use crate::base::error_code::{ErrorCode, Refusal};
@@ -30,6 +31,9 @@ pub const FAILED_STEP: &str = " step";
 /// An internal tag that links the conversation turns of one `PostChain`, in which each turn started
 /// the next by posting a message.
 pub const POST_CHAIN: &str = " chain";
+/// An internal tag for the tasks that have asked a question with `to: "provider"`. Its value names
+/// the side that was asked.
+pub const ASKED_PROVIDER: &str = " asked";
 
 const TAGS_MAX: usize = 8;
 const NAME_CHARS_MAX: usize = 64;
@@ -113,6 +117,16 @@ pub fn normalized_value<'a>(name: &str, value: &'a str) -> Cow<'a, str> {
 #[must_use]
 pub fn tag_id(name: &str, value: &str) -> [u8; 16] {
     derive_id(&[b"tag", name.as_bytes(), value.as_bytes()])
+}
+
+/// Returns the value of [`ASKED_PROVIDER`] for the viewer's side.
+#[must_use]
+pub fn side_tag_value(viewer: &Viewer) -> String {
+    match (viewer.owner, viewer.agent) {
+        (Some(owner), _) => owner.to_string(),
+        (None, Some(agent)) => agent.to_string(),
+        (None, None) => String::new(),
+    }
 }
 
 /// Returns the keys by which the store finds a task that ended with this error.

@@ -38,8 +38,8 @@ pub struct TaskParties {
     pub provider: AgentId,
     /// Whether the task goes through a queue, so that a worker must claim it.
     pub is_queued: bool,
-    /// The parent task, if any. Whoever may read the parent's stream may also read this task's
-    /// stream.
+    /// The parent task, if any. The readers of the parent's stream may have access to this task's
+    /// stream too.
     pub parent: Option<TaskId>,
 }
 
@@ -205,8 +205,14 @@ impl Task {
             .is_some_and(|record| record.has_forwarded_options)
     }
 
-    /// Iterates over the open questions.
+    /// Iterates over the open questions for the client's side.
     pub fn open_questions(&self) -> impl Iterator<Item = &TaskQuestion> {
+        self.all_open_questions()
+            .filter(|question| !question.is_for_provider())
+    }
+
+    /// Iterates over the open questions, including those that only the worker's side may see.
+    pub fn all_open_questions(&self) -> impl Iterator<Item = &TaskQuestion> {
         self.queue
             .iter()
             .flat_map(|record| record.waits.questions())

@@ -17,8 +17,8 @@ use super::queue_record::{Priority, QueueRecord, ScheduledBy};
 use super::tags::Tags;
 use super::trigger::Trigger;
 use super::waits::WaitingFor;
-use super::warnings::{WarningAuthor, WarningView};
-use super::{NOBODY, Task, TaskStatus, error_reason};
+use super::warnings::WarningView;
+use super::{NOBODY, Side, Task, TaskReader, TaskStatus, error_reason};
 use crate::agents::audience::Viewer;
 use crate::base::amount::Amount;
 use crate::base::ids::{AgentId, AgreementId, ConversationId, HiringId, TaskId};
@@ -162,12 +162,18 @@ pub struct TaskView<'a> {
     pub existed: bool,
 }
 
-fn expired_questions(record: &QueueRecord) -> BTreeMap<String, Timestamp> {
-    record
-        .waits
-        .expired_questions()
-        .map(|(id, at)| (id.to_owned(), at))
-        .collect()
+/// Returns the expiry times of those of `questions` that have expired, or `None` if none has.
+fn expired_among(
+    record: &QueueRecord,
+    questions: &[&TaskQuestion],
+) -> Option<BTreeMap<String, Timestamp>> {
+    let mut expired = BTreeMap::new();
+    for (id, at) in record.waits.expired_questions() {
+        if questions.iter().any(|question| question.id == id) {
+            expired.insert(id.to_owned(), at);
+        }
+    }
+    (!expired.is_empty()).then_some(expired)
 }
 
 impl Task {
@@ -182,7 +188,7 @@ impl Task {
 
     /// Returns the task's warnings. `may_read` says whether the reader may see an author's text.
     #[must_use]
-    pub fn warnings(&self, may_read: impl Fn(WarningAuthor) -> bool) -> Vec<WarningView> {
+    pub fn warnings(&self, may_read: impl Fn(Side) -> bool) -> Vec<WarningView> {
         let mut warnings = Vec::new();
         if self.is_unpaid() && !self.payment.hides_warning {
             warnings.push(self.unpaid_warning().view(&may_read));
@@ -201,6 +207,46 @@ impl Task {
             warnings: self.warnings(|author| author.trusts(&self.client_viewer())),
             ..self.view()
         }
+    }
+
+    /// Returns the view for the task's worker, which includes the questions with `to: "provider"`.
+    #[must_use]
+    pub fn worker_view(&self) -> TaskView<'_> {
+        let mut view = self.view();
+        if let Some(record) = &self.queue
+            && record.waits.asked_provider.is_some()
+        {
+            let questions: Vec<_> = self.all_open_questions().collect();
+            view.expired_questions = expired_among(record, &questions);
+            view.questions = Some(questions);
+        }
+        view
+    }
+
+    /// Returns the task's error, with a seller's private details if the reader is on that side.
+    #[must_use]
+    pub fn error_for(&self, reader: TaskReader) -> Option<&Json> {
+        let public_error = self.error.as_ref()?;
+        let record = self.queue.as_ref();
+        match record.and_then(|record| record.private_error.as_ref()) {
+            Some(private) if reader.is_on(private.seller) => Some(&private.error),
+            _ => Some(public_error),
+        }
+    }
+
+    /// Returns [`Self::view`], together with whatever is private to the reader's side.
+    #[must_use]
+    pub fn view_for(&self, reader: TaskReader) -> TaskView<'_> {
+        let is_asked = self.asked_provider().is_some_and(|side| reader.is_on(side));
+        let mut view = if is_asked {
+            self.worker_view()
+        } else {
+            self.view()
+        };
+        view.warnings = self.warnings(|author| reader.is_on(author));
+        view.error = self.error_for(reader);
+        view.failed_step = view.error.and_then(failed_step);
+        view
     }
 
     /// Returns the view that both the client and the provider may see. It omits the client's
@@ -241,6 +287,7 @@ impl Task {
             earlier_task_ids.extend(first_task);
         }
         earlier_task_ids.reverse();
+        let questions: Vec<_> = self.open_questions().collect();
 
         TaskView {
             id: *id,
@@ -282,13 +329,10 @@ impl Task {
                 let configured_deadline = queue.options.policy.deadline_at?;
                 Some(configured_deadline.plus_ms(queue.waits.paused_ms))
             }),
-            input_needed: queue
-                .map(|queue| queue.input_needed || !queue.waits.open_questions.is_empty()),
-            questions: queue.map(|_| self.open_questions().collect()),
+            input_needed: queue.map(|queue| queue.input_needed || !questions.is_empty()),
+            expired_questions: queue.and_then(|queue| expired_among(queue, &questions)),
+            questions: queue.map(|_| questions),
             waiting_for: queue.map(|queue| queue.waits.waiting_for()),
-            expired_questions: queue
-                .map(expired_questions)
-                .filter(|expired| !expired.is_empty()),
             held_by: queue.and_then(|queue| queue.waits.blocking_rule()),
             waiting_for_cleanup: self.awaited_cleanup(),
             parent_task_id: self.parent(),

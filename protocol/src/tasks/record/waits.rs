@@ -16,6 +16,7 @@ use super::TaskStatus;
 use super::budget::BudgetState;
 use super::hold::Hold;
 use super::questions::{QuestionKind, Respondent, TaskAnswer, TaskQuestion, invalid_item};
+use super::side::Side;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::{MessageId, TaskId};
 use crate::base::json::{Json, is_default};
@@ -45,6 +46,8 @@ text_forms! {
         Budget = "budget",
         /// An external event.
         Event = "event",
+        /// An answer from the worker's own side.
+        Provider = "provider",
     }
 }
 
@@ -104,6 +107,12 @@ pub struct TaskWaits {
     /// Whether the task or a descendant has ever asked a question that only the owner may answer.
     #[serde(skip_serializing_if = "is_default")]
     pub(crate) has_asked_owner: bool,
+    /// The side of the worker that last asked a question with `to: "provider"`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub asked_provider: Option<Side>,
+    /// How many such questions have been answered.
+    #[serde(skip_serializing_if = "is_default")]
+    pub provider_answer_count: u32,
     /// The attempt that most recently asked a question.
     #[serde(rename = "asked_in")]
     pub(crate) last_asking_attempt: u32,
@@ -163,6 +172,19 @@ pub struct TaskWaits {
 impl TaskWaits {
     pub fn questions(&self) -> impl Iterator<Item = &TaskQuestion> {
         self.open_questions.iter().map(|open| &open.question)
+    }
+
+    /// Returns whether the client's side can answer one of the open questions.
+    #[must_use]
+    pub fn asks_client_side(&self) -> bool {
+        self.questions().any(|question| !question.is_for_provider())
+    }
+
+    /// Returns whether this respondent can answer one of the task's own open questions.
+    pub(crate) fn has_own_question_for(&self, respondent: Respondent) -> bool {
+        self.open_questions
+            .iter()
+            .any(|open| open.expires_at.is_some() && open.question.is_answerable_by(respondent))
     }
 
     /// Iterates over the open questions that a client's text message can answer, oldest first.
@@ -227,7 +249,7 @@ impl TaskWaits {
         self.has_asked_owner
             || self
                 .questions()
-                .any(|question| !question.is_answerable_by(Respondent::Client))
+                .any(|question| question.to == Some(Respondent::Owner))
     }
 
     /// Returns whether the task has open questions of its own, and not only copies of its
@@ -251,7 +273,9 @@ impl TaskWaits {
     #[must_use]
     pub fn waiting_for(&self) -> Vec<WaitingFor> {
         let reasons = [
-            (!self.open_questions.is_empty()).then_some(WaitingFor::Input),
+            self.asks_client_side().then_some(WaitingFor::Input),
+            self.has_own_question_for(Respondent::Provider)
+                .then_some(WaitingFor::Provider),
             (!self.awaited_children.is_empty()).then_some(WaitingFor::Tasks),
             (!self.awaited_events.is_empty()).then_some(WaitingFor::Event),
             self.sleeps_until.map(|_| WaitingFor::Time),
@@ -361,6 +385,15 @@ impl TaskWaits {
                     return Err(Refusal::with_message(
                         ErrorCode::TaskNotActive,
                         "the question has expired",
+                    ));
+                }
+                (Some(question), _)
+                    if question.is_for_provider() != (respondent == Respondent::Provider) =>
+                {
+                    return Err(Refusal::with_message(
+                        ErrorCode::Forbidden,
+                        "only the worker's owner and that owner's agents can answer a question that was asked \
+                         with `to: \"provider\"`. They cannot answer other questions in the same request",
                     ));
                 }
                 (Some(question), _) if !question.is_answerable_by(respondent) => {

@@ -14,9 +14,8 @@ mod tests;
 
 use serde::{Deserialize, Serialize};
 
-use crate::agents::audience::{AgentAudience, Viewer};
+use super::side::Side;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::ids::{AgentId, UserId};
 use crate::base::json::{Json, LossyString};
 use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
@@ -40,6 +39,7 @@ pub const KNOWN_CODES: &[&str] = &[
     "output_not_taken_back",
     "possible_loss",
     "price_unpaid",
+    "question_for_other_owner",
     "run_state_changed",
     "step_after_failure",
     "step_not_replayed",
@@ -71,6 +71,21 @@ pub struct NewWarning {
 }
 
 impl NewWarning {
+    /// Returns the warning for a seller that asks with `to: "owner"`, and may mean its own staff.
+    #[must_use]
+    pub fn question_for_other_owner(question_id: &str) -> Self {
+        let message = format!(
+            "The question '{question_id}' has to=\"owner\", so it goes to the owner who submitted the \
+             task. That is not the owner of this worker."
+        );
+        let remedy = "To ask the worker's own staff, use to=\"provider\".";
+        Self {
+            code: "question_for_other_owner".into(),
+            message: LossyString(to_short_line(&message)),
+            remedy: LossyString(remedy.into()),
+        }
+    }
+
     /// Validates the warnings of a request, and drops those that no task could store.
     pub fn check_all(mut warnings: Vec<Self>) -> Result<Vec<Self>, Refusal> {
         warnings.truncate(WARNINGS_MAX);
@@ -93,7 +108,7 @@ impl NewWarning {
     }
 
     #[must_use]
-    pub fn to_stored(&self, author: WarningAuthor, at: Timestamp) -> TaskWarning {
+    pub fn to_stored(&self, author: Side, at: Timestamp) -> TaskWarning {
         TaskWarning {
             code: self.code.clone(),
             message: self.message.0.clone(),
@@ -117,21 +132,6 @@ fn to_short_line(text: &str) -> String {
     truncate_middle(text, TEXT_CHARS_MAX).replace(char::is_control, " ")
 }
 
-/// The agent whose worker raised a warning, and that agent's owner at the time.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct WarningAuthor {
-    pub agent: AgentId,
-    pub owner: Option<UserId>,
-}
-
-impl WarningAuthor {
-    /// Returns whether the viewer is the author, the author's owner or another agent of that owner.
-    #[must_use]
-    pub fn trusts(self, viewer: &Viewer) -> bool {
-        AgentAudience::Owner.includes(self.agent, self.owner, viewer)
-    }
-}
-
 /// A warning, as it is stored in its task's queue record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskWarning {
@@ -141,7 +141,7 @@ pub struct TaskWarning {
     at: Timestamp,
     /// `None` if the server raised the warning.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    author: Option<WarningAuthor>,
+    author: Option<Side>,
 }
 
 impl TaskWarning {
@@ -159,6 +159,15 @@ impl TaskWarning {
             remedy: to_short_line(remedy),
             at,
             author: None,
+        }
+    }
+
+    /// Hides the warning's text from everybody who is not on this side.
+    #[must_use]
+    pub fn private_to(self, side: Side) -> Self {
+        Self {
+            author: Some(side),
+            ..self
         }
     }
 
@@ -207,7 +216,7 @@ impl TaskWarning {
 
     /// Returns the warning for a reader. `may_read` says whether the reader may see an author's text.
     #[must_use]
-    pub fn view(&self, may_read: impl Fn(WarningAuthor) -> bool) -> WarningView {
+    pub fn view(&self, may_read: impl Fn(Side) -> bool) -> WarningView {
         let (message, remedy) = if self.author.is_none_or(may_read) {
             (self.message.as_str(), self.remedy.as_str())
         } else {

@@ -3,7 +3,8 @@
 //! payment ledger refers to them.
 //!
 //! A *turn* is the task that answers one message. A conversation's tasks are its turns and all of
-//! their descendants.
+//! their descendants. The children of another owner's worker are not erased, but leave the
+//! conversation.
 
 use muster_actors::ports::store::{ErasedTasks, LockPolicy};
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -18,8 +19,8 @@ use crate::catalog::{self, ErasureRule, OnConversationErasure};
 use crate::sql::{Dialect, Row, Sql, SqlFailure, Value, values};
 use crate::tables::erasure::tasks::{self, DOCUMENT_KIB};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
-use crate::tables::tasks::cleanups;
 use crate::tables::tasks::columns::{WITHOUT_INPUT, read_task};
+use crate::tables::tasks::{boundary, cleanups};
 
 /// The maximum number of output chunks that one transaction deletes.
 const CHUNKS_MAX: usize = 2_000;
@@ -135,6 +136,8 @@ struct TaskToErase {
     task: Task,
     chunk_count: usize,
     document_kib: usize,
+    /// Whether the task is a seller's own work, which is kept.
+    is_foreign: bool,
 }
 
 /// Erases a bounded number of the tasks of deleted conversations, and removes the conversations
@@ -160,10 +163,11 @@ pub async fn erase_some(
     }
 
     let list = format!(
-        "SELECT {}, {CHUNK_COUNT}, {DOCUMENT_KIB} FROM tasks WHERE id = ANY(ARRAY(
+        "SELECT {}, {CHUNK_COUNT}, {DOCUMENT_KIB}, {} FROM tasks WHERE id = ANY(ARRAY(
              SELECT id FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL
              UNION ALL SELECT task FROM turns WHERE conversation = ANY(?1) LIMIT ?2))",
-        *WITHOUT_INPUT
+        *WITHOUT_INPUT,
+        boundary::has_foreign_root()
     );
 
     let params = [Value::ids(ids), tasks_max(sql.dialect()).into()];
@@ -172,6 +176,7 @@ pub async fn erase_some(
             task: read_task(row)?,
             chunk_count: row.take()?,
             document_kib: row.take()?,
+            is_foreign: row.take()?,
         })
     };
     let mut candidates = sql.many(&list, &params, read_candidate).await?;
@@ -186,6 +191,10 @@ pub async fn erase_some(
     }
 
     let is_done = candidates.is_empty() && locks == LockPolicy::Skip;
+    let foreign_ids: Vec<TaskId> = candidates
+        .extract_if(.., |candidate| candidate.is_foreign)
+        .map(|candidate| candidate.task.id)
+        .collect();
     let (mut ended, open): (Vec<_>, Vec<_>) = candidates
         .into_iter()
         .partition(|candidate| candidate.task.status.is_final());
@@ -216,6 +225,10 @@ pub async fn erase_some(
             CHUNKS_MAX,
         ))
         .await?;
+    }
+
+    if !foreign_ids.is_empty() {
+        Box::pin(boundary::leave_conversation(sql, &foreign_ids)).await?;
     }
 
     let delete = "DELETE FROM conversations WHERE id = ANY(?1)
@@ -249,6 +262,7 @@ async fn erase_tasks(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailu
         record.waits.answer_fingerprints.clear();
         record.schedule = None;
         record.warnings.clear();
+        record.private_error = None;
         record.is_erased = true;
     }
 

@@ -1,5 +1,6 @@
 //! Deletes ended tasks, either because their retention period has passed or because their erasure
-//! was requested. Children are deleted before their parents.
+//! was requested. Children are deleted before their parents. An erasure keeps the children that
+//! another owner's worker has created.
 
 use futures_util::future::try_join;
 use muster_actors::ports::store::erasure::{
@@ -17,7 +18,7 @@ use crate::logs::{journals, pending_segments};
 use crate::sql::locks::LockableRows;
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::tasks::chunk_deletion::{self, CHUNK_COUNT};
-use crate::tables::tasks::{cleanups, reads, retries};
+use crate::tables::tasks::{boundary, cleanups, reads, retries};
 use crate::tables::{files, idempotency, json_markers, messages};
 
 /// The maximum number of tasks that one transaction erases.
@@ -93,20 +94,22 @@ pub async fn find_expired_tasks(
     .await
 }
 
-/// Returns the open tasks among a task, its ancestors and its descendants.
+/// Returns the open tasks among a task, its ancestors and the descendants that would be erased with it.
 pub async fn open_relatives(sql: &Sql<'_>, id: TaskId) -> Result<Vec<TaskId>, SqlFailure> {
     let record = reads::without_input(sql, id).await?.queue;
     let ancestors = record
         .map(|record| record.links.ancestors)
         .unwrap_or_default();
 
-    let query =
-        "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE id = ?1
-            UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)
+    let side = boundary::side("c");
+    let query = format!(
+        "WITH RECURSIVE tree (id, ended_at, side) AS (SELECT id, ended_at, {side} FROM tasks c WHERE id = ?1
+            UNION ALL SELECT c.id, c.ended_at, tree.side FROM tree JOIN tasks c ON c.parent = tree.id WHERE {side} = tree.side)
         SELECT id FROM tree WHERE ended_at IS NULL
-        UNION ALL SELECT id FROM tasks WHERE id = ANY(?2) AND ended_at IS NULL LIMIT ?3";
+        UNION ALL SELECT id FROM tasks WHERE id = ANY(?2) AND ended_at IS NULL LIMIT ?3"
+    );
     sql.many(
-        query,
+        &query,
         &values![id, Value::ids(ancestors), LISTED_RECORDS_MAX],
         |row| row.take(),
     )
@@ -219,6 +222,9 @@ pub async fn erase_next_tasks(
         }
 
         leaves = generation.iter().map(|task| task.id).collect();
+        if Box::pin(boundary::detach_foreign_children(sql, &leaves)).await? {
+            return Ok(Some(TaskErasureStep::Deleted(Vec::new())));
+        }
         generation = find_tasks(
             sql,
             "parent = ANY(?1) ORDER BY parent, id",
@@ -239,16 +245,18 @@ pub async fn erase_next_tasks(
 /// Keeps the ended child tasks that belong to another client's work, instead of erasing them. The
 /// client of the root task becomes their client. For example, client A gives a task to agent B, and
 /// B creates a child task to help with it. When B is erased (B is in `workers`), A becomes the
-/// child's client. Returns how many children were transferred.
+/// child's client. This applies only if A and B have the same owner, because a buyer must not gain
+/// access to a seller's children. Returns how many children were transferred.
 async fn transfer_children(
     sql: &Sql<'_>,
     tasks: &[SelectedTask],
     workers: &[AccountId],
 ) -> Result<usize, SqlFailure> {
-    let transfer = "UPDATE tasks SET (client, client_owner) = (SELECT r.client, r.client_owner FROM tasks r WHERE r.id = tasks.root)
-        WHERE id = ANY(?1) AND ended_at IS NOT NULL AND escrow <> 'held' AND (SELECT r.client FROM tasks r WHERE r.id = tasks.root) <> ALL(?2)";
+    let transfer = format!("UPDATE tasks SET (client, client_owner) = (SELECT r.client, r.client_owner FROM tasks r WHERE r.id = tasks.root)
+        WHERE id = ANY(?1) AND ended_at IS NOT NULL AND escrow <> 'held' AND (SELECT r.client FROM tasks r WHERE r.id = tasks.root) <> ALL(?2)
+            AND NOT {}", boundary::has_foreign_root());
     sql.execute(
-        transfer,
+        &transfer,
         &[
             Value::ids(tasks.iter().map(|task| task.id)),
             Value::Ids(workers.to_vec()),

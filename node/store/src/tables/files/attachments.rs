@@ -14,6 +14,7 @@ use muster_protocol::files::file::StoredFile;
 
 use super::{COLUMNS, read_file};
 use crate::sql::{Sql, SqlFailure, Value, values};
+use crate::tables::tasks::boundary;
 
 /// The beginning of a query for the tasks `t` to which the file `?1` is attached. The caller
 /// appends a condition.
@@ -58,8 +59,8 @@ async fn is_in_scope(sql: &Sql<'_>, file: FileId, scope: &TaskScope) -> Result<b
 }
 
 /// Returns whether `party` is the client or the provider of a task to which the file is attached.
-/// Taking part in that task's parent or root task is enough too, because whoever can read those
-/// tasks can also read the child's stream.
+/// Taking part in that task's parent or root task is enough too, unless the attached task is a
+/// seller's child. Its files are for the seller only.
 async fn takes_part_in_attached_task(
     sql: &Sql<'_>,
     file: FileId,
@@ -77,8 +78,14 @@ async fn takes_part_in_attached_task(
         ),
     };
 
+    let is_seller = match party {
+        FileParty::Agent(_) => "a.id = t.parent AND a.provider = ?2",
+        FileParty::User(_) | FileParty::EndUser(..) => "false",
+    };
     let query = format!(
-        "{ATTACHED_TASKS_WHERE} EXISTS (SELECT 1 FROM tasks a WHERE a.id IN (t.id, t.parent, t.root) AND {condition}) LIMIT 1"
+        "{ATTACHED_TASKS_WHERE} EXISTS (SELECT 1 FROM tasks a WHERE a.id IN (t.id, t.parent, t.root)
+            AND {condition} AND ({} OR {is_seller})) LIMIT 1",
+        boundary::same_side("a", "t")
     );
     sql.exists(&query, &params).await
 }

@@ -268,7 +268,9 @@ pub async fn totals(
 pub async fn list(sql: &Sql<'_>, task: TaskId) -> Result<Vec<StoredCleanup>, SqlFailure> {
     let query = "SELECT submitted, withdrawn_by IS NOT NULL, (SELECT t.ended_at FROM tasks t WHERE t.id = ?1) IS NOT NULL,
             (SELECT t.status FROM tasks t WHERE t.id = c.submitted), undoes, id, capability, runs_when, task,
-            coalesce((SELECT a.owner FROM agents a WHERE a.id = c.agent), agent)
+            coalesce((SELECT a.owner FROM agents a WHERE a.id = c.agent), agent),
+            EXISTS (SELECT 1 FROM tasks t, agents a WHERE t.id = ?1 AND a.id = c.agent
+                AND coalesce(t.client_owner, t.client) <> coalesce(a.owner, a.id))
         FROM cleanups c WHERE task = ?1 ORDER BY number";
     let mut cleanups = sql.many(query, &values![task], read_stored).await?;
 
@@ -310,6 +312,7 @@ fn read_stored(row: &mut Row<'_>) -> Result<StoredCleanup, SqlFailure> {
         },
         registered_in: row.take()?,
         owner: row.take()?,
+        is_private: row.take()?,
         undone_step: undone_step.map(|step| step.number),
         newest_task: task_id.zip(task_status.as_deref().and_then(TaskStatus::parse)),
     })

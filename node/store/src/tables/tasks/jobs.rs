@@ -28,7 +28,7 @@ use muster_protocol::tasks::lifecycle::event::JobEffect;
 use muster_protocol::tasks::lifecycle::history;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::Task;
-use muster_protocol::tasks::record::tags::{error_tag_ids, tag_id};
+use muster_protocol::tasks::record::tags::{ASKED_PROVIDER, error_tag_ids, side_tag_value, tag_id};
 use muster_protocol::webhooks::WebhookEvent;
 
 use super::{cleanups, columns, events, reads, retries, rules_version, steps};
@@ -215,6 +215,13 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrite
     // task posted. The tasks of one chain share a tag.
     let chain_tags = new_tasks()
         .filter_map(|(job, _)| Some((job.record()?.post_chain.as_ref()?.tag_id(), job.id)));
+    let asked_tags = jobs
+        .iter()
+        .filter(|job| job.effects.contains(&JobEffect::AskedProvider))
+        .filter_map(|job| {
+            let side = side_tag_value(&job.state.waits.asked_provider?.viewer());
+            Some((tag_id(ASKED_PROVIDER, &side), job.id))
+        });
     let task_errors = jobs
         .iter()
         .filter(|job| job.has_just_ended())
@@ -224,6 +231,7 @@ fn write_tasks<'a>(dialect: Dialect, jobs: &'a [Job], writes: &mut CombinedWrite
     writes.add(
         "INSERT INTO task_tags (tag, task) VALUES (?1, ?2) ON CONFLICT DO NOTHING",
         tags.chain(chain_tags)
+            .chain(asked_tags)
             .chain(error_tags)
             .map(|(tag, task)| Vec::from(values![tag, task])),
     );

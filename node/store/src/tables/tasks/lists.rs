@@ -6,6 +6,7 @@
 //! a conversation.
 
 use muster_actors::ports::store::TaskFilter;
+use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::tasks::bulk::BulkOperation;
 use muster_protocol::tasks::record::TaskStatus;
@@ -136,6 +137,19 @@ impl TaskListBuilder {
         }
     }
 
+    /// Limits the list to the open tasks that have ever asked the viewer's side as their provider.
+    fn only_asking_provider(&mut self, viewer: &Viewer) {
+        let side = tags::side_tag_value(viewer);
+        self.use_tag_index(tags::ASKED_PROVIDER, &side);
+
+        let list = &mut self.builder;
+        let has_asked = selection::has_tag("tasks", tags::ASKED_PROVIDER, &side, &mut |value| {
+            list.bind(value)
+        });
+        list.and(&has_asked);
+        list.statuses(&OPEN);
+    }
+
     /// Limits the list to the tasks to which a bulk action can be applied.
     fn only_eligible_for(&mut self, action: &BulkOperation) {
         let list = &mut self.builder;
@@ -225,6 +239,10 @@ pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuil
     }
     if let Some(action) = &filter.allows_action {
         tasks.only_eligible_for(action);
+    }
+
+    if let Some(viewer) = &filter.asks_provider {
+        tasks.only_asking_provider(viewer);
     }
 
     let mut list = tasks.builder;

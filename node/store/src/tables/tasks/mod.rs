@@ -7,6 +7,7 @@
 //! the work. A *note* is a message that a task's client and worker send each other about the task.
 //! A task's *timeline* is the history of its status changes.
 
+pub(crate) mod boundary;
 pub(crate) mod channels;
 pub(crate) mod chunk_deletion;
 pub(crate) mod cleanups;

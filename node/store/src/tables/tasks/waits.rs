@@ -9,6 +9,8 @@
 //! such as a question or its answer. It is first stored in `server_parts`. The node that writes the
 //! task's stream then appends it to the stream.
 
+use std::sync::LazyLock;
+
 use async_trait::async_trait;
 use muster_actors::ports::store::{StoreResult, WaitStore};
 use muster_protocol::base::ids::{ConversationId, TaskId};
@@ -29,7 +31,7 @@ use muster_protocol::tasks::steps::children::QueuedChildren;
 
 use super::damaged::{self, LOST_PARTS};
 use super::stream_output;
-use super::{channels, reads, steps, task_messages};
+use super::{boundary, channels, reads, steps, task_messages};
 use crate::SqlStore;
 use crate::append::checkpoints;
 use crate::damage::Damage;
@@ -51,6 +53,14 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Sq
             (JobEffect::Part(new), _) => part_rows.push(Vec::from(values![
                 job.id,
                 new.number,
+                new.attempt,
+                &new.part,
+                new.answered_at
+            ])),
+            // A negative number keeps the answer out of the stream, which takes the parts from 1 up.
+            (JobEffect::ProviderAnswer(new), _) => part_rows.push(Vec::from(values![
+                job.id,
+                -i64::from(new.number),
                 new.attempt,
                 &new.part,
                 new.answered_at
@@ -89,12 +99,15 @@ pub async fn save(sql: &Sql<'_>, job: &mut Job, now: Timestamp) -> Result<(), Sq
     // task ends, move its remaining server parts into its stream. If the task failed or was
     // cancelled, first copy the answers into its step records, so that a retry does not have to ask
     // again.
-    if job.state.waits.server_part_count > 0 && job.has_just_ended() {
+    let part_count = job.state.waits.server_part_count;
+    let has_rows = part_count > 0 || job.state.waits.provider_answer_count > 0;
+    if has_rows && job.has_just_ended() {
         if job.state.waits.times_asked > 0 && job.state.status() != TaskStatus::Completed {
             Box::pin(steps::outcomes::save_unseen_answers(sql, job)).await?;
         }
-        job.last_seq =
-            Some(append_missing_parts(sql, job.id, job.state.waits.server_part_count, now).await?);
+        if part_count > 0 {
+            job.last_seq = Some(append_missing_parts(sql, job.id, part_count, now).await?);
+        }
         sql.execute("DELETE FROM server_parts WHERE task = ?1", &values![job.id])
             .await?;
     }
@@ -283,18 +296,23 @@ async fn queued_children(sql: &Sql<'_>, parent: TaskId) -> Result<QueuedChildren
 }
 
 /// Lists a task's open descendants. For a retry, these include the descendants of the tasks that it
-/// continues.
+/// continues. Once a seller has completed a task, its remaining children no longer work for the
+/// buyer, and are left out.
 async fn open_descendants(
     sql: &Sql<'_>,
     root: TaskId,
     limit: usize,
 ) -> Result<Vec<TaskId>, SqlFailure> {
     let stored = reads::without_input(sql, root).await?;
-    let query = "WITH RECURSIVE tree (id, ended_at) AS (SELECT id, ended_at FROM tasks WHERE parent = ANY(?1)
-            UNION ALL SELECT c.id, c.ended_at FROM tree JOIN tasks c ON c.parent = tree.id)
-        SELECT id FROM tree WHERE ended_at IS NULL LIMIT ?2";
+    let side = boundary::side("c");
+    let query = format!(
+        "WITH RECURSIVE tree (id, ended_at, status, side) AS (SELECT id, ended_at, status, {side} FROM tasks c WHERE id = ANY(?1)
+            UNION ALL SELECT c.id, c.ended_at, c.status, {side} FROM tree JOIN tasks c ON c.parent = tree.id
+            WHERE tree.status <> 'completed' OR {side} = tree.side)
+        SELECT id FROM tree WHERE ended_at IS NULL AND id <> ALL(?1) LIMIT ?2"
+    );
     sql.many(
-        query,
+        &query,
         &[
             Value::ids(stored.predecessors().chain([root])),
             limit.into(),
@@ -368,7 +386,14 @@ impl WaitStore for SqlStore {
         conversation: ConversationId,
         limit: usize,
     ) -> StoreResult<Vec<TaskId>> {
-        let query = "SELECT id FROM tasks WHERE conversation = ?1 AND parent IS NOT NULL AND ended_at IS NULL LIMIT ?2";
+        // A seller's children are cancelled only together with the purchase that they work on.
+        static QUERY: LazyLock<String> = LazyLock::new(|| {
+            format!(
+                "SELECT id FROM tasks WHERE conversation = ?1 AND parent IS NOT NULL AND ended_at IS NULL AND NOT {} LIMIT ?2",
+                boundary::has_foreign_root()
+            )
+        });
+        let query = QUERY.as_str();
         self.read(transaction!(|sql| sql
             .many(query, &values![conversation, limit], |row| row.take())
             .await))

@@ -52,7 +52,7 @@ impl Job {
     #[must_use]
     pub fn assignment(&self) -> Option<Assignment<'_>> {
         Some(Assignment {
-            task: self.task()?.view(),
+            task: self.task()?.worker_view(),
             attempt: self.state.attempt,
             lease_expires_at: self.state.lease_expires_at(),
             last_seq: if self.state.attempt > 1 {

@@ -36,7 +36,11 @@ impl Job {
                 }
                 _ => None,
             };
-            warnings.extend(warning.map(|warning| (cleanup.task_id, warning)));
+            let Some(mut warning) = warning else { continue };
+            if cleanup.is_private {
+                warning = warning.private_to(task.client_side());
+            }
+            warnings.push((cleanup.task_id, warning));
         }
         warnings
     }

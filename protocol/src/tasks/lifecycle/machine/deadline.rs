@@ -82,8 +82,8 @@ fn remaining_ms(state: &JobState, now: Timestamp) -> Option<i64> {
     Some(deadline_at.ms_since(state.waits.paused_at.unwrap_or(now)))
 }
 
-/// Pauses the deadline while the task waits for an answer or for an earlier task, and resumes the
-/// deadline afterwards. Also updates `is_blocked` and `rule` to match the job's phase. Runs after
+/// Pauses the deadline while the task waits for its client's answer or for an earlier task, and
+/// resumes the deadline afterwards. Also updates `is_blocked` and `rule` to match the job's phase. Runs after
 /// every event.
 pub(super) fn update_pause(state: &mut JobState, now: Timestamp) {
     let is_held = state.waits.hold.is_some() && matches!(state.phase, JobPhase::Delayed(_));
@@ -100,10 +100,7 @@ pub(super) fn update_pause(state: &mut JobState, now: Timestamp) {
         waits.rule = None;
     }
 
-    if is_behind_earlier_task
-        || !waits.open_questions.is_empty()
-        || !waits.asking_descendants.is_empty()
-    {
+    if is_behind_earlier_task || waits.asks_client_side() || !waits.asking_descendants.is_empty() {
         waits.paused_at.get_or_insert(now);
     } else if let Some(paused_at) = waits.paused_at.take() {
         waits.paused_ms += now.ms_since(paused_at).max(0);

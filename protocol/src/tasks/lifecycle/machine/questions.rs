@@ -9,22 +9,57 @@
 //! until it is woken. A *turn* is a task that answers one chat message.
 
 use super::stream_parts::{self, NO_ATTEMPT};
-use super::{budget_grants, ending, parking};
+use super::{budget_grants, deadline, ending, parking};
 use crate::base::error_code::Refusal;
 use crate::base::ids::TaskId;
 use crate::base::json::Json;
 use crate::base::time::Timestamp;
 use crate::step_records::writes::StepWrites;
+use crate::streams::chunk::ServerPart;
 use crate::streams::part::{PartKind, StreamPart};
-use crate::tasks::lifecycle::event::JobEffect;
-use crate::tasks::lifecycle::state::JobState;
-use crate::tasks::record::TaskMessage;
+use crate::tasks::lifecycle::event::{JobEffect, WaitRequest};
+use crate::tasks::lifecycle::state::{ClaimLiveness, JobState};
 use crate::tasks::record::questions::{
     AnswerPermissions, AnsweredBy, AnswersRequest, Respondent, TaskAnswer, TaskQuestion,
 };
 use crate::tasks::record::queue_record::SenderSettings;
 use crate::tasks::record::waits::OpenQuestion;
 use crate::tasks::record::warnings::TaskWarning;
+use crate::tasks::record::{Side, TaskMessage};
+
+/// Opens the new questions of a worker's request.
+pub(super) fn ask_for_worker(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    request: &WaitRequest,
+    worker: Side,
+) {
+    let expires_at = now.plus_ms(request.expires_ms);
+    let new_questions = state.waits.new_questions(&request.questions);
+    let (for_provider, for_client): (Vec<_>, Vec<_>) = new_questions
+        .into_iter()
+        .partition(TaskQuestion::is_for_provider);
+    ask(state, effects, &for_client, expires_at);
+    if for_provider.is_empty() {
+        return;
+    }
+
+    for question in for_provider {
+        state.waits.open_questions.push(OpenQuestion {
+            question,
+            expires_at: Some(expires_at),
+            expired_at: None,
+        });
+    }
+    state.waits.times_asked += 1;
+    state.waits.asked_provider = Some(worker);
+    effects.push(JobEffect::AskedProvider);
+
+    // The client cannot answer, so a deadline that the client has set keeps running. A default
+    // deadline makes room for the question, as it does for a sleep.
+    deadline::extend_with_ancestors(state, effects, now, request.expires_ms);
+}
 
 /// Opens the questions that were not asked before. `questions` must not mix the task's own
 /// questions with copies of a descendant's questions.
@@ -178,7 +213,13 @@ pub(super) fn apply_answer(
     let answer = &answer;
     let is_mismatch = |value: &Json| question.is_mismatch(value);
     if descendant.is_none() && answer.value.as_ref().is_some_and(is_mismatch) {
-        effects.push(mismatch_warning(&question, now));
+        let mut warning = mismatch_warning(&question, now);
+        if question.is_for_provider()
+            && let Some(side) = state.waits.asked_provider
+        {
+            warning = warning.private_to(side);
+        }
+        effects.push(JobEffect::Warned(Box::new(warning)));
     }
 
     // After an outage, the server notices an expired question late. Record the time at which the
@@ -192,7 +233,11 @@ pub(super) fn apply_answer(
     if let Some(ends_step) = &question.ends_step {
         part = part.with("ends_step", ends_step);
     }
-    stream_parts::write(state, effects, &part, NO_ATTEMPT, Some(answered_at));
+    if question.is_for_provider() {
+        keep_provider_answer(state, effects, now, &part, answered_at);
+    } else {
+        stream_parts::write(state, effects, &part, NO_ATTEMPT, Some(answered_at));
+    }
     effects.push(JobEffect::Answered {
         answer: Box::new(answer.clone()),
         by,
@@ -212,14 +257,37 @@ pub(super) fn apply_answer(
     }
 }
 
-fn mismatch_warning(question: &TaskQuestion, now: Timestamp) -> JobEffect {
-    JobEffect::Warned(Box::new(TaskWarning::from_server(
+fn keep_provider_answer(
+    state: &mut JobState,
+    effects: &mut Vec<JobEffect>,
+    now: Timestamp,
+    part: &StreamPart,
+    answered_at: Timestamp,
+) {
+    state.waits.provider_answer_count += 1;
+    effects.push(JobEffect::ProviderAnswer(ServerPart {
+        number: state.waits.provider_answer_count,
+        attempt: NO_ATTEMPT,
+        part: Json::from_value(part),
+        answered_at: Some(answered_at),
+    }));
+
+    // The worker was allowed to be silent while it waited, so its inactivity timeout restarts.
+    if let Some(claim) = &mut state.claim
+        && matches!(claim.liveness, ClaimLiveness::Socket(_))
+    {
+        claim.last_seen_at = now;
+    }
+}
+
+fn mismatch_warning(question: &TaskQuestion, now: Timestamp) -> TaskWarning {
+    TaskWarning::from_server(
         "answer_mismatch",
         format!("The answer to '{}' does not match its schema.", question.id),
         "Validate the answer in the handler. Muster converts or rejects only the answers that people give to a \
          boolean, number or enum schema.",
         now,
-    )))
+    )
 }
 
 /// Closes a question that no longer needs an answer, by answering it with `reason` as the error.

@@ -172,11 +172,20 @@ fn fail_for_unanswered_question(
     now: Timestamp,
     question_id: &str,
 ) {
-    let error = json!({
-        "type": INPUT_EXPIRED,
-        "message": "a question was not answered in time",
-        "details": { "question": question_id },
-    });
+    let question = state.waits.question(question_id);
+    let error = if question.is_some_and(TaskQuestion::is_for_provider) {
+        json!({
+            "type": INPUT_EXPIRED,
+            "message": "the provider did not answer its own question in time",
+            "details": { "to": "provider" },
+        })
+    } else {
+        json!({
+            "type": INPUT_EXPIRED,
+            "message": "a question was not answered in time",
+            "details": { "question": question_id },
+        })
+    };
 
     claims::announce_revocation(state, effects, ClaimEndReason::Deadline);
     ending::end(

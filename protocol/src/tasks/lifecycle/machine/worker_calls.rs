@@ -19,8 +19,7 @@ use crate::tasks::lifecycle::event::{
     ClaimEndReason, JobEffect, ProgressReport, WaitRequest, WorkerAction, WorkerIdentity,
 };
 use crate::tasks::lifecycle::state::{ClaimLiveness, JobClaim, JobPhase, JobState};
-use crate::tasks::record::warnings::WarningAuthor;
-use crate::tasks::record::{TaskOutcome, TaskStatus};
+use crate::tasks::record::{Side, TaskOutcome, TaskStatus};
 
 /// How long a claim stays alive after each call from a worker whose socket has closed.
 pub const GRACE_MS: u32 = 10_000;
@@ -169,7 +168,12 @@ impl IncomingCall {
             // Remove the effects that would announce the loss.
             if self.attempt_before_timeouts == Some(state.attempt) {
                 effects.retain(|effect| {
-                    matches!(effect, JobEffect::Part(_) | JobEffect::Answered { .. })
+                    matches!(
+                        effect,
+                        JobEffect::Part(_)
+                            | JobEffect::ProviderAnswer(_)
+                            | JobEffect::Answered { .. }
+                    )
                 });
             } else {
                 effects.push(JobEffect::Claimed(claim.agent));
@@ -349,12 +353,15 @@ impl IncomingCall {
             questions::withdraw_for_worker(state, effects, now, writes);
         }
 
-        let author = WarningAuthor {
+        effects.extend(request.private_error.clone().map(JobEffect::PrivateError));
+        let worker_side = Side {
             agent: claim.agent,
             owner: request.worker_owner,
         };
         for warning in &request.warnings {
-            effects.push(JobEffect::Warned(Box::new(warning.to_stored(author, now))));
+            effects.push(JobEffect::Warned(Box::new(
+                warning.to_stored(worker_side, now),
+            )));
         }
 
         if let Some(needs_ms) = request.needs_ms {
@@ -375,12 +382,7 @@ impl IncomingCall {
         }
         if !request.questions.is_empty() {
             state.waits.last_asking_attempt = state.attempt;
-            questions::ask(
-                state,
-                effects,
-                &request.questions,
-                now.plus_ms(request.expires_ms),
-            );
+            questions::ask_for_worker(state, effects, now, request, worker_side);
         }
 
         if let Some(open_question_ids) = &request.until_any {

@@ -3,8 +3,10 @@
 use serde_json::json;
 
 use super::*;
+use crate::agents::audience::Viewer;
+use crate::base::ids::{AgentId, UserId};
 
-const AUTHOR: WarningAuthor = WarningAuthor {
+const AUTHOR: Side = Side {
     agent: AgentId::from_bytes([1; 16]),
     owner: Some(UserId::from_bytes([2; 16])),
 };

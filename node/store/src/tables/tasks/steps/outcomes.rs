@@ -16,6 +16,7 @@ use muster_protocol::streams::part::PartKind;
 use muster_protocol::tasks::damage::{PLACEHOLDER, is_placeholder};
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::record::TaskStatus;
+use muster_protocol::tasks::record::waits::TaskWaits;
 use muster_protocol::tasks::steps::children::{CHILD_OUTPUT_BYTES_MAX, ChildOutcome};
 use muster_protocol::tasks::steps::view::EndedWait;
 use serde::Deserialize;
@@ -153,10 +154,19 @@ struct AnswerSearch<'a> {
     /// part and its time. The time is `None` if a node of an older release stored the answer.
     found: HashMap<String, (Json, Option<Timestamp>)>,
     /// All parts with this number or higher have been read.
-    lowest_read_part: u32,
+    lowest_read_part: i64,
+    /// The lowest number of a stored part. The provider's own answers have negative numbers.
+    lowest_part: i64,
     /// The placeholder for a corrupt part, if one was read. The corrupt part could have been the
     /// answer to any of the `missing_questions`.
     damaged_part: Option<Json>,
+}
+
+fn lowest_part_of(waits: &TaskWaits) -> i64 {
+    match waits.provider_answer_count {
+        0 => 1,
+        count => -i64::from(count),
+    }
 }
 
 impl<'a> AnswerSearch<'a> {
@@ -169,11 +179,13 @@ impl<'a> AnswerSearch<'a> {
             .filter_map(|record| record.question.as_deref())
             .collect();
         let mut read_from = 0;
+        let mut lowest_part = 1;
         if !wanted.is_empty()
             && let Some(record) = reads::without_input(sql, task).await?.queue
         {
             wanted.retain(|id| record.waits.is_answered(id));
-            read_from = record.waits.server_part_count + 1;
+            read_from = i64::from(record.waits.server_part_count) + 1;
+            lowest_part = lowest_part_of(&record.waits);
         }
 
         Ok(Self {
@@ -181,6 +193,7 @@ impl<'a> AnswerSearch<'a> {
             missing_questions: wanted,
             found: HashMap::new(),
             lowest_read_part: read_from,
+            lowest_part,
             damaged_part: None,
         })
     }
@@ -207,10 +220,14 @@ impl<'a> AnswerSearch<'a> {
             ))
         };
 
-        while self.missing_questions.contains(question_id) && self.lowest_read_part > 1 {
+        while self.missing_questions.contains(question_id)
+            && self.lowest_read_part > self.lowest_part
+        {
             let params = values![self.task, self.lowest_read_part, PARTS_AT_ONCE];
-            let parts: Vec<(u32, Option<Timestamp>, Json)> = sql.many(query, &params, read).await?;
-            self.lowest_read_part = parts.last().map_or(0, |(number, ..)| *number);
+            let parts: Vec<(i64, Option<Timestamp>, Json)> = sql.many(query, &params, read).await?;
+            self.lowest_read_part = parts
+                .last()
+                .map_or(self.lowest_part, |(number, ..)| *number);
             for (_, at, part) in parts {
                 if is_placeholder(&part) {
                     self.damaged_part = Some(part);
@@ -253,7 +270,8 @@ pub async fn save_unseen_answers(sql: &Sql<'_>, job: &Job) -> Result<(), SqlFail
         task: job.id,
         missing_questions: wanted,
         found: HashMap::new(),
-        lowest_read_part: job.state.waits.server_part_count + 1,
+        lowest_read_part: i64::from(job.state.waits.server_part_count) + 1,
+        lowest_part: lowest_part_of(&job.state.waits),
         damaged_part: None,
     };
 

@@ -1,0 +1,241 @@
+//! The access policy for tasks: who may see and do what with a task, its children and its cleanups.
+//! `actors/src/tasks/access.rs` loads the facts that these rules need, and every endpoint, topic,
+//! tool and page asks through that service.
+//!
+//! A task's *client* is the agent that submitted it, and its *provider* is the agent that runs it.
+//! The *root* is the top-level task of a tree of child tasks. A [`Side`] is an owner with all of its
+//! agents. If the client and the worker are on different sides, they are *buyer* and *seller*.
+//!
+//! How a seller does its work is the seller's business:
+//!
+//! | | Buyer | Seller | Rule |
+//! | --- | --- | --- | --- |
+//! | Status, stream, result, error type and message | yes | yes | [`roles`] |
+//! | Steps, usage by step, cleanups | no | yes | [`may_see_work`], [`may_see_cleanup`] |
+//! | Logs | no | yes | [`may_read_log`] |
+//! | Tracebacks, questions for the provider | no | yes | [`Task::view_for`] |
+//! | The seller's children | no | yes | [`roles`], [`may_list_all_children`] |
+//! | The streams of those children | if announced | yes | [`may_follow_unannounced`] |
+//!
+//! Cancellation and deletion walk whole trees in SQL. `node/store/src/tables/tasks/boundary.rs` stops
+//! them at a change of sides.
+
+#[cfg(test)]
+mod tests;
+
+use serde::Deserialize;
+
+use super::cleanups::progress::StoredCleanup;
+use super::record::questions::{Respondent, TaskAnswer, TaskQuestion};
+use super::record::queue_record::QueueAudience;
+use super::record::warnings::NewWarning;
+use super::record::{NOBODY, Side, Task, TaskParties, TaskReader};
+use crate::agents::account::Principal;
+use crate::agents::audience::Viewer;
+use crate::base::error_code::{ErrorCode, Refusal};
+use crate::base::ids::{AgentId, TaskId, UserId};
+use crate::base::json::Json;
+use crate::streams::chunk::ChunkHeader;
+use crate::streams::part::PartKind;
+
+/// The caller's role in a task, directly or as an agent's owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TaskRole {
+    Client,
+    Provider,
+    /// The caller submitted the root (top-level ancestor) of this task. The role applies only if
+    /// the root's client and this task's client have the same owner.
+    ///
+    /// The caller may read, answer, notify and cancel this task, and change its budget. The caller
+    /// may not do anything that could spend the money of this task's client.
+    RootClient,
+}
+
+/// The agent or user whose roles are determined.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Actor {
+    pub agent: Option<AgentId>,
+    /// Set only for a user who does not act as one of their agents.
+    pub user: Option<UserId>,
+}
+
+impl From<&Principal> for Actor {
+    fn from(principal: &Principal) -> Self {
+        Self {
+            agent: principal.agent,
+            user: principal.acting_user(),
+        }
+    }
+}
+
+impl Actor {
+    /// Returns whether this is the side's own agent, or that agent's owner.
+    #[must_use]
+    pub fn acts_for(self, side: Side) -> bool {
+        self.agent == Some(side.agent) || self.user.is_some() && self.user == side.owner
+    }
+}
+
+/// The facts about other records on which a caller's roles depend. A fact that is left out can only
+/// take a role away.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct RoleFacts {
+    pub provider_owner: Option<UserId>,
+    /// The agent that now runs the parent. It may have taken over from the child's own client.
+    pub parent_provider: Option<AgentId>,
+    /// Whether the task is a completed child that the caller reuses in a retry of the parent.
+    pub is_inherited_child: bool,
+    pub root_client: Option<Side>,
+}
+
+/// Returns the caller's roles in the task. The list is empty if the caller has no role.
+#[must_use]
+pub fn roles(actor: Actor, task: &Task, facts: &RoleFacts) -> Vec<TaskRole> {
+    let mut roles = Vec::new();
+    let runs_parent = actor.agent.is_some() && actor.agent == facts.parent_provider;
+    if actor.acts_for(task.client_side()) || runs_parent || facts.is_inherited_child {
+        roles.push(TaskRole::Client);
+    }
+
+    // A task from a shared queue has no provider while it waits for its provider's answer.
+    let provider = if task.provider == NOBODY {
+        let is_asking = task.all_open_questions().any(TaskQuestion::is_for_provider);
+        task.asked_provider().filter(|_| is_asking)
+    } else {
+        Some(Side {
+            agent: task.provider,
+            owner: facts.provider_owner,
+        })
+    };
+    if provider.is_some_and(|provider| actor.acts_for(provider)) {
+        roles.push(TaskRole::Provider);
+    }
+
+    let is_root_client = facts.root_client.is_some_and(|root| {
+        actor.agent == Some(root.agent) && root.owner.is_some() && root.owner == task.client_owner
+    });
+    if roles.is_empty() && is_root_client {
+        roles.push(TaskRole::RootClient);
+    }
+    roles
+}
+
+/// Checks that `roles` contains `required`.
+///
+/// # Errors
+/// Fails with `forbidden` for a caller that has only other roles. A caller without a role gets
+/// `not_found`, and so does not learn that the task exists.
+pub fn require_role(roles: &[TaskRole], required: TaskRole) -> Result<(), Refusal> {
+    if roles.contains(&required) {
+        Ok(())
+    } else if roles.is_empty() {
+        Err(ErrorCode::NotFound.into())
+    } else {
+        Err(ErrorCode::Forbidden.into())
+    }
+}
+
+/// Returns whether the reader may see what a worker keeps for itself, such as the results of its
+/// steps and the name of its host. `worker` is `None` if the worker is unknown.
+#[must_use]
+pub fn may_see_secrets(reader: TaskReader, worker: Option<Side>) -> bool {
+    reader == TaskReader::Operator || worker.is_some_and(|worker| reader.is_on(worker))
+}
+
+/// Returns whether the reader may see how a task is done, which includes the names of its steps.
+/// `worker` is the side that has worked on the task last, if that is known.
+#[must_use]
+pub fn may_see_work(reader: TaskReader, task: &Task, worker: Option<Side>) -> bool {
+    let audience = task.queue.as_ref().map(|record| record.options.audience);
+    let stays_with_client = matches!(audience, Some(QueueAudience::Owner(_)));
+    may_see_secrets(reader, worker) || stays_with_client && reader.is_on(task.client_side())
+}
+
+/// Returns whether a reader who may not see a task's work may still see this cleanup of the task.
+#[must_use]
+pub fn may_see_cleanup(reader: TaskReader, cleanup: &StoredCleanup) -> bool {
+    let TaskReader::Account(viewer) = reader else {
+        return true;
+    };
+    let owner = viewer.owner.map(|owner| *owner.as_bytes());
+    let agent = viewer.agent.map(|agent| *agent.as_bytes());
+    owner.or(agent) == Some(cleanup.owner)
+}
+
+/// Returns whether the reader may read a log line. Unlike steps, logs are hidden even from the other
+/// agents of the author's owner.
+#[must_use]
+pub fn may_read_log(reader: TaskReader, author: Side) -> bool {
+    match reader {
+        TaskReader::Account(Viewer {
+            agent: Some(agent), ..
+        }) => agent == author.agent,
+        _ => reader.is_on(author),
+    }
+}
+
+/// Returns whether a caller with these roles in a task may list all of its children. Any other party
+/// lists only the children in which its own side takes part.
+#[must_use]
+pub fn may_list_all_children(roles: &[TaskRole]) -> bool {
+    roles.contains(&TaskRole::Provider)
+}
+
+/// Returns whether a reader of the parent's stream may read the child's stream, even if the parent's
+/// stream does not announce the child.
+#[must_use]
+pub fn may_follow_unannounced(viewer: &Viewer, parent: &TaskParties, child: &TaskParties) -> bool {
+    let childs_client = Side {
+        agent: child.client,
+        owner: child.client_owner,
+    };
+    viewer.agent == Some(parent.provider) || childs_client.trusts(viewer)
+}
+
+/// Returns whether this chunk of a parent's stream is a `task` part that names the child.
+#[must_use]
+pub fn announces(chunk_body: &Json, child: TaskId) -> bool {
+    #[derive(Deserialize)]
+    struct Body {
+        part: TaskPart,
+    }
+    #[derive(Deserialize)]
+    struct TaskPart {
+        id: Option<String>,
+        task_id: Option<String>,
+    }
+
+    if ChunkHeader::parse(chunk_body).kind != PartKind::Task {
+        return false;
+    }
+    let Ok(Body { part }) = chunk_body.parse() else {
+        return false;
+    };
+    [part.id, part.task_id].contains(&Some(child.to_string()))
+}
+
+/// Returns whether the viewer gives these answers as the task's provider. A repeated answer counts
+/// too, although its question is no longer open.
+#[must_use]
+pub fn answers_as_provider(viewer: &Viewer, task: &Task, answers: &[TaskAnswer]) -> bool {
+    let is_answered = |open: &TaskQuestion| answers.iter().any(|answer| answer.question == open.id);
+    task.asked_provider()
+        .is_some_and(|side| side.trusts(viewer))
+        && !task.open_questions().any(is_answered)
+}
+
+/// Returns whether this worker is a seller of the task.
+#[must_use]
+pub fn is_seller(worker: Side, task: &Task) -> bool {
+    !worker.trusts(&task.client_viewer())
+}
+
+/// Returns the warnings for a seller's questions that go to the buyer's owner.
+#[must_use]
+pub fn warnings_for_seller(questions: &[TaskQuestion]) -> Vec<NewWarning> {
+    questions
+        .iter()
+        .filter(|question| question.to == Some(Respondent::Owner))
+        .map(|question| NewWarning::question_for_other_owner(&question.id))
+        .collect()
+}

@@ -1,0 +1,144 @@
+//! Keeps a seller's tracebacks and step names from its buyer. A *seller* is a worker whose owner is
+//! not the client's owner.
+//!
+//! An error is split when the seller reports it. Only the public part enters the task's state, from
+//! which it reaches streams, webhooks, timelines and parent tasks. No reader has to remember to
+//! hide anything. The whole error is kept in the queue record for the seller's side.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::questions::fingerprint;
+use super::side::Side;
+use super::underlying_error;
+use crate::base::json::Json;
+use crate::step_records::record::failed_step;
+
+/// The details that describe the worker's code. A worker writes all other details for its client.
+const PRIVATE_DETAILS: [&str; 3] = ["stack", "step", "traceback"];
+
+type Fields = BTreeMap<String, Json>;
+
+/// Returns the error without its private details, or `None` if the error has none.
+#[must_use]
+pub fn without_private_details(error: &Json) -> Option<Json> {
+    let mut fields: Fields = error.parse().ok()?;
+    let all_details = fields.remove("details")?;
+
+    // Oversized details were cut and stored as text, so they can no longer be taken apart.
+    if all_details.as_str().starts_with("\"{") {
+        return Some(Json::from_value(&fields));
+    }
+
+    let mut details: Fields = all_details.parse().ok()?;
+    let count = details.len();
+    details.retain(|name, _| !PRIVATE_DETAILS.contains(&name.as_str()));
+    if details.len() == count {
+        return None;
+    }
+
+    fields.insert("details".into(), Json::from_value(&details));
+    Some(Json::from_value(&fields))
+}
+
+/// An error with its private details. While the task is open, this is the last error that a seller
+/// has reported. Afterwards, it is the seller's version of the task's error.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PrivateError {
+    pub seller: Side,
+    pub error: Json,
+}
+
+impl PrivateError {
+    /// Returns the seller's version of the error with which the task has ended. Returns `None` if the
+    /// task has ended for another reason than this error.
+    #[must_use]
+    pub fn for_ending(self, task_error: &Json) -> Option<Self> {
+        let public_error = without_private_details(&self.error)?;
+        let is_reported_error = |error: &Json| fingerprint(error) == fingerprint(&public_error);
+        if is_reported_error(task_error) {
+            return Some(self);
+        }
+        if !is_reported_error(&underlying_error(task_error)) {
+            return None;
+        }
+
+        // The task has run out of tries or time, and its error quotes the last reported error.
+        let mut fields: Fields = task_error.parse().ok()?;
+        let mut details: Fields = fields.get("details")?.parse().ok()?;
+        if let Some(step) = failed_step(&self.error) {
+            details.insert("step".into(), Json::from_value(&step));
+        }
+        details.insert("last_error".into(), self.error);
+        fields.insert("details".into(), Json::from_value(&details));
+        Some(Self {
+            seller: self.seller,
+            error: Json::from_value(&fields),
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::base::error_truncation::truncate_error;
+    use crate::base::ids::AgentId;
+
+    fn reported() -> Value {
+        let details = json!({ "traceback": "line 7", "step": "cost", "field": "topic" });
+        json!({ "type": "Fatal", "message": "no", "details": details })
+    }
+
+    fn public(error: &Value) -> Option<Value> {
+        without_private_details(&Json::from_value(error)).map(|error| error.parse().unwrap())
+    }
+
+    #[test]
+    fn only_the_details_about_the_code_are_private() {
+        let for_buyer =
+            json!({ "type": "Fatal", "message": "no", "details": { "field": "topic" } });
+
+        assert_eq!(public(&reported()), Some(for_buyer.clone()));
+        assert_eq!(public(&for_buyer), None);
+        assert_eq!(public(&json!({ "type": "odd", "details": [1] })), None);
+    }
+
+    #[test]
+    fn a_truncated_traceback_stays_private() {
+        let long = json!({ "type": "Fatal", "details": { "traceback": "line ".repeat(500) } });
+        let truncated = truncate_error(Json::from_value(&long), 300);
+
+        let for_buyer = public(&truncated.parse().unwrap());
+        assert_eq!(for_buyer, Some(json!({ "type": "Fatal" })));
+    }
+
+    #[test]
+    fn the_seller_gets_its_details_back_only_in_the_error_that_they_caused() {
+        let for_seller = |task_error: Value| {
+            let private = PrivateError {
+                seller: Side {
+                    agent: AgentId::from_bytes([1; 16]),
+                    owner: None,
+                },
+                error: Json::from_value(&reported()),
+            };
+            let ending = private.for_ending(&Json::from_value(&task_error))?;
+            ending.error.parse::<Value>().ok()
+        };
+        let for_buyer = without_private_details(&Json::from_value(&reported())).unwrap();
+        let for_buyer: Value = for_buyer.parse().unwrap();
+
+        let exhausted =
+            json!({ "type": "tries_exhausted", "details": { "last_error": for_buyer } });
+        let details = json!({ "last_error": reported(), "step": "cost" });
+        assert_eq!(
+            for_seller(exhausted),
+            Some(json!({ "type": "tries_exhausted", "details": details }))
+        );
+        assert_eq!(for_seller(for_buyer), Some(reported()));
+        assert_eq!(for_seller(json!({ "type": "cancelled" })), None);
+    }
+}
