@@ -114,6 +114,15 @@ onNodeWith({ finalCheck: assertSound })("invitations", ["drills.enabled=true"], 
     }
   });
 
+  test("one sender's offers do not hide an earlier offer of another", async () => {
+    const [flooder, seller] = await agents();
+    const earlier = await negotiate(await signing(world.server), seller);
+    for (let count = 0; count < 100; count += 1) await negotiate(flooder, seller);
+    const last = await offerChannel(flooder, seller);
+    const heard = await listen(seller);
+    assert.ok((await heard(last)).some(([, { id }]) => id === earlier.id));
+  });
+
   test("a damaged record does not hold back the other invitations", async () => {
     const [buyer, seller] = await agents();
     await cut(world.server, "negotiations", "offers", `id = ${idIn(world.server, await negotiate(buyer, seller))}`);

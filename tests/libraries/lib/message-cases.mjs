@@ -13,6 +13,13 @@ async function verdictOf(sender, { id }) {
 }
 
 export const MESSAGE_CASES = {
+  async "a handler's reply continues the chain of the message that it answers"(market) {
+    const [sender, recipient] = await Promise.all([market.serving({ on: "pong" }), market.serving({ on: "ping" })]);
+    const ping = await post(sender, recipient, "ping", doing(["send", sender.id, "pong", {}]));
+    const replyId = await resultOf(recipient.client.task(ping.id));
+    assert.equal((await sender.get(`/tasks/${replyId}`)).trigger.chain_depth, 1);
+  },
+
   async "each message runs in one of two processes, in order, and its handler's end is the verdict"(market) {
     const [sender, recipient] = [await market.member(), await market.member()];
     const send = (...script) => post(sender, recipient, "job", doing(...script));

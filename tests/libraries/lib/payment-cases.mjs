@@ -8,6 +8,28 @@ const DRAW = { task: "draw" };
 const charge = (amount) => ["charge", amount];
 
 export const PAYMENT_CASES = {
+  async "a missing price and a low up_to are not the seller's failures"(market) {
+    const [buyer, seller] = await Promise.all([
+      market.member({ funds: "5" }),
+      market.member({ capabilities: ["draw"] }),
+    ]);
+    const order = async (script, terms) => {
+      const body = { provider_agent_id: seller.id, capability: "draw", input: doing(...script), ...terms };
+      return buyer.client.task((await buyer.ok("POST", "/tasks", body)).id);
+    };
+
+    const unpaid = await order([]);
+    const priced = await seller.worker({ ...DRAW, price: "1" });
+    await assert.rejects(resultOf(unpaid), /in escrow/);
+    await priced.kill();
+    await seller.ok("PUT", "/agents/me", { handlers: { draw: null } });
+
+    await seller.worker(DRAW);
+    await assert.rejects(resultOf(await order([charge("2")], { up_to: "1" })), /up_?to/i);
+    const metrics = await seller.sees(`/analytics/agents/${seller.id}/metrics`, (sums) => sums.tasks_cancelled === 2);
+    assert.deepEqual([metrics.tasks_failed, (await seller.get("/agents/me")).reputation], [0, 2.5]);
+  },
+
   async "a worker logs that a task's price is not in escrow"(market) {
     const [buyer, seller] = await Promise.all([market.server.agent(), market.serving(DRAW)]);
     const body = { provider_agent_id: seller.id, capability: "draw", input: doing(["value", 1]), price: "2" };
