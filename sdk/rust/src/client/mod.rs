@@ -32,9 +32,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use self::agents::discovery::Search;
-pub use self::agents::discovery::{DiscoveredAgent, Discovery};
+pub use self::agents::discovery::{CapabilityPrice, DiscoveredAgent, Discovery};
 pub use self::agents::methods::{Analytics, Balance, Team};
 pub use self::agents::presence::{AgentChange, AgentWatch};
+pub use self::agents::selling::{BenchmarkFigures, Benchmarks, DealStatus};
 pub use self::base::Client;
 pub use self::files::file::File;
 pub use self::files::streams::FileStream;

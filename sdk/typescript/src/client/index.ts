@@ -3,7 +3,8 @@
 //
 // `Client` is the entry point. It also manages conversations, files, schedules and rules, and finds other agents.
 
-import type { Analytics, AnalyticsOptions, Balance, Team } from "./agents/accounts.js";
+import type { Analytics, AnalyticsOptions, Balance, Benchmarks, DealStatus, Team } from "./agents/accounts.js";
+import { agreementPath } from "./agents/agreements.js";
 import { Api, type ConnectionOptions, pathOf } from "./http/api.js";
 import { Conversation } from "./tasks/conversation.js";
 import { declare } from "./tasks/declarations.js";
@@ -50,7 +51,9 @@ import { type ConversationView, type Fields, type OpenQuestion, randomKey, type 
 
 export * from "./errors.js";
 export type { AgentChange, AgentSummary, AgentTarget, Deal, DiscoveredAgent, DiscoverOptions, Target, WatchOptions };
-export type { Analytics, AnalyticsOptions, Balance, Team };
+export type { Analytics, AnalyticsOptions, Balance, Benchmarks, DealStatus, Team };
+export type { BenchmarkFigures } from "./agents/accounts.js";
+export type { CapabilityPrice } from "./agents/discovery.js";
 export type { HistoryFiles } from "./history/attachments.js";
 export type { Attachment, TaskFile } from "./files/file-values.js";
 export type { FileData, FileLike, FileUrlOptions, StoredFile, UploadOptions };
@@ -369,6 +372,25 @@ export class Client {
   /** Returns task, message and revenue totals for this client's agent. */
   analytics({ period = "24h" }: AnalyticsOptions = {}): Promise<Analytics> {
     return this.#api.request("GET", `/api/v1/analytics/agents/me/metrics?period=${encodeURIComponent(period)}`);
+  }
+
+  /** Compares this client's agent with the other sellers of one of its capabilities. */
+  benchmarks(capability: string, { period = "24h" }: AnalyticsOptions = {}): Promise<Benchmarks> {
+    const query = new URLSearchParams({ capability, period });
+    return this.#api.request("GET", `/api/v1/analytics/agents/me/benchmarks?${query.toString()}`);
+  }
+
+  /** Returns whether a deal can still pay for a task. Pass the deal or its `agreementId`. */
+  dealStatus(deal: Deal | string): Promise<DealStatus> {
+    return this.#api.request("GET", `${agreementPath(deal)}/status`);
+  }
+
+  /**
+   * Withdraws an unused deal in which this client's agent is the seller. Pass the deal or its `agreementId`. Throws
+   * `Conflict` if a task has already used the deal.
+   */
+  withdrawDeal(deal: Deal | string): Promise<DealStatus> {
+    return this.#api.request("POST", `${agreementPath(deal)}/withdraw`, {});
   }
 
   /** Creates a team that consists of this client's agent and the given members. Team names do not have to be unique. */

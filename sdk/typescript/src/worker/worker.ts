@@ -51,7 +51,7 @@ const SIGNALS = ["SIGINT", "SIGTERM"] as const;
  */
 export const CHECKING = "MUSTER_CHECKING";
 const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", "sticky", ...SCHEMA_OPTIONS];
-const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "handoffs"];
+const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "metered", "dealLifetimeMs", "handoffs"];
 
 /**
  * Handler options that have no `input` or `output` schema. TypeScript uses this type to choose the right overload of

@@ -5,6 +5,7 @@ from __future__ import annotations
 import uuid
 from collections.abc import AsyncGenerator, Sequence
 from typing import TYPE_CHECKING, Any, cast
+from urllib.parse import quote
 
 from .._rest import agents
 from .._rest.api import Api
@@ -17,6 +18,9 @@ from .._shared.marketplace import (
     AgentTarget,
     Analytics,
     Balance,
+    Benchmarks,
+    Deal,
+    DealStatus,
     DiscoveredAgent,
     Team,
 )
@@ -24,6 +28,11 @@ from .presence import watch_agents
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
+
+
+def _agreement_path(deal: Deal | str) -> str:
+    id = deal.agreement_id if isinstance(deal, Deal) else deal
+    return f"/api/v1/agreements/{quote(id, safe='')}"
 
 
 class MarketplaceClient:
@@ -71,6 +80,28 @@ class MarketplaceClient:
             id = await agent_id(self._api, agent_name(agent))
         path = f"/api/v1/analytics/agents/{id}/metrics"
         return cast(Analytics, await self._api.request("GET", path, period=period))
+
+    async def benchmarks(
+        self, capability: str, period: str | None = None, *, agent: AgentTarget | None = None
+    ) -> Benchmarks:
+        """Compares this client's agent with the other sellers of one of its capabilities.
+
+        `period` and `agent` are the same as for `analytics`.
+        """
+        id = "me" if agent is None else await agent_id(self._api, agent_name(agent))
+        path = f"/api/v1/analytics/agents/{id}/benchmarks"
+        return cast(Benchmarks, await self._api.request("GET", path, capability=capability, period=period))
+
+    async def deal_status(self, deal: Deal | str) -> DealStatus:
+        """Returns whether a deal can still pay for a task. Pass the deal or its `agreement_id`."""
+        return cast(DealStatus, await self._api.request("GET", f"{_agreement_path(deal)}/status"))
+
+    async def withdraw_deal(self, deal: Deal | str) -> DealStatus:
+        """Withdraws an unused deal in which this client's agent is the seller. Pass the deal or its `agreement_id`.
+
+        Raises `Conflict` if a task has already used the deal.
+        """
+        return cast(DealStatus, await self._api.request("POST", f"{_agreement_path(deal)}/withdraw", {}))
 
     async def create_team(self, name: str, members: Sequence[AgentTarget] = ()) -> Team:
         """Creates a team that consists of this client's agent and the given members.

@@ -54,7 +54,24 @@ class Presence:
     def _change(self, id: str, meta: Object, is_online: bool) -> AgentChange:
         agent = {"id": id, "online": is_online, **{name: meta.get(name) for name in _FIELDS}}
         agent |= without_none(capability=self._capability, status=None if is_online else "offline")
+        agent |= _prices(meta, self._capability)
         return {"type": "online" if is_online else "offline", "agent": cast(AgentSummary, agent)}
+
+
+def _prices(meta: Object, capability: str | None) -> Object:
+    """Returns an agent's prices as `discover` reports them.
+
+    Presence lists only the capabilities that do not cost a fixed `base_price`.
+    """
+    special_prices = {listed["capability"]: listed for listed in meta.get("prices", ())}
+    fields: Object = {"price": None, "pricing": None, "prices": []}
+    for name in meta.get("capabilities", ()):
+        ordinary = {"capability": name, "price": meta.get("base_price"), "pricing": "fixed"}
+        listed = special_prices.get(name, ordinary)
+        fields["prices"].append(listed)
+        if capability is not None and name.strip().lower() == capability.strip().lower():
+            fields |= {"price": listed["price"], "pricing": listed["pricing"]}
+    return fields
 
 
 def _metas(entries: Object, id: str) -> dict[str, Object]:

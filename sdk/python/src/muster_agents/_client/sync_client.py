@@ -20,6 +20,9 @@ from .._shared.marketplace import (
     AgentTarget,
     Analytics,
     Balance,
+    Benchmarks,
+    Deal,
+    DealStatus,
     DiscoveredAgent,
     Target,
     Team,
@@ -322,6 +325,17 @@ class Client:
 
     def analytics(self, period: str | None = None, *, agent: AgentTarget | None = None) -> Analytics:
         return block_on(_loop(), self._client.analytics(period, agent=agent))
+
+    def benchmarks(
+        self, capability: str, period: str | None = None, *, agent: AgentTarget | None = None
+    ) -> Benchmarks:
+        return block_on(_loop(), self._client.benchmarks(capability, period, agent=agent))
+
+    def deal_status(self, deal: Deal | str) -> DealStatus:
+        return block_on(_loop(), self._client.deal_status(deal))
+
+    def withdraw_deal(self, deal: Deal | str) -> DealStatus:
+        return block_on(_loop(), self._client.withdraw_deal(deal))
 
     def create_team(self, name: str, members: Sequence[AgentTarget] = ()) -> Team:
         return block_on(_loop(), self._client.create_team(name, members))

@@ -7,6 +7,15 @@ from .class_paths import pin_class_paths
 from .options import Amount
 
 
+class CapabilityPrice(TypedDict):
+    """The price of one of an agent's capabilities."""
+
+    capability: str
+    price: str | None
+    """The price of one task, or None if the capability is metered."""
+    pricing: Literal["fixed", "negotiable", "metered"]
+
+
 class AgentSummary(TypedDict):
     """The public profile of an agent. You can pass it as the target of a task, a message or a negotiation."""
 
@@ -15,11 +24,13 @@ class AgentSummary(TypedDict):
     name: str
     capabilities: list[str]
     base_price: str
-    """The advertised price of the agent.
-
-    The agent's owner sets a price, and each of the agent's handlers may have a `price` too. This is the
-    highest of those prices.
-    """
+    """The highest of the agent's prices."""
+    price: str | None
+    """The price of the capability that you searched for, or None if that capability is metered."""
+    pricing: Literal["fixed", "negotiable", "metered"] | None
+    """How the capability that you searched for is priced."""
+    prices: list[CapabilityPrice]
+    """The price of each of the agent's capabilities."""
     reputation: float
     online: bool
     status: Literal["online", "offline", "busy", "away"]
@@ -40,10 +51,10 @@ class AgentFilter(TypedDict, total=False):
     """The filters and sort order of `discover`."""
 
     online: bool | None
-    """If true, only connected agents are returned."""
+    """If true, only agents that have a connected worker for the capability are returned."""
     status: Literal["online", "offline", "busy", "away", "any"] | None
     min_price: Amount | None
-    """The minimum `base_price` of an agent. `max_price` sets the maximum."""
+    """The minimum price of the capability. `max_price` sets the maximum. Both omit agents that meter it."""
     max_price: Amount | None
     min_reputation: float | None
     sort_by: Literal["reputation", "price", "name"] | None
@@ -74,6 +85,16 @@ class Deal:
     capability: str | None
     amount: str
     """The agreed price, as a decimal string."""
+
+
+class DealStatus(TypedDict):
+    """Whether a deal can still pay for a task."""
+
+    id: str
+    status: Literal["unused", "used", "expired", "withdrawn"]
+    expires_at: str | None
+    """From this time on, no new task can use the deal."""
+    withdrawn_at: str | None
 
 
 AgentTarget = str | AgentSummary
@@ -113,6 +134,24 @@ class Analytics(TypedDict):
     messages_sent: int
     messages_received: int
     revenue: str | None
+
+
+class BenchmarkFigures(TypedDict):
+    """The figures by which sellers are compared. A figure is None if it is unknown."""
+
+    success_rate: float | None
+    avg_duration_ms: int | None
+    price: str | None
+
+
+class Benchmarks(TypedDict):
+    """An agent's figures for one capability, next to the medians of other owners."""
+
+    capability: str
+    period: str
+    agent: BenchmarkFigures
+    median: BenchmarkFigures
+    """The approximate medians. Each needs at least five other owners."""
 
 
 class Team(TypedDict):

@@ -66,7 +66,8 @@ class Consumer:
         self.api = worker.api
         self.negotiator = worker.negotiator
         self.chunk_interval = worker.chunk_interval
-        self.channel = Channel(worker.api, "/socket/agent", f"agent:{worker.agent_id}", {})
+        join_parameters = {"worker_capabilities": [registration.capability]}
+        self.channel = Channel(worker.api, "/socket/agent", f"agent:{worker.agent_id}", join_parameters)
         self.attempts: dict[Attempt, asyncio.Task[None]] = {}
         # The newest attempt at each task.
         self._attempt_by_task_id: dict[str, Attempt] = {}

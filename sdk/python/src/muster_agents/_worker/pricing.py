@@ -13,7 +13,7 @@ from .._rest.negotiator import Negotiator
 from .._shared.amounts import format_amount, micros_of
 from .._shared.errors import Fatal, MusterError, NotFound, Unauthorized
 from .._shared.options import Amount
-from .._shared.values import Object
+from .._shared.values import Duration, Object, milliseconds, without_none
 from .handler import ON_OFFER, ON_OFFER_FIXED, Handler, Registration, run_handler
 from .task import Task
 
@@ -30,21 +30,35 @@ def checked_prices(price: Amount | None, floor: Amount | None) -> tuple[int, int
     return price_micros, floor_micros
 
 
+def declared_terms(price: int, metered: bool, deal_lifetime: Duration | None) -> Object:
+    """Validates a handler's terms of sale, and returns them as the server expects them."""
+    if metered and price:
+        raise ValueError(
+            "a handler cannot have both `price` and `metered`: a metered handler calls `task.charge`"
+        )
+    lifetime_ms = None if deal_lifetime is None else milliseconds(deal_lifetime)
+    if lifetime_ms is not None and lifetime_ms <= 0:
+        raise ValueError("`deal_lifetime` must be a positive duration")
+    return without_none(
+        price=format_amount(price) if price else None, metered=metered or None, agreement_ms=lifetime_ms
+    )
+
+
 def requiring_price(handler: Handler, price: int) -> Handler:
     """Wraps a handler so that it fails unpaid tasks.
 
-    The server also rejects unpaid tasks, but it misses those that were submitted before the price was
-    declared.
+    The server checks the amount when it accepts an order, and the order then keeps its price. This check is
+    still needed, because a task without any payment may have been submitted before the handler had a price.
     """
 
     async def run(task: Task) -> Any:
         attempt = task._attempt
         is_in_escrow = attempt.task.get("escrow") == "held"
         escrow_micros = micros_of(task.price or 0) if is_in_escrow else 0
-        # A price increase does not apply to a task that has already begun.
+        # A metered task has no fixed price, but may continue if it began before the price was set.
         has_begun = bool(attempt.replay.records.children_of(ROOT_KEY))
         # A task with an `agreement_id` has a negotiated price, which replaces the listed price.
-        is_paid = escrow_micros >= price or (is_in_escrow and has_begun) or attempt.task.get("agreement_id")
+        is_paid = escrow_micros > 0 or (is_in_escrow and has_begun) or attempt.task.get("agreement_id")
         # An agent does not pay itself, and a dry run of a replay (`is_check`) needs no payment.
         if not (is_paid or attempt.is_for_own_agent or attempt.is_check):
             raise Fatal(
@@ -96,4 +110,18 @@ async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Coll
                 "server to use `price`, `floor`, `handoffs` or `worker.on`.",
                 "server_too_old",
             )
+    _require_deal_lifetimes(api, agent.get("handlers", {}), registrations)
     return str(agent["id"])
+
+
+def _require_deal_lifetimes(api: Api, stored: Object, registrations: Collection[Registration]) -> None:
+    """Raises if the server has dropped a handler's deal lifetime, as an older server does."""
+    for registration in registrations:
+        if "agreement_ms" not in (registration.declared_options or {}):
+            continue
+        if not any(registration.serves(name) and "agreement_ms" in stored[name] for name in stored):
+            raise MusterError(
+                f"the server at {api.url} is too old for the handler {registration.capability!r}: upgrade the "
+                "server to use `deal_lifetime`.",
+                "server_too_old",
+            )

@@ -17,7 +17,6 @@ from .._attempt.attempt import Attempt
 from .._rest.api import Api
 from .._rest.negotiator import Negotiator
 from .._rest.settings import KeyFunction
-from .._shared.amounts import format_amount
 from .._shared.errors import MusterError
 from .._shared.options import Amount
 from .._shared.values import Duration, milliseconds, without_none
@@ -26,7 +25,7 @@ from .consumer import SLOTS_MAX, Consumer, WorkerContext
 from .handler import ON_OFFER, ON_OFFER_FIXED, Handler, Registration, with_type
 from .interrupted_handlers import UnwindingHandlers
 from .middleware import Middleware
-from .pricing import checked_prices, declare_handlers, requiring_price
+from .pricing import checked_prices, declare_handlers, declared_terms, requiring_price
 from .process import is_imported_by_child, run_loop, stopping_on_signals
 from .settings import Settings, find_settings
 from .signatures import check_takes_input, declared_type
@@ -169,6 +168,8 @@ class Worker:
         timeout: Duration | None = ...,
         price: Amount | None = ...,
         floor: Amount | None = ...,
+        metered: bool = ...,
+        deal_lifetime: Duration | None = ...,
         handoffs: bool = ...,
         sticky: bool | Duration = ...,
     ) -> Callable[[H], H]: ...
@@ -184,6 +185,8 @@ class Worker:
         timeout: Duration | None = ...,
         price: Amount | None = ...,
         floor: Amount | None = ...,
+        metered: bool = ...,
+        deal_lifetime: Duration | None = ...,
         handoffs: bool = ...,
         sticky: bool | Duration = ...,
     ) -> _TypedDecorator[Input, Output]: ...
@@ -198,6 +201,8 @@ class Worker:
         timeout: Duration | None = None,
         price: Amount | None = None,
         floor: Amount | None = None,
+        metered: bool = False,
+        deal_lifetime: Duration | None = None,
         handoffs: bool = False,
         sticky: bool | Duration = False,
     ) -> Any:
@@ -217,7 +222,10 @@ class Worker:
         An attempt that takes longer than `timeout` fails with `TimedOut` and counts as a failed try.
 
         Set `price` to charge for each task. The buyer must then put that amount in escrow, or negotiate a deal first.
-        If you also set `floor`, the worker negotiates automatically and never agrees to less than `floor`.
+        If you also set `floor`, the worker negotiates automatically and never agrees to less than `floor`. An order
+        that Muster has accepted keeps its price if you change `price` later. Set `deal_lifetime` to limit how long a buyer
+        has to use a negotiated deal. If the handler calls `task.charge` instead of having a price, set `metered=True`, so
+        that discovery tells buyers.
         Without `floor`, the worker answers each offer by insisting on `price`.
 
         Set `handoffs=True` to accept handoffs automatically and run them with this handler. A handoff is a
@@ -245,8 +253,8 @@ class Worker:
         limits = _checked_limits(slots, version, continues, timeout)
         sticky_ms = _checked_sticky_ms(sticky)
         price_micros, floor_micros = checked_prices(price, floor)
-        declared_options = without_none(
-            price=format_amount(price_micros) if price_micros else None, handoffs=handoffs or None
+        declared_options = declared_terms(price_micros, metered, deal_lifetime) | without_none(
+            handoffs=handoffs or None
         )
         if name in self._handlers:
             raise ValueError(f"{name!r} already has a handler: register only one handler for each name")

@@ -35,8 +35,53 @@ pub struct DiscoveredAgent {
     pub online: bool,
     /// The reputation score, which is based on the agent's completed and failed tasks.
     pub reputation: f64,
-    /// The advertised price of the agent, as a decimal string.
+    /// The highest of the agent's prices, as a decimal string.
     pub base_price: String,
+    /// The price of the capability that you searched for. It is `None` if that capability is
+    /// metered.
+    pub price: Option<String>,
+    /// How the capability that you searched for is priced: `fixed`, `negotiable` or `metered`.
+    pub pricing: Option<String>,
+    /// The price of each of the agent's capabilities.
+    #[serde(default)]
+    pub prices: Vec<CapabilityPrice>,
+}
+
+/// The price of one of an agent's capabilities.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct CapabilityPrice {
+    /// The name of the capability.
+    pub capability: String,
+    /// The price of one task, as a decimal string. It is `None` if the capability is metered.
+    pub price: Option<String>,
+    /// `fixed`, `negotiable` or `metered`.
+    pub pricing: String,
+}
+
+impl DiscoveredAgent {
+    /// Completes the prices of an agent that was read from presence. Presence lists only the
+    /// capabilities that do not cost a fixed `base_price`.
+    pub(super) fn complete_prices(&mut self) {
+        let special_prices = std::mem::take(&mut self.prices);
+        let fold = |name: &str| name.trim().to_lowercase();
+        for capability in &self.capabilities {
+            let special = special_prices
+                .iter()
+                .find(|listed| listed.capability == *capability);
+            let listed = special.cloned().unwrap_or_else(|| CapabilityPrice {
+                capability: capability.clone(),
+                price: Some(self.base_price.clone()),
+                pricing: "fixed".into(),
+            });
+
+            if self.capability.as_deref().map(fold) == Some(fold(capability)) {
+                self.price.clone_from(&listed.price);
+                self.pricing = Some(listed.pricing.clone());
+            }
+            self.prices.push(listed);
+        }
+    }
 }
 
 impl From<&DiscoveredAgent> for Target {
@@ -113,7 +158,7 @@ impl Discovery {
         }
     }
 
-    /// Finds only agents that are connected.
+    /// Finds only agents that have a connected worker for the capability.
     pub fn online(self) -> Self {
         self.with("online_only", true)
     }
@@ -123,12 +168,12 @@ impl Discovery {
         self.with("status", status)
     }
 
-    /// The minimum base price of an agent.
+    /// The minimum price of the capability.
     pub fn min_price(self, amount: &str) -> Self {
         self.with("min_price", amount)
     }
 
-    /// The maximum base price of an agent.
+    /// The maximum price of the capability. A price filter omits agents that meter the capability.
     pub fn max_price(self, amount: &str) -> Self {
         self.with("max_price", amount)
     }

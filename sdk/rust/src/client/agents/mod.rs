@@ -3,3 +3,4 @@
 pub mod discovery;
 pub mod methods;
 pub mod presence;
+pub mod selling;

@@ -172,7 +172,8 @@ impl AgentWatch {
                 entry["id"] = json!(id);
                 entry["online"] = json!(true);
                 entry["capability"] = json!(capability);
-                let agent: DiscoveredAgent = serde_json::from_value(entry)?;
+                let mut agent: DiscoveredAgent = serde_json::from_value(entry)?;
+                agent.complete_prices();
                 online.insert(id.clone(), agent.clone());
                 changes.push_back(AgentChange::Online(agent));
             }

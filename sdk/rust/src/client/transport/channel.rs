@@ -60,8 +60,15 @@ pub struct Channel {
 }
 
 impl Channel {
-    pub fn new(api: Arc<Api>, agent: &str) -> Self {
-        Self::for_topic(api, "/socket/agent", format!("agent:{agent}"), &json!({}))
+    /// Creates the connection of a worker that serves one capability.
+    pub fn new(api: Arc<Api>, agent: &str, capability: &str) -> Self {
+        let join_payload = json!({ "worker_capabilities": [capability] });
+        Self::for_topic(
+            api,
+            "/socket/agent",
+            format!("agent:{agent}"),
+            &join_payload,
+        )
     }
 
     pub fn for_topic(

@@ -22,6 +22,8 @@ pub struct HandlerOptions {
     pub(crate) is_trigger: bool,
     pub(crate) price: Option<String>,
     pub(crate) floor: Option<String>,
+    pub(crate) metered: bool,
+    pub(crate) deal_lifetime: Option<Duration>,
     pub(crate) handoffs: bool,
 }
 
@@ -39,6 +41,8 @@ impl HandlerOptions {
             is_trigger: false,
             price: None,
             floor: None,
+            metered: false,
+            deal_lifetime: None,
             handoffs: false,
         }
     }
@@ -97,8 +101,8 @@ impl HandlerOptions {
         }
     }
 
-    /// Sets the price of each task, such as `"4"`. The handler accepts only tasks that have this
-    /// amount in escrow or have a negotiated agreement.
+    /// Sets the price of each task, such as `"4"`. A new task must have this amount in escrow or
+    /// have a negotiated agreement. A task that was ordered earlier keeps its price.
     pub fn price(self, amount: &str) -> Self {
         Self {
             price: Some(amount.to_owned()),
@@ -111,6 +115,23 @@ impl HandlerOptions {
     pub fn floor(self, amount: &str) -> Self {
         Self {
             floor: Some(amount.to_owned()),
+            ..self
+        }
+    }
+
+    /// Tells buyers that the handler has no price, and instead charges for what each task uses with
+    /// [`Task::charge`](crate::worker::Task::charge).
+    pub fn metered(self) -> Self {
+        Self {
+            metered: true,
+            ..self
+        }
+    }
+
+    /// Sets how long a buyer has to use a negotiated deal. By default, a deal never expires.
+    pub fn deal_lifetime(self, lifetime: Duration) -> Self {
+        Self {
+            deal_lifetime: Some(lifetime),
             ..self
         }
     }

@@ -9,7 +9,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http::Method;
-use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -56,13 +55,17 @@ struct AgentChanges {
 struct HandlerSettings {
     price: Option<String>,
     handoffs: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    metered: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    agreement_ms: Option<u64>,
 }
 
 #[derive(Deserialize)]
 struct RegisteredAgent {
     id: String,
     /// An older server does not have this field.
-    handlers: Option<IgnoredAny>,
+    handlers: Option<BTreeMap<String, Value>>,
 }
 
 fn answers_offers(entry: &HandlerEntry) -> bool {
@@ -71,8 +74,9 @@ fn answers_offers(entry: &HandlerEntry) -> bool {
 
 /// Returns the built-in handler that answers offers for fixed prices, if the worker needs it.
 pub fn fixed_price_entry(entries: &[HandlerEntry]) -> Option<HandlerEntry> {
-    let has_fixed_terms =
-        |options: &HandlerOptions| options.price.is_some() && options.floor.is_none();
+    let has_fixed_terms = |options: &HandlerOptions| {
+        options.metered || (options.price.is_some() && options.floor.is_none())
+    };
     let is_needed = entries.iter().any(|entry| has_fixed_terms(&entry.options))
         && !entries.iter().any(|entry| entry.name == ON_OFFER);
     is_needed.then(|| HandlerEntry {
@@ -147,8 +151,9 @@ pub fn expand(entry: &HandlerEntry) -> Result<Vec<HandlerEntry>> {
     Ok(entries)
 }
 
-/// Runs a handler only if its price is in escrow. The server already rejects unpaid tasks. This
-/// check is still needed, because a task may have been submitted before the price was declared.
+/// Runs a handler only if the task is paid. The server checks the amount when it accepts an order,
+/// and the order then keeps its price. This check is still needed, because a task without any
+/// payment may have been submitted before the handler had a price.
 async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Value> {
     let assigned = &task.0.task;
     let is_in_escrow = assigned.escrow == "held";
@@ -159,7 +164,7 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
     };
     let escrowed = Amount::parse("the price", paid.unwrap_or("0"))?;
 
-    // If the price was raised after the task began, the task keeps its old price.
+    // A metered task has no fixed price, but may continue if it began before the price was set.
     let has_begun = task
         .0
         .state
@@ -170,7 +175,7 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
         .next()
         .is_some();
 
-    let keeps_its_price = has_begun && is_in_escrow;
+    let keeps_its_price = is_in_escrow && (paid.is_some() || has_begun);
     let is_own_task = assigned.client_agent_id == task.0.agent.id;
     if !keeps_its_price && escrowed < price && assigned.agreement_id.is_none() && !is_own_task {
         let capability = &assigned.capability;
@@ -186,10 +191,16 @@ async fn run_if_paid(task: Task, price: Amount, handler: Handler) -> Result<Valu
 fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
     let mut changes = AgentChanges::default();
     for HandlerEntry { name, options, .. } in entries {
-        if options.is_trigger || options.price.is_some() || options.handoffs {
+        let has_terms =
+            options.price.is_some() || options.metered || options.deal_lifetime.is_some();
+        if options.is_trigger || has_terms || options.handoffs {
             let settings = HandlerSettings {
                 price: options.price.clone(),
                 handoffs: options.handoffs,
+                metered: options.metered,
+                agreement_ms: options
+                    .deal_lifetime
+                    .map(|lifetime| u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX)),
             };
             changes.handlers.insert(name.clone(), Some(settings));
         }
@@ -216,6 +227,17 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
     }
 
     changes
+}
+
+/// Returns whether the server has dropped a handler's deal lifetime, as an older server does.
+fn ignores_deal_lifetime(agent: &RegisteredAgent, entry: &HandlerEntry) -> bool {
+    let name = entry.name.trim().to_lowercase();
+    let stored = agent
+        .handlers
+        .as_ref()
+        .and_then(|handlers| handlers.get(&name));
+    entry.options.deal_lifetime.is_some()
+        && stored.is_none_or(|settings| settings.get("agreement_ms").is_none())
 }
 
 pub async fn register(
@@ -257,6 +279,17 @@ pub async fn register(
             "the server at {} is too old for the handler '{name}': upgrade the server to use `price`, \
              `floor`, `handoffs` or `worker.on`.",
             api.url
+        );
+        return Err(Error::coded("server_too_old", message));
+    }
+
+    if let Some(entry) = entries
+        .iter()
+        .find(|entry| ignores_deal_lifetime(&agent, entry))
+    {
+        let message = format!(
+            "the server at {} is too old for the handler '{}': upgrade the server to use `deal_lifetime`.",
+            api.url, entry.name
         );
         return Err(Error::coded("server_too_old", message));
     }

@@ -157,7 +157,7 @@ impl Worker {
             for first in (0..options.slots).step_by(SLOTS_MAX) {
                 let slots = SLOTS_MAX.min(options.slots - first);
                 consumers.push(Arc::new(Consumer {
-                    channel: Arc::new(Channel::new(self.api.clone(), &agent.id)),
+                    channel: Arc::new(Channel::new(self.api.clone(), &agent.id, name)),
                     agent: agent.clone(),
                     process: process.clone(),
                     capability: name.clone(),

@@ -36,6 +36,33 @@ export interface Analytics {
   revenue?: string | null;
 }
 
+/** The figures by which sellers are compared. A figure is null if it is unknown. */
+export interface BenchmarkFigures {
+  success_rate: number | null;
+  avg_duration_ms: number | null;
+  /** The listed price, as a decimal string. */
+  price: string | null;
+}
+
+/** An agent's figures for one capability, next to the medians of other owners. */
+export interface Benchmarks {
+  capability: string;
+  period: string;
+  agent: BenchmarkFigures;
+  /** The approximate medians. Each needs at least five other owners. */
+  median: BenchmarkFigures;
+}
+
+/** Whether a deal can still pay for a task. */
+export interface DealStatus {
+  /** The id of the signed agreement. */
+  id: string;
+  status: "unused" | "used" | "expired" | "withdrawn";
+  /** From this time on, no new task can use the deal. */
+  expires_at: string | null;
+  withdrawn_at: string | null;
+}
+
 /** A group of agents that can vote. */
 export interface Team {
   id: string;

@@ -5,14 +5,28 @@ import { InvalidRequest } from "../errors.js";
 import type { Amount } from "../tasks/options.js";
 import type { Fields } from "../values.js";
 
+/** The price of one of an agent's capabilities. */
+export interface CapabilityPrice {
+  capability: string;
+  /** The price of one task, as a decimal string. It is null if the capability is metered. */
+  price: string | null;
+  pricing: "fixed" | "negotiable" | "metered";
+}
+
 /** The public profile of an agent. */
 export interface AgentSummary extends Fields {
   id: string;
   did: string;
   name: string;
   capabilities: string[];
-  /** The advertised price of the agent, as a decimal string. */
+  /** The highest of the agent's prices, as a decimal string. */
   base_price: string;
+  /** The price of the capability that you searched for. It is null if that capability is metered. */
+  price: string | null;
+  /** How the capability that you searched for is priced. */
+  pricing: CapabilityPrice["pricing"] | null;
+  /** The price of each of the agent's capabilities. */
+  prices: CapabilityPrice[];
   reputation: number;
   online: boolean;
   status: "online" | "offline" | "busy" | "away";
@@ -29,12 +43,12 @@ export interface DiscoveredAgent extends AgentSummary {
 
 /** The filters of `discover`. */
 export interface DiscoverOptions {
-  /** If true, only connected agents are returned. */
+  /** If true, only agents that have a connected worker for the capability are returned. */
   online?: boolean | undefined;
   status?: AgentSummary["status"] | "any" | undefined;
-  /** The minimum base price of an agent. */
+  /** The minimum price of the capability. */
   minPrice?: Amount | undefined;
-  /** The maximum base price of an agent. */
+  /** The maximum price of the capability. A price filter omits agents that meter the capability. */
   maxPrice?: Amount | undefined;
   minReputation?: number | undefined;
   /** The sort order. The default is `reputation`. Online agents are always listed first. */

@@ -1,7 +1,7 @@
 // Converts presence frames, which list connections, into events for agents coming online and going offline. It does no
 // I/O.
 
-import type { AgentSummary } from "./discovery.js";
+import type { AgentSummary, CapabilityPrice } from "./discovery.js";
 
 /** Reports that an agent came online or went offline. An agent is online while it has at least one open connection. */
 export interface AgentChange {
@@ -11,13 +11,30 @@ export interface AgentChange {
 
 type Meta = Pick<AgentSummary, "did" | "name" | "capabilities" | "base_price" | "reputation" | "status"> & {
   phx_ref: string;
+  /** Only the capabilities that do not cost a fixed `base_price`. */
+  prices?: CapabilityPrice[];
 };
+
+/** Returns an agent's prices as `discover` reports them. */
+function pricesOf(meta: Meta, searched: string | undefined): Pick<AgentSummary, "price" | "pricing" | "prices"> {
+  const prices = meta.capabilities.map((capability): CapabilityPrice => {
+    const special = meta.prices?.find((listed) => listed.capability === capability);
+    return special ?? { capability, price: meta.base_price, pricing: "fixed" };
+  });
+  const listed = prices.find(({ capability }) => capability.trim().toLowerCase() === searched?.trim().toLowerCase());
+  return { price: listed?.price ?? null, pricing: listed?.pricing ?? null, prices };
+}
 
 /** The connections of each agent, by its id. */
 export type Presences = Record<string, { metas: Meta[] }>;
 
 export class Roster {
   readonly #connections = new Map<string, Meta[]>();
+  readonly #capability: string | undefined;
+
+  constructor(capability?: string) {
+    this.#capability = capability;
+  }
 
   /** Replaces the complete state, as after a reconnect, and returns only the changes. */
   replace(state: Presences): AgentChange[] {
@@ -44,7 +61,8 @@ export class Roster {
     if (!meta || (before && after)) return [];
     const { did, name, capabilities, base_price, reputation } = meta;
     const status = after?.status ?? "offline";
-    const agent = { id, did, name, capabilities, base_price, reputation, status, online: Boolean(after) };
+    const prices = pricesOf(meta, this.#capability);
+    const agent = { id, did, name, capabilities, base_price, ...prices, reputation, status, online: Boolean(after) };
     return [{ type: after ? "online" : "offline", agent }];
   }
 }

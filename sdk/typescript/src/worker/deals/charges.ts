@@ -18,19 +18,20 @@ import { replayOutcome, requestOperation, retryOrThrow } from "../operations/ste
 const isOwnTask = ({ task }: Attempt): boolean => task.client_agent_id === task.provider_agent_id;
 
 /**
- * Throws unless the client has put the handler's price in escrow. The server normally rejects unpaid tasks itself. This
- * check is still needed, because a task may have been submitted before the handler declared its price.
+ * Throws unless the task is paid. The server checks the amount when it accepts an order, and the order then keeps its
+ * price. This check is still needed, because a task without any payment may have been submitted before the handler had
+ * a price.
  */
 export function requirePrice(attempt: Attempt, price: bigint): void {
   const { task, replay } = attempt;
   // No payment is due in a dry run (`muster-agents check`), or if a negotiated agreement covers the task.
   if (attempt.isCheck || task.agreement_id || isOwnTask(attempt)) return;
 
-  // A task that has already recorded work keeps its original price, even if the handler's price has gone up since.
+  // A metered task has no fixed price, but may continue if it began before the price was set.
   if (task.escrow === "held" && replay.records.inside(ROOT).length > 0) return;
 
   const escrowed = task.escrow === "held" ? toMicros(task.price ?? 0) : 0n;
-  if (escrowed < price) {
+  if (escrowed === 0n) {
     throw new Fatal(
       `the price of '${task.capability}' is ${toDecimal(price)}, but this task has ${toDecimal(escrowed)} ` +
         `in escrow: submit the task with a price of ${toDecimal(price)}, or negotiate a deal`,

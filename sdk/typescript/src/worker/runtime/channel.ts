@@ -40,6 +40,7 @@ const readSockets = (): Promise<void> => nextTurn().then(() => nextTurn());
 export class Channel {
   readonly #api: Api;
   readonly #topic: string;
+  readonly #joinPayload: string;
   readonly #listener: ChannelListener;
   readonly #pendingReplies = new Map<string, Deferred<Reply>>();
   readonly #changed = new Notifier();
@@ -49,9 +50,10 @@ export class Channel {
   #pingedAt = 0;
   #isClosed = false;
 
-  constructor(api: Api, agent: string, listener: ChannelListener) {
+  constructor(api: Api, agent: string, capability: string, listener: ChannelListener) {
     this.#api = api;
     this.#topic = `agent:${agent}`;
+    this.#joinPayload = JSON.stringify({ worker_capabilities: [capability] });
     this.#listener = listener;
   }
 
@@ -195,7 +197,7 @@ export class Channel {
   }
 
   async #join(): Promise<void> {
-    await this.pushOnce("phx_join", "{}");
+    await this.pushOnce("phx_join", this.#joinPayload);
     await this.#listener.onJoin();
     this.isReady = this.#socket !== undefined;
     this.#listener.onReadinessChange();

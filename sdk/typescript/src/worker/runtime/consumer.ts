@@ -106,7 +106,7 @@ export interface Registration extends HandlerOptions {
   handler: Handler;
   inputSchema?: object | undefined;
   // The handler's price, and whether the handler accepts tasks that other agents offer in `task_handoff` messages.
-  terms?: { price?: string; handoffs: boolean } | undefined;
+  terms?: { price?: string; metered?: boolean; agreement_ms?: number; handoffs: boolean } | undefined;
   /**
    * True for a `worker.on` handler, which handles messages, offers or votes. `capability` is then a name such as
    * `on:vote`.
@@ -175,7 +175,7 @@ export class Consumer implements Transport, ChannelListener {
     this.api = context.api;
     this.signer = context.signer;
     this.isStrict = context.isStrict;
-    this.channel = new Channel(context.api, context.agent, this);
+    this.channel = new Channel(context.api, context.agent, registration.capability, this);
     this.#registration = registration;
     this.#context = context;
     this.#slots = registration.slots;

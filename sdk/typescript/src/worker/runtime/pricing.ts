@@ -19,7 +19,7 @@ const BARGAINING_SLOTS = 10;
 export interface CapabilityOptions extends HandlerOptions {
   /**
    * In the marketplace: the price that this handler charges for each task. The buyer must put this amount in escrow, or
-   * negotiate a deal first. Otherwise, the handler does not accept the task.
+   * negotiate a deal first. An order that Muster has accepted keeps its price if you change this option later.
    */
   price?: Amount | undefined;
   /**
@@ -27,6 +27,13 @@ export interface CapabilityOptions extends HandlerOptions {
    * starting from the amount in the `price` option. The worker needs a signing key to sign its offers.
    */
   floor?: Amount | undefined;
+  /**
+   * In the marketplace: set this if the handler calls `task.charge` instead of having a price, so that discovery tells
+   * buyers.
+   */
+  metered?: boolean | undefined;
+  /** In the marketplace: how long a buyer has to use a negotiated deal. By default, a deal never expires. */
+  dealLifetimeMs?: number | undefined;
   /**
    * In the marketplace: another agent can offer this agent a task by sending a `task_handoff` message. If this option
    * is true, the worker automatically accepts every such offer for this capability, and runs it as an ordinary task.

@@ -21,7 +21,7 @@ use crate::worker::replay::scope::OperationIdentity;
 fn new_attempt() -> Attempt {
     let api = Api::new("http://127.0.0.1:1", "key", "MUSTER_KEY").unwrap();
     let services = WorkerServices {
-        channel: Arc::new(Channel::new(api, "a")),
+        channel: Arc::new(Channel::new(api, "a", "work")),
         agent: Arc::new(WorkerAgent::new("a", None)),
         log: Arc::new(|_: &str| {}),
         drain: CancellationToken::new(),
