@@ -86,7 +86,7 @@ async function* eventsOf(api: Api, { capability, signal }: WatchOptions): AsyncG
 }
 
 export async function* watchAgents(api: Api, options: WatchOptions): AsyncGenerator<AgentChange, void> {
-  const roster = new Roster(capability);
+  const roster = new Roster(options.capability);
   let hasJoined = false;
   for (let failures = 0; ; failures += 1) {
     options.signal?.throwIfAborted();

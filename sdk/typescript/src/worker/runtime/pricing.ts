@@ -51,6 +51,24 @@ export function canonicalName(name: string): string {
   return name.startsWith("on:") ? name : name.trim().toLowerCase();
 }
 
+type Terms = NonNullable<Registration["terms"]>;
+
+/** Validates a handler's terms of sale, and returns them as the server expects them. */
+function declaredTerms(price: bigint, { metered, dealLifetimeMs, handoffs }: CapabilityOptions): Terms {
+  if (metered && price > 0n) {
+    throw new RangeError("a handler cannot have both `price` and `metered`: a metered handler calls `task.charge`");
+  }
+  if (dealLifetimeMs !== undefined && !(Number.isSafeInteger(dealLifetimeMs) && dealLifetimeMs > 0)) {
+    throw new RangeError("`dealLifetimeMs` must be a positive whole number");
+  }
+
+  const terms: Terms = { handoffs: Boolean(handoffs) };
+  if (price > 0n) terms.price = toDecimal(price);
+  if (metered) terms.metered = true;
+  if (dealLifetimeMs !== undefined) terms.agreement_ms = dealLifetimeMs;
+  return terms;
+}
+
 /**
  * Adds the price to a capability's registration. If a `floor` (the lowest acceptable price) is set, the result includes
  * a second registration, which responds to buyers' offers.
@@ -64,13 +82,14 @@ export function withPricing(plain: Registration, options: CapabilityOptions): Re
     throw new RangeError("`floor` requires a positive `price`, and must not be higher than `price`");
   }
 
-  if (price === 0n) return [options.handoffs ? { ...plain, terms: { handoffs: true } } : plain];
+  const terms = declaredTerms(price, options);
+  if (price === 0n) return [Object.values(terms).some(Boolean) ? { ...plain, terms } : plain];
 
   const handler: Handler = (task) => {
     requirePrice(attemptOf(task), price);
     return plain.handler(task);
   };
-  const priced = { ...plain, handler, terms: { price: toDecimal(price), handoffs: Boolean(options.handoffs) } };
+  const priced = { ...plain, handler, terms };
 
   if (floor === undefined) return [priced];
   const offerHandler: Handler = (task) => bargain(attemptOf(task), capability, price, floor);
@@ -94,17 +113,22 @@ export async function declareHandlers(api: Api, registrations: Registration[]): 
     handlers.set(canonicalName(capability), isTrigger ? {} : terms);
   }
 
-  const agent = await api.request<{ id: string; handlers?: Fields }>("PUT", "/api/v1/agents/me", {
+  const agent = await api.request<{ id: string; handlers?: Record<string, Fields> }>("PUT", "/api/v1/agents/me", {
     add_capabilities: served.map(({ capability }) => capability),
     input_schemas: Object.fromEntries(served.map(({ capability, inputSchema = null }) => [capability, inputSchema])),
     handlers: Object.fromEntries(handlers),
   });
 
-  const [ignored] = [...handlers].find(([name, terms]) => terms && !agent.handlers?.[name]) ?? [];
+  // An older server drops the handlers and the options that it does not know.
+  const isIgnored = ([name, terms]: [string, Fields | null]): boolean => {
+    const stored = agent.handlers?.[name];
+    return terms !== null && (!stored || stored.agreement_ms !== terms.agreement_ms);
+  };
+  const [ignored] = [...handlers].find(isIgnored) ?? [];
   if (ignored === undefined) return agent.id;
   throw new MusterError(
     `the server at ${api.url} is too old for the handler '${ignored}': upgrade the server to use \`price\`, \`floor\`, ` +
-      "`handoffs` or `worker.on`.",
+      "`dealLifetimeMs`, `handoffs` or `worker.on`.",
     "server_too_old",
   );
 }
