@@ -6,8 +6,13 @@ import { test } from "node:test";
 import { toDecimal, toMicros } from "../typescript/dist/client/agents/amounts.js";
 import { buyerMove, currentPrice, sellerMove } from "../typescript/dist/worker/deals/bargaining.js";
 import { Outbox } from "../typescript/dist/worker/replay/outbox.js";
-import { SigningKey } from "../typescript/dist/worker/deals/signing.js";
-import { acceptStatement, canonicalJson, offerStatement } from "../typescript/dist/worker/deals/statements.js";
+import { SigningKey } from "../typescript/dist/client/agents/signing.js";
+import {
+  acceptStatement,
+  canonicalJson,
+  messageStatement,
+  offerStatement,
+} from "../typescript/dist/client/agents/statements.js";
 
 const manual = readFileSync(new URL("../../docs/signing.md", import.meta.url), "utf8");
 const VECTORS = [...manual.matchAll(/signed by (A|B|the server):\s+```text\n([^`]+)\n```\s+Signature: `(.+?)`/g)];
@@ -20,8 +25,33 @@ test("amounts are exact, and are never rounded", () => {
   const given = ["0", "100", "2.50", 0.1, "0.000001", "1.0000000", "9223372036854.775807"];
   const shown = given.map((amount) => toDecimal(toMicros(amount)));
   assert.deepEqual(shown, ["0", "100", "2.5", "0.1", "0.000001", "1", "9223372036854.775807"]);
-  for (const wrong of [0.1 + 0.2, "0.0000001", -1, "1e3", "", ".5", NaN, null, true, [1], "9223372036854.775808"])
+  for (const wrong of [
+    1 / 3,
+    1e-10,
+    Infinity,
+    "0.0000001",
+    -1,
+    "1e3",
+    "",
+    ".5",
+    NaN,
+    null,
+    true,
+    [1],
+    "9223372036854.775808",
+  ])
     assert.throws(() => toMicros(wrong), { code: "invalid_amount" }, String(wrong));
+});
+
+test("a float within rounding error of an amount is that amount", () => {
+  const manyDimes = Array(10_000)
+    .fill(0.1)
+    .reduce((sum, dime) => sum + dime);
+  const floats = [3 * 0.1, 100.1 - 100, 0.3 - 0.1 - 0.2, manyDimes, 1e8 * 1.1];
+  assert.deepEqual(
+    floats.map((float) => toDecimal(toMicros(float))),
+    ["0.3", "0.1", "0", "1000", "110000000"],
+  );
 });
 
 test("a seed in any encoding gives the manual's public keys and signatures", () => {
@@ -44,6 +74,14 @@ test("the statements are those of the manual", () => {
   assert.equal(offerStatement(session, signer, 1, offers.bid), VECTORS[0][2]);
   assert.equal(acceptStatement(session, signer, { ...offers, price: currentPrice(offers) }), VECTORS[1][2]);
   assert.match(acceptStatement(session, signer, { price: 0n, bid: 0n }), /\n0\n0\n-\n/);
+  const message = {
+    to_agent_id: signer.replace(/a$/, "B"),
+    type: "note",
+    protocol_version: "2.0.0",
+    dedup_key: "key-1",
+  };
+  const statement = messageStatement(signer, { ...message, payload: { b: "x", a: 1, unset: undefined } });
+  assert.ok(VECTORS.some(([, , text]) => text === statement));
   assert.equal(canonicalJson({ b: [1e21, { é: null }], 9: "\n", 10: 1 }), '{"10":1,"9":"\\n","b":[1e+21,{"é":null}]}');
 });
 

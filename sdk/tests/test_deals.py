@@ -28,7 +28,9 @@ class Amounts(unittest.TestCase):
 
     def test_nothing_is_rounded(self):
         for amount in (
-            0.1 + 0.2,
+            1 / 3,
+            1e-10,
+            Decimal("0.30000000000000004"),
             "0.0000001",
             -1,
             "",

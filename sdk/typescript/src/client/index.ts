@@ -3,6 +3,7 @@
 //
 // `Client` is the entry point. It also manages conversations, files, schedules and rules, and finds other agents.
 
+import { Signer } from "#signing";
 import type { Analytics, AnalyticsOptions, Balance, Benchmarks, DealStatus, Team } from "./agents/accounts.js";
 import { agreementPath } from "./agents/agreements.js";
 import { Api, type ConnectionOptions, pathOf } from "./http/api.js";
@@ -93,13 +94,17 @@ export interface TokenOptions {
 /** Submits tasks and reads their results. */
 export class Client {
   readonly #api: Api;
+  readonly #signer: Signer;
 
   /**
    * The default key is `MUSTER_CLIENT_KEY`, or `MUSTER_KEY` if that is not set. These variables are read from the
    * environment or from `./.env`.
+   *
+   * `signingKey` signs the messages whose protocol version requires a signature. The default is `MUSTER_SIGNING_KEY`.
    */
-  constructor(options: ConnectionOptions = {}) {
+  constructor(options: ConnectionOptions & { signingKey?: string | undefined } = {}) {
     this.#api = new Api(options, "MUSTER_CLIENT_KEY");
+    this.#signer = new Signer(this.#api, options.signingKey);
   }
 
   /**
@@ -361,7 +366,7 @@ export class Client {
     payload?: unknown,
     { key }: { key?: string | undefined } = {},
   ): Promise<string> {
-    return sendMessage(this.#api, agent, type, payload, key ?? randomKey());
+    return sendMessage(this.#api, this.#signer, agent, type, payload, key ?? randomKey());
   }
 
   /** Returns the balance of this client's agent. */

@@ -34,8 +34,8 @@ export class Fatal extends Error {
 }
 
 /**
- * A negotiation ended without an agreement within the price limit. If the handler does not catch this error, the task
- * fails without retrying.
+ * A seller will not deal within the price limit. The message gives the reason. If the handler does not catch this
+ * error, the task fails without retrying.
  */
 export class NoDeal extends Fatal {
   override name = "NoDeal";

@@ -501,7 +501,8 @@ export interface WorkerTask<Input = Json> {
    */
   publish: (channel: string, data: unknown) => Promise<void>;
   /**
-   * Negotiates a price with an agent, and returns the signed deal. Throws `NoDeal` if no agreement is reached.
+   * Negotiates a price with an agent, and returns the signed deal. Throws `NoDeal` if the seller will not deal for any
+   * reason, or if there is no agreement within `timeoutMs`.
    *
    * The `offer` option of `task.negotiate` is the first price to propose, and the `limit` option is the highest price
    * to accept. By default, `limit` equals `offer`. To hire the agent, pass the returned deal to `task.call`.

@@ -30,9 +30,15 @@ import {
 import type { Middleware } from "./runtime/middleware.js";
 import { Notifier } from "./notifier.js";
 import { type WorkerSettings, settingsOf, type WorkerOptions } from "./runtime/settings.js";
-import { Signer } from "./deals/signing.js";
+import { Signer } from "../client/agents/signing.js";
 import type { WorkerTask } from "./task.js";
-import { canonicalName, type CapabilityOptions, declareHandlers, withPricing } from "./runtime/pricing.js";
+import {
+  canonicalName,
+  type CapabilityOptions,
+  declareHandlers,
+  withFixedPrices,
+  withPricing,
+} from "./runtime/pricing.js";
 import { answersOffers, asTrigger, type OfferInput } from "./runtime/triggers.js";
 import { containUncaught } from "./runtime/uncaught.js";
 import { unregisterHandlers } from "./runtime/unregistering.js";
@@ -322,7 +328,7 @@ export class Worker {
 
       const isStrict = Boolean(this.#options.strict);
       const context = { api, agent, name, isStrict, signer, watchdog, unwinding, onReadinessChange };
-      for (const registration of this.#registrations.values()) {
+      for (const registration of withFixedPrices([...this.#registrations.values()])) {
         for (let remainingSlots = registration.slots; remainingSlots > 0; remainingSlots -= SLOTS_MAX) {
           consumers.push(this.consumer(context, { ...registration, slots: Math.min(remainingSlots, SLOTS_MAX) }));
         }
@@ -350,7 +356,7 @@ export class Worker {
       // Load the signing key before declaring the handlers. If the key is unusable, the worker then fails before buyers
       // can send it offers.
       if (registrations.some(answersOffers)) await signer.identity();
-      const agentId = await declareHandlers(api, registrations);
+      const agentId = await declareHandlers(api, withFixedPrices(registrations));
       await unregisterHandlers(api, this.#unregistered, registrations);
       return agentId;
     } catch (error) {

@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, Generic, cast, overload
 
 from .._messages.history import History
 from .._rest.api import Api, path_of
-from .._rest.negotiator import Negotiator
 from .._rest.attachments import Attachments, HistoryFiles
+from .._rest.negotiator import Negotiator
 from .._rest.schedules import declare, delete_schedule, list_schedules, schedule_request
 from .._rest.settings import KeyFunction
 from .._rest.submissions import task_request, turn_request

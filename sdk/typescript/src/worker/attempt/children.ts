@@ -12,7 +12,7 @@ import { agentId, isDid } from "../../client/tasks/targets.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "./attempt.js";
 import { checkedDepth, checkedJson } from "../replay/encoding.js";
-import { throwFatalIfPermanent } from "../errors.js";
+import { throwFatalIfPermanent, NoDeal } from "../errors.js";
 import type { Child } from "./outcomes.js";
 
 const BATCH_MAX = 100;
@@ -59,7 +59,10 @@ const REFUSAL_CLASSES = new Map<string, typeof MusterError>([
   ["task_ended", Conflict],
 ]);
 
-export function refusalError(refusal: CreationResult["refusal"] = { reason: "internal_error" }): MusterError {
+export function refusalError(refusal: CreationResult["refusal"] = { reason: "internal_error" }): MusterError | NoDeal {
+  if (["agreement_expired", "agreement_withdrawn"].includes(refusal.reason)) {
+    return new NoDeal(refusal.message ?? refusal.reason);
+  }
   const Class = REFUSAL_CLASSES.get(refusal.reason) ?? InvalidRequest;
   return new Class(refusal.message ?? refusal.reason, refusal.reason, refusal);
 }

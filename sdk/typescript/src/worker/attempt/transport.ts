@@ -8,7 +8,7 @@ import type { Attempt } from "./attempt.js";
 import type { Checkpoint } from "../replay/checkpoint.js";
 import type { RecordPage } from "./outcomes.js";
 import type { StepRecord } from "../replay/records.js";
-import type { Signer } from "../deals/signing.js";
+import type { Signer } from "../../client/agents/signing.js";
 
 export type Action = "stream_chunk" | "renew" | "release" | "complete" | "fail";
 

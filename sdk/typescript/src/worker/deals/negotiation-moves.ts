@@ -10,8 +10,8 @@ import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { currentPrice, type Move, type NegotiationState } from "./bargaining.js";
 import { isNotFound, isPermanent } from "../errors.js";
-import { type SigningIdentity, Signer } from "./signing.js";
-import { acceptStatement, offerStatement } from "./statements.js";
+import { Signer } from "../../client/agents/signing.js";
+import { acceptStatement, offerStatement } from "../../client/agents/statements.js";
 
 export interface Negotiation {
   id: string;
@@ -25,12 +25,12 @@ export interface Negotiation {
   ended_by: string | null;
   reason: string | null;
   agreement_id: string | null;
+  created_at: string;
   expires_at: string;
 }
 
-/** Returns the agent's id and signing key. A hosted agent has no `Signer`, so one is created from the environment. */
-export const signingIdentity = ({ transport, api }: Attempt): Promise<SigningIdentity> =>
-  (transport.signer ?? new Signer(api)).identity();
+/** A hosted agent has no `Signer`, so one is created from the environment. */
+export const signerOf = ({ transport, api }: Attempt): Signer => transport.signer ?? new Signer(api);
 
 /** Returns `undefined` if the negotiation was erased together with one of its agents. */
 export async function readNegotiation(api: Api, id: string): Promise<Negotiation | undefined> {
@@ -65,8 +65,10 @@ export function negotiationState({ offers, client_agent_id, max_amount }: Negoti
   };
 }
 
-function moveRequest({ agent, key }: SigningIdentity, negotiation: Negotiation, move: Move): Fields {
+async function moveRequest(signer: Signer, negotiation: Negotiation, move: Move): Promise<Fields> {
+  // A rejection is not signed, so a seller without a key can still reject.
   if (move.kind === "reject") return { reason: move.reason };
+  const { agent, key } = await signer.identity();
   const { id, round, offers } = negotiation;
   if (move.kind === "counter") {
     const number = offers.filter(({ agent_id }) => agent_id === agent).length + 1;
@@ -86,7 +88,7 @@ function moveRequest({ agent, key }: SigningIdentity, negotiation: Negotiation, 
  */
 export async function makeMove(attempt: Attempt, negotiation: Negotiation, move: Move): Promise<void> {
   const { id, round } = negotiation;
-  const request = moveRequest(await signingIdentity(attempt), negotiation, move);
+  const request = await moveRequest(signerOf(attempt), negotiation, move);
   attempt.throwIfEnded(attempt.scope());
   try {
     await attempt.api.request("POST", `${pathOf("negotiations", id)}/${move.kind}`, request);

@@ -1,21 +1,24 @@
 // Implements `task.negotiate`, the buyer's side of a price negotiation. One step opens the negotiation, and another
 // step responds to each event that the server sends about it. A deal is the resulting agreement.
 
-import { toDecimal } from "../../client/agents/amounts.js";
+import { toDecimal, toMicros } from "../../client/agents/amounts.js";
+import { MusterError } from "../../client/errors.js";
 import type { Amount } from "../../client/tasks/options.js";
 import { agentId, agentName, type AgentTarget, type Deal } from "../../client/tasks/targets.js";
 import { type Fields, isFields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { optionIgnored } from "../attempt/warnings.js";
 import { buyerMove, currentPrice } from "./bargaining.js";
 import { checkedAmount } from "../replay/encoding.js";
 import { Fatal, isNotFound, NoDeal } from "../errors.js";
 import { receiveDeal } from "../operations/events.js";
-import { signingIdentity, makeMove, type Negotiation, readNegotiation, negotiationState } from "./negotiation-moves.js";
-import { offerStatement } from "./statements.js";
+import { signerOf, makeMove, type Negotiation, readNegotiation, negotiationState } from "./negotiation-moves.js";
+import { offerStatement } from "../../client/agents/statements.js";
 import { idempotencyKey, requestStep } from "../operations/steps.js";
 
 /** When a task fails or is cancelled, the server ends the task's negotiations and gives this text as the reason. */
 const TASK_ENDED = "its task has ended";
+const SELLER_ERRORS = ["agent_unavailable", "capability_mismatch", "amount_exceeds_maximum"];
 
 /** The options of `task.negotiate`. */
 export interface NegotiateOptions {
@@ -25,28 +28,67 @@ export interface NegotiateOptions {
   limit?: Amount | undefined;
   /** The capability that the deal covers. The default is the capability that you passed to `discover`. */
   capability?: string | undefined;
+  /**
+   * How long to wait for an agreement before `NoDeal` is thrown, for example if the seller is offline. The default and
+   * the maximum is the server's `negotiation.timeout_ms`, normally 30 minutes.
+   */
+  timeoutMs?: number | undefined;
 }
 
 type NegotiationProgress =
   { status: "open" | "withdrawn" | "expired" } | { status: "agreed"; deal: Deal } | { status: "failed"; why: string };
 
-async function openNegotiation(attempt: Attempt, seller: string, offer: bigint, terms: Fields): Promise<string> {
+interface OpeningOffer {
+  seller: string;
+  amount: bigint;
+  terms: Fields;
+  timeoutMs: number | undefined;
+}
+
+/** Converts an error into `NoDeal` if the seller is its cause. The buyer's own mistakes stay as they are. */
+function blameSeller(seller: string, error: unknown): unknown {
+  if (isNotFound(error)) return new NoDeal(`no deal with ${seller}: the agent was not found`);
+  if (error instanceof MusterError && (SELLER_ERRORS.includes(error.code) || error.details.field === "to_agent_id")) {
+    return new NoDeal(`no deal with ${seller}: ${error.message}`);
+  }
+  return error;
+}
+
+async function sendOffer(attempt: Attempt, id: string, offer: OpeningOffer): Promise<void> {
   const { api, task } = attempt;
-  const { agent, key } = await signingIdentity(attempt);
-  const id = await idempotencyKey(attempt);
+  const { seller, amount, terms, timeoutMs } = offer;
+  const { agent, key } = await signerOf(attempt).identity();
 
   try {
-    await api.request("POST", "/api/v1/negotiations", {
+    const { created_at, expires_at } = await api.request<Negotiation>("POST", "/api/v1/negotiations", {
       to_agent_id: await agentId(api, seller),
       session_id: id,
-      amount: toDecimal(offer),
+      amount: toDecimal(amount),
       terms,
-      signature: key.sign(offerStatement({ id, terms }, agent, 1, offer)),
+      signature: key.sign(offerStatement({ id, terms }, agent, 1, amount)),
       waiting_task_id: task.id,
+      timeout_ms: timeoutMs,
+    });
+    if (timeoutMs !== undefined && Date.parse(expires_at) - Date.parse(created_at) > timeoutMs) {
+      attempt.warn(optionIgnored("timeoutMs", "the server is too old for it"));
+    }
+  } catch (error) {
+    // An earlier attempt may have opened the negotiation, before the seller's price changed.
+    if (!(error instanceof MusterError && error.code === "already_exists")) throw error;
+  }
+}
+
+async function openNegotiation(attempt: Attempt, offer: OpeningOffer): Promise<string> {
+  const id = await idempotencyKey(attempt);
+  try {
+    await sendOffer(attempt, id, offer).catch((error: unknown) => {
+      if (!(error instanceof MusterError && error.code === "amount_exceeds_maximum")) throw error;
+      // The server allows at most twice the seller's price, so offer a cheap seller its price.
+      return sendOffer(attempt, id, { ...offer, amount: toMicros(error.details.max) / 2n });
     });
     return id;
   } catch (error) {
-    throw isNotFound(error) ? new NoDeal(`no deal with ${seller}: the agent was not found`) : error;
+    throw blameSeller(offer.seller, error);
   }
 }
 
@@ -77,7 +119,9 @@ async function respondToSeller(attempt: Attempt, id: string, limit: bigint): Pro
   }
 
   const move = buyerMove(negotiationState(negotiation), limit);
-  await makeMove(attempt, negotiation, move);
+  await makeMove(attempt, negotiation, move).catch((error: unknown) => {
+    throw blameSeller(negotiation.provider_agent_id, error);
+  });
   return move.kind === "counter" ? { status: "open" } : progressOf(await readNegotiation(attempt.api, id), limit);
 }
 
@@ -90,16 +134,22 @@ export async function negotiate(attempt: Attempt, agent: AgentTarget, options: N
     );
   }
 
+  const timeoutMs = options.timeoutMs === undefined ? undefined : Math.ceil(options.timeoutMs);
+  if (timeoutMs !== undefined && !(Number.isSafeInteger(timeoutMs) && timeoutMs > 0)) {
+    throw new Fatal("`timeoutMs` must be a positive number of milliseconds");
+  }
+
   const seller = agentName(agent);
   const capability = options.capability ?? (isFields(agent) ? agent.capability : undefined);
   const terms = capability ? { capability } : {};
   // `requestStep` runs a server request as a step. A replay uses `about` to tell steps of the same name apart.
+  // The timeout is left out, so that adding one does not disturb parked tasks.
   const about = [toDecimal(offer), toDecimal(limit), terms];
 
   // A retried task may inherit a negotiation that was withdrawn or has expired. The loop then opens a new negotiation.
   for (;;) {
     const { id, opener } = await requestStep(attempt, { name: `negotiate with ${seller}`, about }, async () => ({
-      id: await openNegotiation(attempt, seller, offer, terms),
+      id: await openNegotiation(attempt, { seller, amount: offer, terms, timeoutMs }),
       opener: attempt.task.id,
     }));
 

@@ -7,6 +7,7 @@ import { MusterError, Unauthorized } from "../../client/errors.js";
 import { sendMessage } from "../../client/agents/messaging.js";
 import { agentName, type AgentTarget } from "../../client/tasks/targets.js";
 import type { Attempt } from "../attempt/attempt.js";
+import { signerOf } from "../deals/negotiation-moves.js";
 import { checkedJson } from "../replay/encoding.js";
 import { idempotencyKey, requestStep } from "./steps.js";
 
@@ -19,7 +20,7 @@ export async function send(attempt: Attempt, agent: AgentTarget, type: string, r
   const payload = checkedJson("a message's payload", rawValue);
   const step = { name: `send ${type} to ${agentName(agent)}`, about: payload, isEffect: true };
   return requestStep(attempt, step, async () =>
-    sendMessage(attempt.api, agent, type, payload, await idempotencyKey(attempt), attempt.task.id),
+    sendMessage(attempt.api, signerOf(attempt), agent, type, payload, await idempotencyKey(attempt), attempt.task.id),
   );
 }
 

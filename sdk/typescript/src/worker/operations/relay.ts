@@ -22,6 +22,12 @@ import type { Scope } from "../replay/scope.js";
  */
 const FIRST_SILENCE_MS = 1_000;
 const SILENCE_MS = 5_000;
+/**
+ * A task leaves the worker if its child is silent for this long, and the server wakes the task when the child writes
+ * again. Leaving restarts the copied output, so the task stays longer if the worker has free slots.
+ */
+const SILENCE_MS_IF_FULL = 5_000;
+const SILENCE_MS_MAX = 60_000;
 
 export class Relay {
   readonly #attempt: Attempt;
@@ -31,8 +37,8 @@ export class Relay {
   readonly #closing = new AbortController();
   readonly #silenceTimer: NodeJS.Timeout;
   #isReading = false;
-  #isChildRunning = true;
-  #lastChunkAt = 0;
+  #isChildActive = true;
+  #lastChunkAt = performance.now();
   #lastCheckAt = -Infinity;
   /** The sequence number of the child's last `step` part that has been handled. */
   #stepSeq: number;
@@ -54,7 +60,7 @@ export class Relay {
   async follow(): Promise<void> {
     const attempt = this.#attempt;
     const hasEnded = (): unknown => attempt.outcomes.child(this.#childId);
-    const keepsSlot = (): boolean => this.#isChildRunning && this.#maySend && !this.#stream.hasEnded;
+    const keepsSlot = (): boolean => this.#isChildActive && this.#maySend && !this.#stream.hasEnded;
     if (this.#maySend) this.#startReading();
     while (!hasEnded()) {
       await attempt.wait(this.#scope, { children: [this.#childId], keepsSlot }, () => hasEnded() || this.#hasWork);
@@ -148,7 +154,7 @@ export class Relay {
       if (data.event === "stream.chunk") {
         this.#lastChunkAt = performance.now();
         this.#silenceTimer.refresh();
-        this.#setChildRunning(true);
+        this.#setChildActive(true);
       }
 
       this.#attempt.wake(this.#scope);
@@ -174,7 +180,9 @@ export class Relay {
     this.#lastCheckAt = now;
     const { status, waiting_for = [] } = await attempt.api.request<TaskView>("GET", pathOf("tasks", this.#childId));
     if (this.#lastChunkAt > now || this.#closing.signal.aborted) return;
-    this.#setChildRunning((status !== "pending" && waiting_for.length === 0) || !this.#stream.isCurrent);
+    const isRunning = status !== "pending" && waiting_for.length === 0;
+    const isSilent = now - this.#lastChunkAt >= (attempt.transport.needsSlot ? SILENCE_MS_IF_FULL : SILENCE_MS_MAX);
+    this.#setChildActive((isRunning && !isSilent) || !this.#stream.isCurrent);
 
     // A deadlock is possible here: this call waits for the child, and the child waits for the worker slot that this
     // task occupies. Normally the task would be parked, which frees the slot. But that does not happen while another
@@ -183,9 +191,9 @@ export class Relay {
     if (isStuck && !attempt.hasEnded) attempt.parkFor(SILENCE_MS);
   }
 
-  #setChildRunning(isRunning: boolean): void {
-    if (this.#isChildRunning === isRunning) return;
-    this.#isChildRunning = isRunning;
+  #setChildActive(isActive: boolean): void {
+    if (this.#isChildActive === isActive) return;
+    this.#isChildActive = isActive;
     this.#attempt.changed.notify();
   }
 

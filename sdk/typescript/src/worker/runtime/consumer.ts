@@ -19,7 +19,7 @@ import { checkedJson } from "../replay/encoding.js";
 import { type Middleware, withMiddleware } from "./middleware.js";
 import { Notifier } from "../notifier.js";
 import { recipientTaskId, type AgentEvent } from "../attempt/outcomes.js";
-import type { Signer } from "../deals/signing.js";
+import type { Signer } from "../../client/agents/signing.js";
 import { reasonOfRevocation } from "../attempt/stop-reason.js";
 import { supervise } from "../attempt/supervisor.js";
 import { attemptOf, outputOf, createWorkerTask, type WorkerTask } from "../task.js";

@@ -11,7 +11,7 @@ import type { Fields } from "../../client/values.js";
 import { requirePrice } from "../deals/charges.js";
 import type { Handler, HandlerOptions, Registration } from "./consumer.js";
 import { attemptOf } from "../task.js";
-import { bargain, ON_OFFER_FOR } from "./triggers.js";
+import { bargain, insistOnPrice, ON_OFFER_FIXED, ON_OFFER_FOR } from "./triggers.js";
 
 const BARGAINING_SLOTS = 10;
 
@@ -97,6 +97,20 @@ export function withPricing(plain: Registration, options: CapabilityOptions): Re
     priced,
     { capability: ON_OFFER_FOR + capability, slots: BARGAINING_SLOTS, handler: offerHandler, isTrigger: true },
   ];
+}
+
+/**
+ * Adds a handler that responds to offers, if one of the worker's capabilities is for sale and is not negotiable.
+ * @internal
+ */
+export function withFixedPrices(registrations: Registration[]): Registration[] {
+  const names = new Set(registrations.map(({ capability }) => capability));
+  const hasFixedTerms = ({ capability, terms }: Registration): boolean =>
+    Boolean(terms?.price ?? terms?.metered) && !names.has(ON_OFFER_FOR + capability);
+  if (names.has("on:offer") || !registrations.some(hasFixedTerms)) return registrations;
+
+  const handler: Handler = (task) => insistOnPrice(attemptOf(task));
+  return [...registrations, { capability: ON_OFFER_FIXED, slots: BARGAINING_SLOTS, handler, isTrigger: true }];
 }
 
 /**

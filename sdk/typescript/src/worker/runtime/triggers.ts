@@ -5,17 +5,20 @@
 // The seller's response to an offer is called a move. A move accepts the offer, rejects it, or makes a counter-offer.
 
 import { toDecimal, toMicros } from "../../client/agents/amounts.js";
+import { isKeyError } from "../../client/agents/messaging.js";
 import type { Fields } from "../../client/values.js";
 import type { Attempt } from "../attempt/attempt.js";
 import { currentPrice, type Move, sellerMove, type NegotiationState } from "../deals/bargaining.js";
 import { callHandler, type Registration } from "./consumer.js";
 import { checkedAmount } from "../replay/encoding.js";
-import { makeMove, type Negotiation, readIfAtRound, negotiationState } from "../deals/negotiation-moves.js";
+import { makeMove, type Negotiation, readIfAtRound, negotiationState, signerOf } from "../deals/negotiation-moves.js";
 import { requestStep } from "../operations/steps.js";
 import { attemptOf, createWorkerTask } from "../task.js";
 import { castBallot } from "../deals/votes.js";
 
 export const ON_OFFER_FOR = "on:offer:";
+/** The server gives this handler the offers for all capabilities that are not negotiable. */
+export const ON_OFFER_FIXED = "on:offer:*";
 
 /** The input of a handler for `"offer"`. Amounts are decimal strings. */
 export interface OfferInput {
@@ -33,7 +36,7 @@ export interface OfferInput {
   terms: Fields;
 }
 
-type OfferTaskInput = Omit<OfferInput, "price"> & { is_for_capability: boolean };
+type OfferTaskInput = Omit<OfferInput, "price"> & { is_for_capability: boolean; fixed_price?: string };
 
 function readIfCurrent({ api, task }: Attempt): Promise<Negotiation | undefined> {
   const { negotiation_id, round } = task.input as OfferTaskInput;
@@ -48,14 +51,43 @@ function respond(attempt: Attempt, choose: (state: NegotiationState) => Move): P
 }
 
 /**
+ * Returns whether the offer's `terms` contain nothing but the capability. Signing any other terms automatically would
+ * promise something that no code has checked.
+ */
+function hasPlainTerms({ task }: Attempt): boolean {
+  const { terms, is_for_capability } = task.input as OfferTaskInput;
+  return is_for_capability && Object.keys(terms).every((name) => name === "capability");
+}
+
+/** Responds to the offers for all capabilities that are not negotiable. */
+export async function insistOnPrice(attempt: Attempt): Promise<void> {
+  const reject = (reason: string): Promise<void> => respond(attempt, () => ({ kind: "reject", reason }));
+  const price = (attempt.task.input as OfferTaskInput).fixed_price;
+  if (price === undefined) {
+    return reject(
+      "this agent does not negotiate, and has no fixed price for the capability in the offer's `terms`. If it " +
+        "charges by usage, submit the task with `up_to`",
+    );
+  }
+  if (!hasPlainTerms(attempt)) {
+    return reject(`this agent has a fixed price of ${price} for a new task, and accepts no other terms`);
+  }
+
+  try {
+    await signerOf(attempt).identity();
+  } catch (error) {
+    if (!isKeyError(error)) throw error;
+    return reject(`this agent has no key to sign a deal. Submit the task with its fixed price of ${price}`);
+  }
+  return respond(attempt, (state) => sellerMove(state, toMicros(price), toMicros(price)));
+}
+
+/**
  * Responds to an offer automatically. This is the offer handler of a capability that has a `floor` (a lowest acceptable
  * price).
  */
 export function bargain(attempt: Attempt, capability: string, price: bigint, floor: bigint): Promise<void> {
-  const { terms, is_for_capability } = attempt.task.input as OfferTaskInput;
-  // Negotiate only if the offer's `terms` contain nothing but the capability. Signing any other terms would promise
-  // something that no code has checked.
-  if (is_for_capability && Object.keys(terms).every((name) => name === "capability")) {
+  if (hasPlainTerms(attempt)) {
     return respond(attempt, (state) => sellerMove(state, price, floor));
   }
 

@@ -1,9 +1,11 @@
-// Loads the Ed25519 key with which an agent signs offers, and makes sure that the server has the matching public key.
+// Loads the Ed25519 key with which an agent signs offers and messages, and makes sure that the server has the matching
+// public key. The import `#signing` resolves to this file in Node.
 
 import { createPrivateKey, createPublicKey, type KeyObject, sign } from "node:crypto";
-import { type Api, pathOf } from "../../client/http/api.js";
-import { InvalidRequest } from "../../client/errors.js";
-import { setting } from "../../client/http/settings.js";
+import { type Api, pathOf } from "../http/api.js";
+import { InvalidRequest } from "../errors.js";
+import { setting } from "../http/settings.js";
+import { messageStatement, type SignedMessage } from "./statements.js";
 
 const KEY_BYTES = 32;
 /** An Ed25519 private key in PKCS #8 format consists of these bytes followed by the 32-byte seed. */
@@ -41,7 +43,7 @@ export interface SigningIdentity {
   key: SigningKey;
 }
 
-/** Reads the key only when it is first needed, because most workers sign nothing. */
+/** Reads the key only when it is first needed, because most programs sign nothing. */
 export class Signer {
   readonly #api: Api;
   readonly #seed: string | undefined;
@@ -60,11 +62,16 @@ export class Signer {
     return this.#identity;
   }
 
+  async signMessage(message: SignedMessage): Promise<string> {
+    const { agent, key } = await this.identity();
+    return key.sign(messageStatement(agent, message));
+  }
+
   async #register(): Promise<SigningIdentity> {
     const seed = this.#seed || setting(["MUSTER_SIGNING_KEY"]);
     if (!seed) {
       throw signingKeyError(
-        "Negotiating needs a signing key. Set MUSTER_SIGNING_KEY, or run `muster init` to create a key.",
+        "Offers and signed messages need a signing key. Set MUSTER_SIGNING_KEY, or run `muster init` to create a key.",
       );
     }
 

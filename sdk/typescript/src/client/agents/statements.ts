@@ -1,8 +1,8 @@
-// Builds the texts that an agent signs in a negotiation. They are built locally, so that the server cannot make an
-// agent sign something else. docs/signing.md has their format.
+// Builds the texts that an agent signs in a negotiation or a message. They are built locally, so that the server cannot
+// make an agent sign something else. docs/signing.md has their format.
 
 import { createHash } from "node:crypto";
-import { isFields } from "../../client/values.js";
+import { isFields } from "../values.js";
 
 interface Session {
   id: string;
@@ -20,9 +20,27 @@ export function canonicalJson(value: unknown): string {
   return `{${names.map((name) => `${JSON.stringify(name)}:${canonicalJson(value[name])}`).join()}}`;
 }
 
+const hashOf = (document: unknown): string => createHash("sha256").update(canonicalJson(document)).digest("hex");
+
 function statement(purpose: string, { id, terms }: Session, fields: (string | number | bigint)[]): string {
-  const hash = createHash("sha256").update(canonicalJson(terms)).digest("hex");
-  return ["muster-sig-v1", purpose, id, ...fields, hash].join("\n");
+  return ["muster-sig-v1", purpose, id, ...fields, hashOf(terms)].join("\n");
+}
+
+/** The fields of a message that its signature covers. */
+export interface SignedMessage {
+  to_agent_id: string;
+  type: string;
+  protocol_version: string;
+  dedup_key: string;
+  payload: unknown;
+}
+
+export function messageStatement(sender: string, message: SignedMessage): string {
+  const { to_agent_id, type, protocol_version, dedup_key } = message;
+  // Sign the payload as the server receives it, which means without undefined fields and with dates as text.
+  const payload: unknown = JSON.parse(JSON.stringify(message.payload));
+  const fields = [sender, to_agent_id.toLowerCase(), type, protocol_version, dedup_key, hashOf(payload)];
+  return ["muster-sig-v1", "message", ...fields].join("\n");
 }
 
 /**
