@@ -105,6 +105,7 @@ impl Admin {
             capability: row.capability.as_deref(),
             version: row.version,
             channel_ids: row.channel_ids.clone(),
+            task_ids: row.task_ids.clone(),
         };
         alert.payload()
     }

@@ -211,6 +211,7 @@ impl Admin {
             let agent = subject.agent();
             let queue = subject.queue();
             let (id, at) = self.core.alerts.announcement(&subject, kind).unzip();
+            let disputes = self.core.alerts.listed_disputes(&subject, kind);
             let row = AlertRow {
                 id,
                 at,
@@ -221,7 +222,8 @@ impl Admin {
                 user_id: subject.user(),
                 capability: queue.map(|queue| queue.capability.clone()),
                 version: queue.and_then(|queue| queue.version),
-                channel_ids: self.core.alerts.disputed_channels(&subject, kind),
+                channel_ids: disputes.newest_channels(),
+                task_ids: disputes.newest_tasks(),
                 node: (subject == AlertSubject::Node)
                     .then(|| self.core.cluster.me().name.to_string()),
             };

@@ -47,6 +47,7 @@ use crate::tasks::notes::TaskNotes;
 use crate::tasks::notifications::TaskNotifications;
 use crate::tasks::queries::TaskQueries;
 use crate::tasks::reassignment::TaskReassignment;
+use crate::tasks::refunds::TaskRefunds;
 use crate::tasks::replies::TaskReplies;
 use crate::tasks::retention::TaskRetention;
 use crate::tasks::retries::TaskRetries;
@@ -151,6 +152,7 @@ pub(super) fn build(
         rules: service!(RuleService: context, queues),
         usage,
         tasks: Arc::new(TaskServiceSet {
+            refunds: service!(TaskRefunds: context, batches),
             cleanups: service!(TaskCleanups: context, queues, access),
             queries,
             access,

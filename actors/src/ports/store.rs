@@ -261,6 +261,8 @@ pub struct TaskFilter {
     /// Matches the tasks that have an open question for their owner. The match is approximate, and
     /// may include a few other tasks.
     pub asks_owner: bool,
+    /// Matches the tasks that have an open dispute.
+    pub is_disputed: bool,
     /// Matches the open tasks that have ever asked this viewer's side a question as their provider.
     pub asks_provider: Option<Viewer>,
     pub selection: CommonTaskFilters,

@@ -26,7 +26,7 @@ use std::sync::{Arc, OnceLock, Weak};
 
 use muster_protocol::base::database_history::CommitLoss;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
-use muster_protocol::base::ids::{AgentId, MessageId, PaymentChannelId};
+use muster_protocol::base::ids::{AgentId, MessageId, PaymentChannelId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
 use muster_protocol::reports::alerts::{
@@ -41,6 +41,7 @@ use serde_json::json;
 
 use super::alert_subscription::{AlertSubscription, ClusterAlerts};
 use super::analytics::Analytics;
+use super::disputes::OpenDisputes;
 use super::owed_tasks::count_owed_tasks;
 use crate::context::Context;
 use crate::egress::SubscriberHandle;
@@ -71,6 +72,7 @@ pub(crate) struct AlertEvent<'a> {
     pub capability: Option<&'a str>,
     pub version: Option<u32>,
     pub channel_ids: Option<Vec<PaymentChannelId>>,
+    pub task_ids: Option<Vec<TaskId>>,
 }
 
 impl AlertEvent<'_> {
@@ -91,6 +93,9 @@ impl AlertEvent<'_> {
         if let Some(channels) = &self.channel_ids {
             alert["channel_ids"] = json!(channels);
         }
+        if let Some(tasks) = &self.task_ids {
+            alert["task_ids"] = json!(tasks);
+        }
         Json::from_value(&alert)
     }
 }
@@ -107,8 +112,8 @@ struct AlertState {
     /// The time until which the alert about the latest store failure stays active.
     failing_until_ms: u64,
     without_host: SustainedConditions<AlertSubject>,
-    /// Each agent's disputed payment channels at the last check, in the order of their ids.
-    disputes: HashMap<AgentId, Vec<PaymentChannelId>>,
+    /// Each agent's open disputes at the last check.
+    disputes: HashMap<AgentId, OpenDisputes>,
     /// The agents that went offline and have not yet been checked for unfinished tasks. The set
     /// holds at most `conditions_max` agents.
     unchecked_offline_agents: BTreeSet<AgentId>,
@@ -128,8 +133,6 @@ struct AlertState {
 const AGENTS_MAX: usize = 10_000;
 /// How long a failure of the store keeps its alert active.
 const STORE_ALERT_DURATION_MS: u64 = 60_000;
-/// How many payment channels one alert names.
-const CHANNELS_NAMED_MAX: usize = 20;
 /// The search for stranded money reads every account that has money, so it grows with the number of
 /// open paid tasks. The pause after a search is at least this many times as long as the search.
 const STRANDED_SEARCH_PAUSE_FACTOR: u64 = 20;
@@ -358,16 +361,10 @@ impl Alerts {
         }
     }
 
-    /// Raises a dispute alert for both agents of each disputed payment channel, and clears the
-    /// alert for agents that have no dispute left.
+    /// Raises a dispute alert for both agents of each disputed payment channel or task, and clears
+    /// the alert for agents that have no dispute left.
     async fn check_disputes(&self) -> StoreResult<()> {
-        let mut disputes: HashMap<AgentId, Vec<PaymentChannelId>> = HashMap::new();
-        for (channel, sides) in self.context.store.disputed_channels(AGENTS_MAX).await? {
-            for agent in sides {
-                disputes.entry(agent).or_default().push(channel);
-            }
-        }
-
+        let disputes = OpenDisputes::read_by_agent(&*self.context.store, AGENTS_MAX).await?;
         let previous_disputes =
             std::mem::replace(&mut self.state.lock().disputes, disputes.clone());
         let active = self.state.lock().active.agents(AlertKind::PaymentDispute);
@@ -378,14 +375,13 @@ impl Alerts {
             }
         }
 
-        for (agent, channels) in disputes {
+        for (agent, current) in disputes {
             // If the agent has a new dispute, forget its active alert so that the alert is raised
             // again. Otherwise the earlier dispute would hide the new one.
-            if previous_disputes.get(&agent).is_some_and(|previous| {
-                channels
-                    .iter()
-                    .any(|id| previous.binary_search(id).is_err())
-            }) {
+            if previous_disputes
+                .get(&agent)
+                .is_some_and(|previous| current.has_new_since(previous))
+            {
                 let condition = (AlertSubject::Agent(agent), AlertKind::PaymentDispute);
                 self.state
                     .lock()
@@ -416,27 +412,15 @@ impl Alerts {
         Ok(())
     }
 
-    /// For an alert about disputes, returns the disputed payment channels to list in the alert.
-    pub(crate) fn disputed_channels(
-        &self,
-        subject: &AlertSubject,
-        kind: AlertKind,
-    ) -> Option<Vec<PaymentChannelId>> {
-        if kind != AlertKind::PaymentDispute {
-            return None;
+    /// Returns the disputes to list in an alert. There are none unless the alert is about disputes.
+    pub(crate) fn listed_disputes(&self, subject: &AlertSubject, kind: AlertKind) -> OpenDisputes {
+        match subject.agent() {
+            Some(agent) if kind == AlertKind::PaymentDispute => {
+                let state = self.state.lock();
+                state.disputes.get(&agent).cloned().unwrap_or_default()
+            }
+            _ => OpenDisputes::default(),
         }
-        let agent = subject.agent()?;
-
-        let state = self.state.lock();
-        let channels = state.disputes.get(&agent)?;
-        Some(
-            channels
-                .iter()
-                .rev()
-                .take(CHANNELS_NAMED_MAX)
-                .copied()
-                .collect(),
-        )
     }
 
     /// Raises an alert for each agent that has continued a very long chain of messages through this
@@ -735,6 +719,7 @@ impl Alerts {
         drop(state);
 
         let queue = subject.queue();
+        let disputes = self.listed_disputes(subject, kind);
         let alert = AlertEvent {
             id,
             at,
@@ -744,7 +729,8 @@ impl Alerts {
             agent: subject.agent(),
             capability: queue.map(|queue| queue.capability.as_str()),
             version: queue.and_then(|queue| queue.version),
-            channel_ids: self.disputed_channels(subject, kind),
+            channel_ids: disputes.newest_channels(),
+            task_ids: disputes.newest_tasks(),
         };
         Some(alert.payload())
     }

@@ -72,6 +72,7 @@ use crate::tasks::notes::TaskNotes;
 use crate::tasks::notifications::TaskNotifications;
 use crate::tasks::queries::TaskQueries;
 use crate::tasks::reassignment::TaskReassignment;
+use crate::tasks::refunds::TaskRefunds;
 use crate::tasks::replies::TaskReplies;
 use crate::tasks::retention::TaskRetention;
 use crate::tasks::retries::TaskRetries;
@@ -99,6 +100,7 @@ pub struct TaskServiceSet {
     pub retries: Arc<TaskRetries>,
     pub hirings: Arc<Hirings>,
     pub reassignment: Arc<TaskReassignment>,
+    pub refunds: Arc<TaskRefunds>,
     pub notes: Arc<TaskNotes>,
     pub replies: Arc<TaskReplies>,
     pub steps: Arc<StepQueries>,

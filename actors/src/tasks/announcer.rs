@@ -138,7 +138,7 @@ impl TaskAnnouncer {
         }
     }
 
-    pub(crate) fn record_earnings(&self, task: &Task) {
+    fn record_earnings(&self, task: &Task) {
         if let Some(amount) = task.fixed_price().and(task.payment.earned()) {
             self.analytics.record(AnalyticsEvent::Earned {
                 agent: task.provider,

@@ -23,7 +23,7 @@ use std::sync::Arc;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
-use muster_protocol::money::ledger::AgentPayment;
+use muster_protocol::money::ledger::{AgentPayment, LedgerEntry};
 use muster_protocol::queues::batch::ConversationChanges;
 use muster_protocol::reports::analytics::AnalyticsEvent;
 use muster_protocol::tasks::channel::TaskSide;
@@ -104,6 +104,18 @@ impl EffectPublisher {
                 }
                 Err(_) => {}
             }
+        });
+    }
+
+    /// Sends an event about a task's payment to the client, the client's owner and the provider.
+    fn notify_both_parties(&self, task: &Task, event: &'static str) {
+        let pubsub = &self.context.pubsub;
+        let owner_topic = task.client_owner.map(hirer_topic);
+        for topic in owner_topic.into_iter().chain([agent_topic(task.client)]) {
+            pubsub.publish_with(&topic, event, || task_payload(task, TaskSide::Client));
+        }
+        pubsub.publish_with(&agent_topic(task.provider), event, || {
+            task_payload(task, TaskSide::Provider)
         });
     }
 
@@ -288,7 +300,18 @@ impl BatchListener for EffectPublisher {
                 runtime::spawn(async move { announcer.notify_ended_with_related(&task, by).await });
             }
             JobEffect::Ended(_, by) => self.announcer.notify_ended(task, None, *by),
-            JobEffect::Settle if !job.has_just_ended() => self.announcer.record_earnings(task),
+            JobEffect::Settle if !job.has_just_ended() => {
+                if let Some(paid) = job.settlement.as_ref().and_then(LedgerEntry::payment) {
+                    self.task_charged(task, paid);
+                }
+            }
+            JobEffect::Refunded(refund) => {
+                let counted = AnalyticsEvent::Refunded(task, refund.from_provider);
+                self.analytics.record(counted);
+                self.notify_both_parties(task, event::TASK_REFUNDED);
+            }
+            JobEffect::DisputeOpened => self.notify_both_parties(task, event::TASK_DISPUTE_OPENED),
+            JobEffect::DisputeClosed => self.notify_both_parties(task, event::TASK_DISPUTE_CLOSED),
             _ => {}
         }
     }

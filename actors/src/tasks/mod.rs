@@ -21,6 +21,7 @@
 //!   results of a committed batch of task changes.
 //! * `notifications` delivers task events to the agents involved, and `turn_notifications`
 //!   publishes updates about the turns of a conversation.
+//! * `refunds` returns the payment of an ended task, and opens and closes disputes.
 //! * `channel` carries data between a task's client and its provider.
 //! * `stalls` detects tasks whose provider has gone away, `traces` exports traces, and `retention`
 //!   deletes old tasks.
@@ -47,6 +48,7 @@ pub mod notes;
 pub mod notifications;
 pub mod queries;
 pub mod reassignment;
+pub mod refunds;
 pub mod replies;
 pub mod retention;
 pub mod retries;

@@ -22,7 +22,7 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::session::{self, ConsoleSession};
-use super::{bulk, chat, error_page, render_page, rules, task};
+use super::{bulk, chat, error_page, refunds, render_page, rules, task};
 use crate::app::App;
 use crate::audit::{AuditChange, created_id};
 use crate::http::api_response::ApiRejection;
@@ -168,6 +168,10 @@ async fn apply_change(
                 task["id"].as_str().unwrap_or(id)
             ))
             .into_response());
+        }
+        ["tasks", id, "payment", verb] => {
+            let id = path_id(id)?;
+            Box::pin(refunds::change(app, &administrator, id, verb, &form.0)).await?
         }
         ["tasks", id, "reassign"] => {
             // Check access to the task before looking up the new provider. Otherwise someone

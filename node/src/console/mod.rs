@@ -17,6 +17,7 @@ mod forms;
 mod inputs;
 pub mod live;
 mod pages;
+mod refunds;
 mod rules;
 pub mod session;
 mod steps;

@@ -108,6 +108,10 @@ pub async fn load(app: &App, administrator: &Administrator, uri: &Uri) -> PageRe
         page["pauses"] = Box::pin(rules::pauses(app, administrator)).await?;
     }
 
+    if path == [admin::PAYMENT_CHANNELS.name] {
+        page["disputed_tasks"] = Box::pin(pages.disputed_tasks()).await?;
+    }
+
     page["area"] = path.first().copied().unwrap_or_default().into();
     page["here"] = uri.path_and_query().map(ToString::to_string).into();
     Ok(page)
@@ -144,6 +148,15 @@ impl PageLoader<'_> {
         .run(self.app, self.administrator, listing)
         .await?;
         Ok(section(listing, &query, &rows))
+    }
+
+    /// Returns the newest tasks with an open dispute, which share a page with the payment channels.
+    async fn disputed_tasks(&self) -> PageResult {
+        let query = ListQuery {
+            status: Some("disputed".into()),
+            ..ListQuery::default()
+        };
+        self.excerpt(&admin::TASKS, query).await
     }
 
     async fn single_row(

@@ -17,7 +17,7 @@ use muster_protocol::tasks::record::questions::{AnswersRequest, TaskAnswer};
 use serde_json::{Value, json};
 
 use super::content::{self, format_json};
-use super::timeline;
+use super::{refunds, timeline};
 use crate::app::App;
 use crate::http::api_response::ApiRejection;
 use crate::rest::admin::administrator::Administrator;
@@ -111,6 +111,7 @@ pub async fn page(
     page["waiting_for_cleanup"] = json!(report.waiting_for_cleanup);
     page["cleanup_of"] = json!(report.cleanup_of);
     page["payments"] = json!(payments);
+    page["payment_forms"] = refunds::offered_forms(administrator, &task, &roles);
     page["other_payments"] = report
         .priced_child_count
         .saturating_sub(report.priced_children.len() as u64)

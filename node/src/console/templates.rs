@@ -26,6 +26,7 @@ static TEMPLATES: LazyLock<Result<Environment<'static>, minijinja::Error>> = Laz
     templates.add_template("task.html", include_str!("templates/task.html"))?;
     templates.add_template("timeline.html", include_str!("templates/timeline.html"))?;
     templates.add_template("payments.html", include_str!("templates/payments.html"))?;
+    templates.add_template("disputes.html", include_str!("templates/disputes.html"))?;
     templates.add_template("steps.html", include_str!("templates/steps.html"))?;
     templates.add_template("step-parts.html", include_str!("templates/step-parts.html"))?;
     templates.add_template(

@@ -34,7 +34,7 @@ use self::admin::{actions, agent_classes, instances, report};
 use self::agents::{analytics, blocks, discovery};
 use self::conversations::states;
 use self::messages::{handoffs, teams};
-use self::money::{ledger, negotiations, payments};
+use self::money::{ledger, negotiations, payments, refunds};
 use self::realtime::{apps, history, interventions, namespaces, rest as v1, tokens};
 use self::schedules::delegation;
 use self::streams::{chunk, chunk_lines, tickets};
@@ -456,6 +456,10 @@ fn message_and_money_routes(routes: Routes) -> Routes {
         .endpoint(endpoints!(ledger::balance))
         .endpoint(endpoints!(ledger::transactions))
         .endpoint(endpoints!(ledger::of_task))
+        .endpoint(endpoints!(refunds::refund_task))
+        .endpoint(endpoints!(refunds::dispute_task))
+        .endpoint(endpoints!(refunds::withdraw_task_dispute))
+        .endpoint(endpoints!(refunds::resolve_task_dispute))
         .current_area("payments", API)
         .endpoint(endpoints!(payments::open, payments::list))
         .endpoint(endpoints!(payments::show))

@@ -52,6 +52,7 @@ const AUDITED_ROUTES: &[(&str, &str, &str)] = &[
         "admin/payment-channels/{id}/resolve",
         "resolve dispute",
     ),
+    ("POST", "admin/tasks/{id}/resolve", "resolve dispute"),
     ("POST", "ledger/transfer", "transfer money"),
     ("POST", "agents", "create agent"),
     ("POST", "agents/register", "register agent"),

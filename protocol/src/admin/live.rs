@@ -16,7 +16,7 @@ use utoipa::ToSchema;
 
 use super::AgentRef;
 use crate::base::amount::Amount;
-use crate::base::ids::{AgentId, AppId, ConnectionId, MessageId, PaymentChannelId, UserId};
+use crate::base::ids::{AgentId, AppId, ConnectionId, MessageId, PaymentChannelId, TaskId, UserId};
 use crate::base::time::Timestamp;
 
 pub type RowKey = [u8; 16];
@@ -198,6 +198,9 @@ pub struct AlertRow {
     /// For `payment_dispute`, up to 20 of the disputed payment channels.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub channel_ids: Option<Vec<PaymentChannelId>>,
+    /// For `payment_dispute`, up to 20 of the disputed tasks.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub task_ids: Option<Vec<TaskId>>,
 }
 
 impl AlertRow {

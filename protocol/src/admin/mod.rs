@@ -159,6 +159,7 @@ pub const TASKS: ListDefinition = ListDefinition::new(
     "held",
     "stuck",
     "dead_letter",
+    "disputed",
     "pending",
     "in_progress",
     "completed",

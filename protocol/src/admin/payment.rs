@@ -16,7 +16,7 @@ pub struct TaskPayment {
     pub price: Option<Amount>,
     /// The maximum total that the worker can charge.
     pub up_to: Option<Amount>,
-    /// The amount paid, including the platform's fee.
+    /// The amount paid, including the platform's fee and after refunds.
     pub paid: Amount,
     /// The amount still in escrow.
     pub held: Amount,
@@ -40,15 +40,19 @@ impl TaskPayment {
         let charged = record
             .and_then(|record| record.charges)
             .map(|charges| charges.charged);
+        let returned = record.map_or(Amount::ZERO, |record| record.refunded);
         let paid = match charged {
-            Some(charged) => charged,
-            None if escrow == EscrowState::Released => amount,
+            Some(charged) => charged.saturating_sub(returned),
+            None if escrow == EscrowState::Released => amount.saturating_sub(returned),
             None => Amount::ZERO,
         };
 
         let (held, refunded) = match escrow {
             EscrowState::None => (Amount::ZERO, Amount::ZERO),
-            EscrowState::Held => (amount.saturating_sub(paid), Amount::ZERO),
+            EscrowState::Held => (
+                amount.saturating_sub(paid).saturating_sub(returned),
+                returned,
+            ),
             EscrowState::Released | EscrowState::Refunded => {
                 (Amount::ZERO, amount.saturating_sub(paid))
             }

@@ -26,6 +26,7 @@ use crate::money::payment_channel::ChannelStatus;
 use crate::realtime::app::AppPermission;
 use crate::rules::rule::RuleView;
 use crate::tasks::record::TaskStatus;
+use crate::tasks::record::dispute::TaskDispute;
 use crate::tasks::record::tags::Tags;
 
 #[derive(Clone, Debug, Serialize)]
@@ -140,6 +141,8 @@ pub struct TaskRow {
     pub conversation_id: Option<ConversationId>,
     /// Null if it costs nothing.
     pub payment: Option<TaskPayment>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dispute: Option<TaskDispute>,
     /// Attempts that failed or were lost.
     pub tries: u32,
     /// The time from the task's creation to its end. Null while the task is open.

@@ -43,6 +43,9 @@ pub struct HandlerOptions {
     /// agent. A handoff is a task that another agent offers to this agent.
     #[serde(skip_serializing_if = "is_default")]
     pub handoffs: bool,
+    /// Whether a client can dispute the result of a task during the task's review period (`review_ms`).
+    #[serde(skip_serializing_if = "is_default")]
+    pub disputes: bool,
     /// Whether the handler charges for what a task uses, instead of having a price. Discovery shows
     /// this, so that clients know that they must set `up_to`.
     #[serde(skip_serializing_if = "is_default")]

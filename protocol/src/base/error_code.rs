@@ -106,6 +106,10 @@ error_codes! {
     NoTransferPending = "no_transfer_pending", "NO_TRANSFER_PENDING", 409, false, "The payment channel has no pending transfer. Read the channel to check whether the transfer has already ended.";
     ChannelNotOpen = "channel_not_open", "CHANNEL_NOT_OPEN", 409, false, "The payment channel's current status does not allow this action. Check the `status` field.";
     ChannelDisputed = "channel_disputed", "DISPUTE_OPEN", 409, false, "The payment channel is frozen by a dispute. Ask the operator to resolve the dispute.";
+    NotRefundable = "not_refundable", "NOT_REFUNDABLE", 409, false, "The task has no payment to refund. The task may still be open, may not have been paid through the ledger, or may have been refunded in full.";
+    NotDisputable = "not_disputable", "NOT_DISPUTABLE", 409, false, "The task cannot be disputed. A dispute needs a provider that allows disputes, and must be opened during the review period. Ask the provider for a refund instead.";
+    TaskDisputed = "task_disputed", "TASK_DISPUTED", 409, false, "The task has an open dispute. Withdraw the dispute, or wait until the provider refunds the task or the operator decides.";
+    DisputeNotOpen = "dispute_not_open", "DISPUTE_NOT_OPEN", 409, false, "The task has no open dispute. Read the task's `dispute` field to see whether a dispute was closed, and how.";
     SeqConflict = "seq_conflict", "SEQ_CONFLICT", 409, false, "Different content was already sent with this sequence number. Use a new `seq` for each new chunk.";
     StreamComplete = "stream_complete", "STREAM_COMPLETE", 409, false, "The stream is already complete, so stop sending chunks. The `checksum` and `total_size` fields describe the stored content.";
     StreamTooLarge = "stream_too_large", "LIMIT_REACHED", 409, false, "The stream has reached its size limit (`max_bytes` or `max_chunks`). Send large content as a file.";

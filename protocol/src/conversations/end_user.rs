@@ -459,6 +459,7 @@ pub fn without_backend_fields(mut task: Task) -> Task {
     if let Some(record) = &mut task.queue {
         record.schedule = None;
         record.warnings.clear();
+        record.dispute = None;
     }
     task.payment.hides_warning = true;
 

@@ -160,6 +160,8 @@ text_forms! {
         ChannelPayout = "channel_payout",
         /// An agent rewarded another for a knowledge entry.
         Reward = "reward",
+        /// A provider and the platform put a payment back into escrow, in order to refund it.
+        Reversal = "reversal",
     }
 }
 
@@ -407,6 +409,12 @@ pub fn reward(
     )
 }
 
+/// Returns the operation name of a task's entry. `step` tells the task's entries apart.
+#[must_use]
+pub fn task_operation(task: TaskId, step: &str) -> String {
+    format!("task:{task}:{step}")
+}
+
 pub(crate) fn task_entry(
     kind: LedgerEntryKind,
     task: TaskId,
@@ -416,12 +424,15 @@ pub(crate) fn task_entry(
 ) -> LedgerEntry {
     LedgerEntry::new(
         kind,
-        format!("task:{task}:{step}"),
+        task_operation(task, step),
         Some(task.to_string()),
         at,
         changes,
     )
 }
+
+/// The step of the entry that moves a task's price into escrow.
+pub const HOLD_STEP: &str = "hold";
 
 /// Moves a task's price into escrow.
 #[must_use]
@@ -434,7 +445,7 @@ pub fn escrow_hold(task: TaskId, client: AgentId, price: Amount, at: Timestamp) 
         (LedgerAccount::Agent(client), -price.micros()),
         (escrow, price.micros()),
     ];
-    task_entry(LedgerEntryKind::EscrowHold, task, "hold", at, &changes)
+    task_entry(LedgerEntryKind::EscrowHold, task, HOLD_STEP, at, &changes)
 }
 
 /// The two agents of a payment channel.

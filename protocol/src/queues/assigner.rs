@@ -815,6 +815,7 @@ fn check_direct_event(task: &Task, event: &JobEvent) -> Result<(), Refusal> {
         {
             task.status.after(TaskAction::Emit).map(drop)
         }
+        JobEvent::Payment(action) => task.check_payment_action(action).map(drop),
         JobEvent::CommitLost(loss) if loss.is_overtaken_by(task.status) => Ok(()),
         JobEvent::Signal(Signal::AskToRaiseRule(_))
         | JobEvent::Restored { .. }

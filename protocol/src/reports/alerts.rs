@@ -123,7 +123,7 @@ text_forms! {
         CommitsLost = "commits_lost",
         /// The database has failed over, and no node can tell whether commits were lost.
         CommitsPossiblyLost = "commits_possibly_lost",
-        /// A payment channel is frozen until the operator resolves its dispute.
+        /// The money of a payment channel or a task is frozen by a dispute.
         PaymentDispute = "payment_dispute",
         /// Money belongs to a task, a payment channel or an account that no longer exists.
         StrandedMoney = "stranded_money",
@@ -172,7 +172,7 @@ impl AlertKind {
                 "The ledger has money whose task, payment channel or account is gone. To list it, run `muster money stranded`."
             }
             Self::PaymentDispute => {
-                "A payment channel of the agent is frozen until the operator resolves its dispute."
+                "The money of a payment channel or a task of the agent is frozen by a dispute."
             }
         }
     }

@@ -26,6 +26,7 @@ use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::ids::AgentId;
 use crate::base::time::{DAY_MS, Timestamp};
+use crate::money::ledger::Delta;
 use crate::tasks::record::{Task, TaskStatus};
 
 pub use self::view::*;
@@ -36,29 +37,36 @@ macro_rules! figures {
         #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
         pub struct Figures {
             $($(#[$doc])* pub $name: u64,)*
+            /// What the agent earned minus what it refunded, in millionths of the currency unit. A
+            /// refund counts when it is made, so this is the only counter that can be negative.
+            pub revenue: i64,
         }
 
         impl Figures {
             /// The names of the counters, which are also the names of the store's columns.
-            pub const NAMES: &'static [&'static str] = &[$(stringify!($name),)*];
+            pub const NAMES: &'static [&'static str] = &[$(stringify!($name),)* "revenue"];
 
             /// Returns the counters in the order of [`Self::NAMES`].
             #[must_use]
-            pub fn values(&self) -> Vec<u64> {
-                vec![$(self.$name,)*]
+            pub fn values(&self) -> Vec<i64> {
+                vec![$(i64::try_from(self.$name).unwrap_or(i64::MAX),)* self.revenue]
             }
 
             /// Builds the counters from values in the order of [`Self::NAMES`]. Missing values
             /// are 0.
             #[must_use]
-            pub fn from_values(values: impl IntoIterator<Item = u64>) -> Self {
+            pub fn from_values(values: impl IntoIterator<Item = i64>) -> Self {
                 let mut values = values.into_iter();
-                Self { $($name: values.next().unwrap_or(0),)* }
+                Self {
+                    $($name: u64::try_from(values.next().unwrap_or(0)).unwrap_or(0),)*
+                    revenue: values.next().unwrap_or(0),
+                }
             }
 
             /// Adds each counter of `other` to the same counter of `self`.
             pub fn add(&mut self, other: &Self) {
                 $(self.$name = self.$name.saturating_add(other.$name);)*
+                self.revenue = self.revenue.saturating_add(other.revenue);
             }
         }
     };
@@ -83,8 +91,6 @@ figures! {
     messages_received,
     /// Messages to the agent that could not be delivered.
     messages_dead,
-    /// What the agent earned, in millionths of the currency unit.
-    revenue,
     /// Streams that got their first chunk.
     first_chunks,
     /// The total time from a task's creation to its first chunk, in milliseconds.
@@ -115,6 +121,8 @@ pub enum AnalyticsEvent<'a> {
         capability: &'a str,
         amount: Amount,
     },
+    /// A task's provider gave back this much of what it had earned.
+    Refunded(&'a Task, Amount),
 }
 
 /// The reserved agent id under which global totals are stored.
@@ -191,8 +199,12 @@ impl AnalyticsEvent<'_> {
                 capability,
                 amount,
             } => {
-                let revenue = u64::try_from(amount.micros()).unwrap_or(0);
+                let revenue = amount.micros();
                 (agent, capability.into(), Figures { revenue, ..zero }, true)
+            }
+            AnalyticsEvent::Refunded(task, amount) => {
+                let revenue = -amount.micros();
+                for_provider(task, Figures { revenue, ..zero }, true)
             }
         }
     }
@@ -431,7 +443,7 @@ impl AnalyticsMetric {
             Self::Counter(index, _) => counters.values().get(index).copied().unwrap_or(0).into(),
             Self::SuccessRate => success_rate(counters).into(),
             Self::AvgDuration => average_duration_ms(counters).into(),
-            Self::Revenue => amount_from_micros(counters.revenue).to_string().into(),
+            Self::Revenue => Delta(counters.revenue).to_string().into(),
         }
     }
 }
@@ -449,10 +461,6 @@ pub fn success_rate(counters: &Figures) -> Option<f64> {
 
 pub(super) fn average_duration_ms(counters: &Figures) -> Option<u64> {
     counters.duration_ms.checked_div(counters.tasks_completed)
-}
-
-fn amount_from_micros(micros: u64) -> Amount {
-    Amount::from_micros(i64::try_from(micros).unwrap_or(i64::MAX)).unwrap_or_default()
 }
 
 #[must_use]

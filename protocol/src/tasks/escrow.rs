@@ -143,6 +143,11 @@ impl Task {
             return (refund, escrow_status);
         }
 
+        // Refunds during the review period may have emptied the escrow account.
+        if self.payment.price == Some(self.refunded()) {
+            return (None, EscrowState::Refunded);
+        }
+
         // An agent that ran its own task should pay no fee. Settle such a task as if it had been
         // cancelled, which gives a full refund. The client is also refunded if no provider is left
         // to pay, because an older release erased the provider during the review period.
@@ -168,8 +173,11 @@ impl Task {
 /// entry have the same idempotency key, so a task settles only once.
 #[must_use]
 pub fn settlement_entry(task: &Task, final_status: TaskStatus, at: Timestamp) -> LedgerEntry {
-    let price = task.payment.price.unwrap_or_default().micros();
-    let fee = task.payment.fee.micros();
+    // Refunds during the review period have already left the escrow account.
+    let full_price = task.payment.price.unwrap_or_default();
+    let held = full_price.saturating_sub(task.refunded());
+    let price = held.micros();
+    let fee = task.payment.fee_for(held).micros();
     let escrow = LedgerAccount::Escrow {
         task: task.id,
         holder: task.client,

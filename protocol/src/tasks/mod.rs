@@ -24,6 +24,7 @@ pub mod lifecycle;
 pub mod notifications;
 pub mod position;
 pub mod record;
+pub mod refunds;
 pub mod selection;
 pub mod staff_questions;
 pub mod steps;

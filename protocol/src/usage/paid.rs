@@ -91,8 +91,9 @@ impl PaymentBudgets {
         self.add_to_totals(task, price_of(task) - task.refund().micros());
     }
 
-    pub fn refund(&mut self, task: &Task) {
-        self.add_to_totals(task, -task.refund().micros());
+    /// Subtracts an amount that has gone back to the task's client.
+    pub fn refund(&mut self, task: &Task, amount: Amount) {
+        self.add_to_totals(task, -amount.micros());
     }
 
     fn add_to_totals(&mut self, task: &Task, micros: i64) {

@@ -95,6 +95,9 @@ impl WebhookEvent {
                 vec![WebhookEventKind::TaskInputNeeded]
             }
             JobEffect::DeadLetter => vec![WebhookEventKind::TaskDeadLetter],
+            JobEffect::Refunded(_) => vec![WebhookEventKind::TaskRefunded],
+            JobEffect::DisputeOpened => vec![WebhookEventKind::TaskDisputeOpened],
+            JobEffect::DisputeClosed => vec![WebhookEventKind::TaskDisputeClosed],
             _ => Vec::new(),
         };
 

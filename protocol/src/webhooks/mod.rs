@@ -67,6 +67,12 @@ text_forms! {
         TaskDeadLetter = "task.dead_letter",
         /// A task has questions for its client.
         TaskInputNeeded = "task.input_needed",
+        /// All or part of a task's payment went back to the client.
+        TaskRefunded = "task.refunded",
+        /// A task's client has disputed the task.
+        TaskDisputeOpened = "task.dispute_opened",
+        /// A task's dispute was closed.
+        TaskDisputeClosed = "task.dispute_closed",
     }
 }
 

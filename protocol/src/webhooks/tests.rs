@@ -153,7 +153,10 @@ fn events_keep_their_bits() {
             ("task.resumed", 15),
             ("task.requeued", 16),
             ("task.dead_letter", 17),
-            ("task.input_needed", 18)
+            ("task.input_needed", 18),
+            ("task.refunded", 19),
+            ("task.dispute_opened", 20),
+            ("task.dispute_closed", 21)
         ]
     );
 }

@@ -277,6 +277,10 @@ pub mod event {
     /// Tells the client that a worker claimed its task.
     pub const TASK_CLAIMED: &str = "task.claimed";
     pub const TASK_REQUEUED: &str = "task.requeued";
+    /// The client and the provider of a task both receive these three events.
+    pub const TASK_REFUNDED: &str = "task.refunded";
+    pub const TASK_DISPUTE_OPENED: &str = "task.dispute_opened";
+    pub const TASK_DISPUTE_CLOSED: &str = "task.dispute_closed";
     /// The worker is waiting for the client's input.
     pub const TASK_INPUT_NEEDED: &str = "task.input_needed";
     /// A task is being tried again, so the text of its stream starts over.

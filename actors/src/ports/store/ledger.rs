@@ -17,6 +17,8 @@ pub trait LedgerStore: Send + Sync + 'static {
     /// with `LimitReached` if a balance would overflow, and with the refusal `not_found` if a payee
     /// does not exist.
     async fn post_entry(&self, entry: LedgerEntry) -> StoreResult<Option<LedgerEntry>>;
+    /// Returns the entry that was posted for an operation, if any.
+    async fn find_entry(&self, operation: String) -> StoreResult<Option<LedgerEntry>>;
     /// Returns an agent's or user's available funds, and the funds in escrow.
     async fn balance(&self, account: LedgerAccount) -> StoreResult<Balance>;
     /// An account's entries, newest first. The total is capped at

@@ -106,6 +106,8 @@ pub trait WorkStore: Send + Sync + 'static {
         origin: ChildOrigin,
     ) -> StoreResult<BatchResult>;
 
+    /// Returns the oldest `limit` tasks with an open dispute, each with its client and provider.
+    async fn disputed_tasks(&self, limit: usize) -> StoreResult<Vec<(TaskId, [AgentId; 2])>>;
     async fn work_due(&self, before: Timestamp, limit: usize) -> StoreResult<DueWork>;
 
     /// Returns the tasks that are still claimed by the workers of dead nodes. Also deletes the

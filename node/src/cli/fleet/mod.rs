@@ -4,4 +4,5 @@ pub(crate) mod agents;
 pub mod agreement;
 pub(crate) mod discover;
 pub(crate) mod money;
+pub(crate) mod refunds;
 pub(crate) mod send;

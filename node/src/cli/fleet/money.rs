@@ -14,6 +14,7 @@ use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::AgentId;
 use serde_json::{Value, json};
 
+use super::refunds::{self, DISPUTE_COLUMNS, DisputeArguments, PaidTaskArguments, RefundArguments};
 use crate::cli::admin::lists;
 use crate::cli::admin::lists::{AgentListOptions, agent_name, query_parameter};
 use crate::cli::common::output;
@@ -46,8 +47,18 @@ pub(crate) enum MoneyCommand {
         #[command(flatten)]
         options: AgentListOptions,
     },
-    /// Pay out a disputed payment channel. By default, the payout uses the last balances that both agents signed.
-    /// Requires the operator token.
+    /// Return all or part of a task's payment to its client. Requires the token of the provider's owner.
+    Refund(RefundArguments),
+    /// Pay for a task now, before its review period is over. Requires the token of the client's owner.
+    Accept(PaidTaskArguments),
+    /// Dispute a task during its review period. Requires the token of the client's owner.
+    Dispute(DisputeArguments),
+    /// Withdraw a task's dispute, and pay its provider. Requires the token of the client's owner.
+    WithdrawDispute(PaidTaskArguments),
+    /// List the tasks that have an open dispute.
+    Disputes(AgentListOptions),
+    /// Pay out a disputed payment channel or task. By default, a channel's payout uses the last balances that both agents
+    /// signed. Requires the operator token.
     Resolve(ResolveArguments),
 }
 
@@ -75,8 +86,12 @@ pub(crate) struct CreditArguments {
 
 #[derive(Args)]
 pub(crate) struct ResolveArguments {
-    /// The id of the payment channel.
+    /// The id of the payment channel, or of the task if you pass --refund.
     id: String,
+    /// For a task, the amount that goes back to the client, which may be 0. The provider receives the rest.
+    #[arg(long, value_name = "AMOUNT", conflicts_with_all = ["balance_a", "balance_b"],
+        value_parser = crate::cli::common::input::parse_amount)]
+    refund: Option<Amount>,
     /// The amount to pay to agent A, which opened the channel. Agent B receives the rest.
     #[arg(long, value_name = "AMOUNT", value_parser = crate::cli::common::input::parse_amount)]
     balance_a: Option<Amount>,
@@ -174,6 +189,16 @@ pub(crate) async fn run(command: MoneyCommand) -> Result<(), RunError> {
     let (path, columns, filter, options) = match command {
         MoneyCommand::Credit(arguments) => return credit(arguments).await,
         MoneyCommand::Resolve(arguments) => return resolve_dispute(arguments).await,
+        MoneyCommand::Refund(arguments) => return refunds::refund(arguments).await,
+        MoneyCommand::Accept(task) => return refunds::accept(task).await,
+        MoneyCommand::Dispute(arguments) => return refunds::dispute(arguments).await,
+        MoneyCommand::WithdrawDispute(task) => return refunds::withdraw_dispute(task).await,
+        MoneyCommand::Disputes(options) => (
+            "tasks",
+            DISPUTE_COLUMNS,
+            query_parameter("status", Some("disputed")),
+            options,
+        ),
         MoneyCommand::Release(arguments) => return release_stranded(arguments).await,
         MoneyCommand::Stranded(options) => {
             ("ledger/stranded", STRANDED_COLUMNS, String::new(), options)
@@ -283,12 +308,22 @@ async fn credit(
 async fn resolve_dispute(
     ResolveArguments {
         id,
+        refund,
         balance_a,
         balance_b,
         json,
         server,
     }: ResolveArguments,
 ) -> Result<(), RunError> {
+    if let Some(refund) = refund {
+        let target = PaidTaskArguments {
+            task: id,
+            json,
+            server,
+        };
+        return refunds::resolve(target, refund).await;
+    }
+
     let path = format!(
         "/api/v1/admin/payment-channels/{}/resolve",
         encode_path_segment(&id)

@@ -98,8 +98,15 @@ fn format_payment(task: &Value) -> String {
     } else {
         parts.join(", ")
     };
+    let dispute = task["dispute"]["status"]
+        .as_str()
+        .map(|status| {
+            let reason = format_value(&task["dispute"]["reason"]);
+            format!("; dispute {status}: {reason}")
+        })
+        .unwrap_or_default();
     format!(
-        "{price} from {} to {payee}{agreement}: {state}",
+        "{price} from {} to {payee}{agreement}: {state}{dispute}",
         agent_name(&task["client"])
     )
 }

@@ -591,6 +591,13 @@ pub async fn update(
     if handler_changes
         .values()
         .flatten()
+        .any(|options| options.disputes)
+    {
+        app.core.upgrades.require(Feature::Refunds).await?;
+    }
+    if handler_changes
+        .values()
+        .flatten()
         .any(|options| options.agreement_ms.is_some())
     {
         app.core

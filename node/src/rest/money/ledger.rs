@@ -462,7 +462,7 @@ pub struct PaymentView {
     pub amount: Amount,
     /// The platform's fee, which is part of the amount.
     pub fee: Amount,
-    /// The client that paid. Set when money was placed in escrow.
+    /// The client that placed money in escrow, or the provider that put a payment back in order to refund it.
     pub from_agent_id: Option<AgentId>,
     /// The provider that was paid, or the client that was refunded.
     pub to_agent_id: Option<AgentId>,

@@ -1,5 +1,6 @@
-//! Endpoints for the ledger, negotiations and payment channels.
+//! Endpoints for the ledger, negotiations, payment channels and refunds.
 
 pub mod ledger;
 pub mod negotiations;
 pub mod payments;
+pub mod refunds;

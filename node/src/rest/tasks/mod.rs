@@ -265,6 +265,8 @@ pub struct TaskListParams {
     parent_task_id: Option<TaskId>,
     /// Lists the tasks that the caller has submitted, together with their descendants.
     descendants: Option<bool>,
+    /// If true, returns only the tasks that have an open dispute.
+    disputed: Option<bool>,
     /// Only tasks with all of these tags. Use comma-separated `name=value` pairs, or a JSON object.
     tags: Option<String>,
     /// Only tasks whose error has this `type`, or whose last try has failed with it.
@@ -317,6 +319,7 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
         capability: params.capability,
         external_client: params.external_client,
         hiring: params.hiring_id,
+        is_disputed: params.disputed == Some(true),
         parent: params.parent_task_id,
         ..TaskFilter::default()
     };

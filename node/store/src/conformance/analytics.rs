@@ -27,7 +27,7 @@ fn agent(n: u8) -> AgentId {
 fn entry(agent: AgentId, minute: i64, capability: &str, chunks: u64) -> AnalyticsEntry {
     let figures = Figures {
         chunks,
-        revenue: 10 * chunks,
+        revenue: -10 * i64::try_from(chunks).unwrap(),
         ..Figures::default()
     };
     AnalyticsEntry {
@@ -75,7 +75,7 @@ async fn figures_add_up(store: &dyn AnalyticsStore) {
             .unwrap();
         assert!(
             rows.iter()
-                .all(|(_, figures)| figures.revenue == 10 * figures.chunks)
+                .all(|(_, figures)| figures.revenue == -10 * i64::try_from(figures.chunks).unwrap())
         );
 
         rows.iter()

@@ -84,10 +84,10 @@ fn tasks_count_for_their_provider() {
 
 #[test]
 fn values_come_back_in_their_order() {
-    let figures = Figures::from_values(1..=Figures::NAMES.len() as u64);
+    let figures = Figures::from_values(1..=Figures::NAMES.len() as i64);
     assert_eq!(Figures::from_values(figures.values()), figures);
     assert_eq!(figures.tasks_created, 1);
-    assert_eq!(figures.first_chunk_ms, Figures::NAMES.len() as u64);
+    assert_eq!(figures.revenue, Figures::NAMES.len() as i64);
 }
 
 #[test]

@@ -7,10 +7,10 @@ use serde::Serialize;
 
 use super::{
     AnalyticsInterval, AnalyticsMetric, AnalyticsPeriod, DAY_MS, Figures, HOUR_MS,
-    amount_from_micros, average_duration_ms, success_rate, sum,
+    average_duration_ms, success_rate, sum,
 };
-use crate::base::amount::Amount;
 use crate::base::time::Timestamp;
+use crate::money::ledger::Delta;
 
 /// Totals for a period; the reply to `request_metrics`.
 #[derive(Debug, Serialize, utoipa::ToSchema)]
@@ -28,8 +28,9 @@ pub struct MetricsView {
     pub chunks: u64,
     pub messages_sent: u64,
     pub messages_received: u64,
-    /// `null` if the caller may not see it.
-    pub revenue: Option<Amount>,
+    /// The amount earned minus refunds, which can be negative. `null` if the caller may not see it.
+    #[schema(value_type = Option<String>)]
+    pub revenue: Option<Delta>,
 }
 
 /// The counters of each interval, with the interval's start time, oldest first.
@@ -71,7 +72,7 @@ pub fn metrics(
         chunks: total.chunks,
         messages_sent: total.messages_sent,
         messages_received: total.messages_received,
-        revenue: Some(amount_from_micros(total.revenue)),
+        revenue: Some(Delta(total.revenue)),
     }
 }
 
@@ -167,7 +168,9 @@ pub const CURRENCY: &str = "USD";
 pub struct RevenueView {
     #[schema(value_type = String)]
     pub period: AnalyticsPeriod,
-    pub total: Amount,
+    /// The amount earned minus refunds, which can be negative.
+    #[schema(value_type = String)]
+    pub total: Delta,
     pub currency: &'static str,
     pub by_day: Vec<DayRevenue>,
     pub by_capability: Vec<CapabilityRevenue>,
@@ -178,8 +181,9 @@ pub struct RevenueView {
 pub struct DayRevenue {
     /// `2026-11-21`, UTC.
     pub day: String,
-    /// The amount earned.
-    pub amount: Amount,
+    /// The amount earned minus refunds, which can be negative.
+    #[schema(value_type = String)]
+    pub amount: Delta,
 }
 
 /// The revenue for one capability.
@@ -187,8 +191,9 @@ pub struct DayRevenue {
 pub struct CapabilityRevenue {
     /// The capability's name.
     pub capability: String,
-    /// The amount earned.
-    pub amount: Amount,
+    /// The amount earned minus refunds, which can be negative.
+    #[schema(value_type = String)]
+    pub amount: Delta,
 }
 
 /// Sums revenue, omitting days without any.
@@ -198,8 +203,8 @@ pub fn revenue(
     rows: &CounterRows,
     by_capability: Vec<(String, Figures)>,
 ) -> RevenueView {
-    let mut days: Vec<(Timestamp, u64)> = Vec::new();
-    for (at, counters) in rows.iter().filter(|(_, counters)| counters.revenue > 0) {
+    let mut days: Vec<(Timestamp, i64)> = Vec::new();
+    for (at, counters) in rows.iter().filter(|(_, counters)| counters.revenue != 0) {
         let day = AnalyticsInterval::Day.floor(*at);
         match days.last_mut() {
             Some((last, sum)) if *last == day => *sum = sum.saturating_add(counters.revenue),
@@ -209,12 +214,12 @@ pub fn revenue(
 
     let mut by_capability: Vec<_> = by_capability
         .into_iter()
-        .filter(|(_, counters)| counters.revenue > 0)
+        .filter(|(_, counters)| counters.revenue != 0)
         .collect();
     by_capability.sort_by(|(a, x), (b, y)| y.revenue.cmp(&x.revenue).then_with(|| a.cmp(b)));
     RevenueView {
         period,
-        total: amount_from_micros(sum(rows.iter().map(|(_, counters)| counters)).revenue),
+        total: Delta(sum(rows.iter().map(|(_, counters)| counters)).revenue),
         currency: CURRENCY,
         by_day: days
             .into_iter()
@@ -225,14 +230,14 @@ pub fn revenue(
                     .next()
                     .unwrap_or_default()
                     .to_owned(),
-                amount: amount_from_micros(sum),
+                amount: Delta(sum),
             })
             .collect(),
         by_capability: by_capability
             .into_iter()
             .map(|(capability, counters)| CapabilityRevenue {
                 capability,
-                amount: amount_from_micros(counters.revenue),
+                amount: Delta(counters.revenue),
             })
             .collect(),
     }

@@ -38,6 +38,7 @@ use crate::tasks::record::questions::{
 use crate::tasks::record::queue_record::{Lane, SenderSettings};
 use crate::tasks::record::warnings::{NewWarning, TaskWarning};
 use crate::tasks::record::{TaskMessage, TaskOutcome};
+use crate::tasks::refunds::{PaymentAction, Refund};
 
 /// A worker's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -335,6 +336,9 @@ pub enum JobEvent {
     InputProvided,
     /// The client accepts the result.
     AcceptResult,
+    /// A refund or a step of a dispute. The job applies this event itself, because the state
+    /// machine does not know the task's payment.
+    Payment(Box<PaymentAction>),
     /// The client answers questions.
     Answers(Box<AnswersRequest>, Respondent),
     /// The client sends a text message to a turn, or to a task with open questions.
@@ -512,6 +516,10 @@ pub enum JobEffect {
     Settle,
     /// Pay the worker the difference between this total and what it has already been paid.
     Charge(Amount),
+    /// Return this money to the client.
+    Refunded(Box<Refund>),
+    DisputeOpened,
+    DisputeClosed,
     /// The task or a descendant has asked these questions, which expire at this time.
     Asked(Vec<TaskQuestion>, Timestamp),
     /// The task has asked a question with `to: "provider"`.

@@ -20,6 +20,7 @@ mod holds;
 mod interruptions;
 mod queue_position;
 mod records;
+mod refunds;
 mod sticky_worker;
 mod warnings;
 
@@ -524,6 +525,10 @@ impl Job {
     /// Fails if the state machine rejects the event. An agent that has never claimed the task gets
     /// `not_found`.
     pub fn apply(&mut self, event: &JobEvent, now: Timestamp, jitter: u8) -> Result<(), Refusal> {
+        if let JobEvent::Payment(action) = event {
+            return self.apply_payment_action(action, now);
+        }
+
         if let Some((task, record)) = self.task().zip(self.record()) {
             match event {
                 JobEvent::WorkerCall(worker, ..)

@@ -130,6 +130,9 @@ fn route_event(
         (JobEvent::AcceptResult, _) if matches!(state.phase, JobPhase::InReview(_)) => {
             ending::settle(state, effects, status);
         }
+        (JobEvent::AcceptResult, _) if state.phase == JobPhase::Disputed => {
+            return Err(ErrorCode::TaskDisputed.into());
+        }
         (JobEvent::AcceptResult, _) if status != TaskStatus::Completed => return not_active(),
         (JobEvent::WorkerCall(worker, attempt, WorkerAction::Complete(_)), _)
             if is_repeated_completion(state, *worker, *attempt) => {}

@@ -79,6 +79,7 @@ pub fn caused_by(job: &Job, effect: &JobEffect) -> Vec<(TaskId, Signal)> {
                 .collect()
         }
         JobEffect::Ended(outcome, _) => end_signals(job, links, outcome),
+        JobEffect::Refunded(_) => refund_signals(job, links),
         _ => Vec::new(),
     }
 }
@@ -179,15 +180,17 @@ fn end_signals(job: &Job, links: &TaskLinks, outcome: &TaskOutcome) -> Vec<(Task
         signals.push((parent, Signal::ChildEnded(job.id, has_completed)));
     }
 
-    // A refund may free up part of an ancestor's budget.
-    if let Some(task) = job.task()
-        && task.is_refunded()
-    {
-        let owner = owner_of(task);
-        for ancestor in &links.ancestors {
-            signals.push((*ancestor, Signal::Refunded(owner)));
-        }
+    if job.task().is_some_and(Task::is_refunded) {
+        signals.extend(refund_signals(job, links));
     }
 
     signals
+}
+
+/// Returns the signals for a refund, which may free up part of an ancestor's budget.
+fn refund_signals(job: &Job, links: &TaskLinks) -> Vec<(TaskId, Signal)> {
+    let Some(task) = job.task() else {
+        return Vec::new();
+    };
+    send_to_all(&links.ancestors, &Signal::Refunded(owner_of(task)))
 }

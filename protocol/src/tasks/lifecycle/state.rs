@@ -50,6 +50,9 @@ pub enum JobPhase {
     /// The task has completed. The provider will be paid at the given time, or sooner if the client
     /// accepts the result.
     InReview(Timestamp),
+    /// The task has completed, and its client has opened a dispute. The provider is not paid until
+    /// the dispute is closed.
+    Disputed,
     Ended(TaskStatus),
 }
 
@@ -267,7 +270,7 @@ impl JobState {
             | JobPhase::Parked
             | JobPhase::BlockedByRule(_) => TaskStatus::Pending,
             JobPhase::Claimed => TaskStatus::InProgress,
-            JobPhase::InReview(_) => TaskStatus::Completed,
+            JobPhase::InReview(_) | JobPhase::Disputed => TaskStatus::Completed,
             JobPhase::Ended(status) => status,
         }
     }
@@ -416,7 +419,7 @@ impl JobState {
     pub fn due_at(&self) -> Option<Timestamp> {
         let phase_due_at = match self.phase {
             JobPhase::InReview(until) => return Some(until),
-            JobPhase::Ended(_) => return None,
+            JobPhase::Disputed | JobPhase::Ended(_) => return None,
             JobPhase::Delayed(until) => Some(until),
             JobPhase::Queued | JobPhase::BlockedByRule(_) | JobPhase::Claimed => {
                 self.lease_expires_at()

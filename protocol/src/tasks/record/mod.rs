@@ -5,7 +5,7 @@
 //! * [`Task`] is the record, [`TaskRequest`] creates a task, and [`TaskView`] is what clients see.
 //! * [`queue_record`], [`policy`], [`links`], [`waits`] and [`hold`] define the data that only a
 //!   queued task has.
-//! * [`tags`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`],
+//! * [`tags`], [`dispute`], [`questions`], [`budget`], [`amounts`], [`payment`], [`post_chain`], [`sender`],
 //!   [`progress`] and [`warnings`] define the other values in the record.
 //! * [`Side`] names one owner's part in a task, and [`private_error`] keeps a seller's tracebacks.
 
@@ -14,6 +14,7 @@ mod answer_values;
 pub mod budget;
 pub mod charges;
 pub mod cleanup;
+pub mod dispute;
 mod errors;
 mod held_task;
 pub mod hold;

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::budget::Budget;
 use super::charges::Charges;
 use super::cleanup::CleanupOf;
+use super::dispute::TaskDispute;
 use super::last_worker::LastWorker;
 use super::links::TaskLinks;
 use super::policy::{ExplicitOptions, JobPolicy};
@@ -28,6 +29,7 @@ use super::trigger::Trigger;
 use super::waits::TaskWaits;
 use super::warnings::TaskWarning;
 use crate::agents::capability::normalized;
+use crate::base::amount::Amount;
 use crate::base::idempotency::derive_id;
 use crate::base::ids::{AgentId, AgreementId, TaskId, TeamId, UserId};
 use crate::base::json::{Json, is_default};
@@ -262,6 +264,15 @@ pub struct QueueRecord {
     /// Set if the task is paid by usage. Its price is then the maximum that the worker may charge.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub charges: Option<Charges>,
+    /// The total that went back to the client after the provider had earned it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub refunded: Amount,
+    /// The agent that allowed disputes when it got this task. The task keeps this term even if the
+    /// agent changes its handler later. The term does not bind another provider.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disputes_allowed_by: Option<AgentId>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dispute: Option<Box<TaskDispute>>,
     /// Whether to wake the parent task each time a worker claims this task.
     #[serde(default, skip_serializing_if = "is_default")]
     pub wakes_parent: bool,
@@ -332,6 +343,9 @@ impl QueueRecord {
             handoff: None,
             trigger: None,
             charges: None,
+            refunded: Amount::ZERO,
+            disputes_allowed_by: None,
+            dispute: None,
             wakes_parent: false,
             cleanup_of: None,
             has_cleanups: false,

@@ -12,6 +12,7 @@ use super::last_worker::LastWorker;
 use super::links::TaskLinks;
 use super::queue_record::{QueueRecord, ReplayRequirements};
 use super::waits::TaskWaits;
+use crate::base::amount::Amount;
 use crate::base::ids::TaskId;
 use crate::base::time::Timestamp;
 
@@ -49,6 +50,9 @@ impl QueueRecord {
             handoff: None,
             trigger: self.trigger,
             charges: self.charges.map(|_| Charges::default()),
+            refunded: Amount::ZERO,
+            disputes_allowed_by: None,
+            dispute: None,
             wakes_parent: self.wakes_parent,
             cleanup_of: self.cleanup_of.clone().map(|ended| {
                 Box::new(CleanupOf {

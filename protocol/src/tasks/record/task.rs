@@ -17,7 +17,8 @@ use super::amounts::PAID_METER;
 use super::budget::{Budget, BudgetState, IfSpent};
 use super::charges::Charges;
 use super::cleanup::CleanupOf;
-use super::payment::Payment;
+use super::dispute::{TaskDispute, TaskDisputeStatus};
+use super::payment::{EscrowState, Payment};
 use super::progress::TaskProgress;
 use super::questions::{Respondent, TaskQuestion};
 use super::queue_record::{QueueRecord, ScheduledBy};
@@ -385,6 +386,58 @@ impl Task {
     #[must_use]
     pub fn is_refunded(&self) -> bool {
         self.refund() > Amount::ZERO
+    }
+
+    /// Returns the total that went back to the client after the provider had earned it. This does
+    /// not include [`Self::refund`], which the provider never earned.
+    #[must_use]
+    pub fn refunded(&self) -> Amount {
+        self.queue
+            .as_ref()
+            .map_or(Amount::ZERO, |record| record.refunded)
+    }
+
+    /// Returns what the ended task costs its client after all refunds, including the fee. During
+    /// the review period, this amount is still in escrow.
+    #[must_use]
+    pub fn kept_amount(&self) -> Amount {
+        let has_paid = matches!(
+            self.payment.escrow,
+            EscrowState::Held | EscrowState::Released
+        );
+        if !has_paid || !self.status.is_final() {
+            return Amount::ZERO;
+        }
+
+        let price = self.payment.price.unwrap_or_default();
+        price
+            .saturating_sub(self.refund())
+            .saturating_sub(self.refunded())
+    }
+
+    #[must_use]
+    pub fn dispute(&self) -> Option<&TaskDispute> {
+        self.queue.as_ref()?.dispute.as_deref()
+    }
+
+    /// Returns whether the task has an open dispute.
+    #[must_use]
+    pub fn is_disputed(&self) -> bool {
+        self.dispute()
+            .is_some_and(|dispute| dispute.status == TaskDisputeStatus::Open)
+    }
+
+    /// Returns the end of the review period, if the client may open a dispute until then.
+    #[must_use]
+    pub fn disputable_until(&self) -> Option<Timestamp> {
+        let record = self.queue.as_deref()?;
+        let is_in_review =
+            self.status == TaskStatus::Completed && self.payment.escrow == EscrowState::Held;
+        let is_allowed = record.disputes_allowed_by == Some(self.provider);
+        if !is_in_review || !is_allowed || record.dispute.is_some() {
+            return None;
+        }
+        Some(self.ended_at?.plus_ms(record.options.policy.review_ms))
     }
 
     #[must_use]

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 
 use super::cleanup::{CleanupOf, CleanupOutcome};
+use super::dispute::TaskDispute;
 use super::hold::AwaitedCleanup;
 use super::payment::EscrowState;
 use super::questions::TaskQuestion;
@@ -66,6 +67,15 @@ pub struct TaskView<'a> {
     /// How much of `up_to` has been paid.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub charged: Option<Amount>,
+    /// The total that went back to the client through the provider's refunds or the operator's decision.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refunded: Option<Amount>,
+    /// The time until which the client can open a dispute. Present only during the review period, and only if the provider
+    /// allows disputes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub disputable_until: Option<Timestamp>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dispute: Option<&'a TaskDispute>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trigger: Option<Trigger>,
     /// The outcome of the task that registered this cleanup. Present only on a cleanup task.
@@ -313,6 +323,9 @@ impl Task {
             price: self.fixed_price(),
             up_to: self.charges().and(payment.price),
             charged: self.charges().map(|charges| charges.charged),
+            refunded: Some(self.refunded()).filter(|amount| *amount > Amount::ZERO),
+            disputable_until: self.disputable_until(),
+            dispute: self.dispute(),
             trigger: self.trigger(),
             outcome: self.cleanup().map(CleanupOf::outcome),
             agreement_id: self.agreement(),

@@ -84,6 +84,21 @@ pub(super) const TASK_CLAIMED: EventEntry = server_event(
     "A worker claimed the client's task.",
     TASK,
 );
+pub(super) const TASK_REFUNDED: EventEntry = server_event(
+    event::TASK_REFUNDED,
+    "All or part of a task's payment went back to the client. The task's `refunded` field has the total.",
+    TASK,
+);
+pub(super) const TASK_DISPUTE_OPENED: EventEntry = server_event(
+    event::TASK_DISPUTE_OPENED,
+    "The client disputed a task. The money stays in escrow until the dispute is closed.",
+    TASK,
+);
+pub(super) const TASK_DISPUTE_CLOSED: EventEntry = server_event(
+    event::TASK_DISPUTE_CLOSED,
+    "A task's dispute was closed. The task's `dispute.status` field says how.",
+    TASK,
+);
 pub(super) const TASK_REQUEUED: EventEntry = server_event(
     event::TASK_REQUEUED,
     "The client's task was requeued.",

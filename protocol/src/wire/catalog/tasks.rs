@@ -100,6 +100,9 @@ pub(super) const AGENT: TopicEntry = TopicEntry {
         queues::TASK_CLAIMED,
         queues::TASK_REQUEUED,
         queues::TASK_INPUT_NEEDED,
+        queues::TASK_REFUNDED,
+        queues::TASK_DISPUTE_OPENED,
+        queues::TASK_DISPUTE_CLOSED,
         NEGOTIATION_STARTED,
         server_event(
             event::PAYMENT_CHANNEL_OFFERED,
@@ -153,6 +156,9 @@ pub(super) const HIRER: TopicEntry = TopicEntry {
         queues::TASK_CLAIMED,
         queues::TASK_REQUEUED,
         queues::TASK_INPUT_NEEDED,
+        queues::TASK_REFUNDED,
+        queues::TASK_DISPUTE_OPENED,
+        queues::TASK_DISPUTE_CLOSED,
         STALLED,
         RESUMED,
         server_event(

@@ -123,6 +123,7 @@ async fn tasks_including_ended(
     match query.filter.status.as_deref() {
         None => {}
         Some("dead_letter") => tasks.only_dead_letters(),
+        Some("disputed") => tasks.only_disputed(),
         Some(status) => tasks
             .builder
             .statuses(TaskStatus::parse(status).map(TaskStatus::as_str).as_slice()),
@@ -208,6 +209,9 @@ fn read_task_row(row: &mut Row<'_>) -> Result<StoredRow, SqlFailure> {
             row.parse_name(EscrowState::parse)?,
             record.as_ref(),
         ),
+        dispute: record
+            .as_ref()
+            .and_then(|record| record.dispute.as_deref().cloned()),
         parent_task_id: row.take()?,
         held_by: record
             .as_ref()

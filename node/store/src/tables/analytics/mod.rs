@@ -142,11 +142,9 @@ pub async fn add(sql: &Sql<'_>, entries: &[AnalyticsEntry]) -> Result<(), SqlFai
 }
 
 fn read_counters(row: &mut Row<'_>) -> Result<Figures, SqlFailure> {
-    let values = Figures::NAMES
-        .iter()
-        .map(|_| Ok(u64::try_from(row.take::<i64>()?).unwrap_or(0)));
+    let values = Figures::NAMES.iter().map(|_| row.take::<i64>());
     Ok(Figures::from_values(
-        values.collect::<Result<Vec<u64>, SqlFailure>>()?,
+        values.collect::<Result<Vec<i64>, SqlFailure>>()?,
     ))
 }
 

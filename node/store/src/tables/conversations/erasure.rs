@@ -262,6 +262,9 @@ async fn erase_tasks(sql: &Sql<'_>, mut ended: Vec<Task>) -> Result<(), SqlFailu
         record.waits.answer_fingerprints.clear();
         record.schedule = None;
         record.warnings.clear();
+        if let Some(dispute) = &mut record.dispute {
+            dispute.reason.clear();
+        }
         record.private_error = None;
         record.is_erased = true;
     }

@@ -238,6 +238,18 @@ pub async fn entry(sql: &Sql<'_>, operation: &str) -> Result<LedgerEntry, SqlFai
     with_postings(sql, found).await
 }
 
+/// Like [`entry`], but returns `None` if the operation was never posted.
+async fn find_entry(sql: &Sql<'_>, operation: &str) -> Result<Option<LedgerEntry>, SqlFailure> {
+    let query = format!("{SELECT_ENTRIES} WHERE e.operation = ?1");
+    match sql
+        .optional(&query, &values![operation], read_entry)
+        .await?
+    {
+        Some(found) => Ok(Some(with_postings(sql, found).await?)),
+        None => Ok(None),
+    }
+}
+
 const SELECT_ENTRIES: &str =
     "SELECT e.id, e.kind, e.operation, e.reference, e.at FROM ledger_entries e";
 
@@ -412,6 +424,11 @@ impl LedgerStore for SqlStore {
             }
             Err(error) => Err(error),
         }
+    }
+
+    async fn find_entry(&self, operation: String) -> StoreResult<Option<LedgerEntry>> {
+        self.read(transaction!(|sql| find_entry(sql, &operation).await))
+            .await
     }
 
     async fn balance(&self, account: LedgerAccount) -> StoreResult<Balance> {

@@ -36,6 +36,7 @@ use muster_protocol::tasks::record::queue_record::{Lane, QueueAudience};
 use smol_str::SmolStr;
 
 use super::messages::handoffs;
+use super::tasks::jobs::disputes;
 use super::tasks::{hirings, writes};
 use crate::sql::locks::LockPolicy;
 use crate::sql::pages::capped_count_query;
@@ -208,6 +209,11 @@ impl WorkStore for SqlStore {
         origin: ChildOrigin,
     ) -> StoreResult<BatchResult> {
         self.run_batch_with_current_rules(batch, Some(Arc::new(origin)))
+            .await
+    }
+
+    async fn disputed_tasks(&self, limit: usize) -> StoreResult<Vec<(TaskId, [AgentId; 2])>> {
+        self.read(transaction!(|sql| disputes::list_open(sql, limit).await))
             .await
     }
 

@@ -109,9 +109,13 @@ pub fn cancel_if_damaged(mut job: Job) -> Job {
         job.task().and_then(|task| task.ended_at),
     ) {
         // The task's queue state was corrupt, but it can be reconstructed. A completed task stays
-        // in the queue only while it waits to be paid, and that phase is `InReview`.
+        // in the queue only while it waits to be paid, and that phase is `InReview` or `Disputed`.
         (TaskStatus::Completed, Some(ended_at)) if has_lost_state => {
-            job.state.phase = JobPhase::InReview(ended_at.plus_ms(review_ms));
+            job.state.phase = if job.task().is_some_and(|task| task.is_disputed()) {
+                JobPhase::Disputed
+            } else {
+                JobPhase::InReview(ended_at.plus_ms(review_ms))
+            };
         }
         (status, _) if status.is_final() => {}
         _ => {

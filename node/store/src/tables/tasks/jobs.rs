@@ -10,6 +10,7 @@
 //! queue.
 
 pub(crate) mod after_end;
+pub mod disputes;
 pub mod locks;
 pub mod paid_budgets;
 pub mod positions;
@@ -81,8 +82,10 @@ pub async fn save(
         .collect();
     Box::pin(journals::detach(sql, maybe_in_journal)).await?;
 
+    disputes::record_terms(sql, jobs).await?;
     let has_webhooks = Box::pin(write_common_rows(sql, jobs, queue, now)).await?;
     Box::pin(write_rare_rows(sql, jobs, now)).await?;
+    disputes::update_index(sql, jobs).await?;
     // An agent gets a strike when it loses or gives up a job that it had claimed (taken to work
     // on). After too many strikes in a row, the agent cannot claim jobs for a while.
     Box::pin(strikes::record_strikes(
@@ -377,13 +380,20 @@ async fn post_ledger_entries(sql: &Sql<'_>, jobs: &[Job]) -> Result<(), SqlFailu
         .filter_map(|job| job.as_created.as_deref())
         .flat_map(Task::entries_at_creation)
         .collect();
-    let entries: Vec<_> = escrow_entries
+    let mut entries: Vec<_> = escrow_entries
         .iter()
         .chain(
             jobs.iter()
                 .flat_map(|job| job.charges.iter().chain(&job.settlement)),
         )
         .collect();
+
+    // Refunds come last, because a refund may take back what a settlement has just paid.
+    for job in jobs {
+        for refund in job.refunds() {
+            entries.extend(&refund.entries);
+        }
+    }
     ledger::post_all(sql, &entries).await
 }
 

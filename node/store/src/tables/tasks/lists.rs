@@ -11,6 +11,7 @@ use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::tasks::bulk::BulkOperation;
 use muster_protocol::tasks::record::TaskStatus;
 use muster_protocol::tasks::record::tags::{self, tag_id};
+use muster_protocol::tasks::refunds::open_dispute_tag_id;
 use muster_protocol::tasks::selection::CommonTaskFilters;
 
 use crate::sql::filtered_scan::FilteredScan;
@@ -82,6 +83,19 @@ impl TaskListBuilder {
             self.builder
                 .restrict_to_ids("SELECT task FROM dead_letters");
         }
+    }
+
+    /// Limits the list to tasks that have an open dispute.
+    pub fn only_disputed(&mut self) {
+        let tag = self.builder.bind(open_dispute_tag_id()) + "::uuid";
+        self.builder.and(&format!(
+            "(SELECT 1 FROM task_tags WHERE tag = {tag} AND task = tasks.id) IS NOT NULL"
+        ));
+        self.builder.intersect_with(IndexRange {
+            table: "task_tags",
+            prefix: Some(("tag", tag)),
+            id_column: "task",
+        });
     }
 
     pub fn only_children_of(&mut self, parent: TaskId) {
@@ -236,6 +250,9 @@ pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuil
     }
     if let Some(parent) = filter.parent {
         tasks.only_children_of(parent);
+    }
+    if filter.is_disputed {
+        tasks.only_disputed();
     }
     if let Some(action) = &filter.allows_action {
         tasks.only_eligible_for(action);

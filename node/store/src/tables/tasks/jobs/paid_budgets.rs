@@ -5,6 +5,7 @@
 //! descendants. A payer and its retries form a *family*, which shares one total. The table
 //! `paid_budgets` has a row for each payer, and every row of a family repeats the family's total.
 
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::tasks::record::Task;
 use muster_protocol::usage::paid::{
@@ -105,11 +106,16 @@ pub async fn exceeded_by(sql: &Sql<'_>, task: &Task) -> Result<Option<Task>, Sql
 pub async fn update(
     sql: &Sql<'_>,
     created: &[&Task],
-    refunded: &[&Task],
+    refunds: &[(&Task, Amount)],
 ) -> Result<(), SqlFailure> {
-    let mut budgets = read_budgets(sql, &[created, refunded].concat(), "FOR UPDATE").await?;
-    for task in refunded {
-        budgets.refund(task);
+    let mut tasks = created.to_vec();
+    for (task, _) in refunds {
+        tasks.push(*task);
+    }
+
+    let mut budgets = read_budgets(sql, &tasks, "FOR UPDATE").await?;
+    for (task, amount) in refunds {
+        budgets.refund(task, *amount);
     }
 
     let mut new_payer_rows = Vec::new();

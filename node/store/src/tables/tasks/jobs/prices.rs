@@ -12,6 +12,7 @@
 //! and `Task::refund` account for this.
 
 use muster_actors::ports::store::StoreError;
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::error_code::ErrorCode;
 use muster_protocol::tasks::lifecycle::job::Job;
 use muster_protocol::tasks::position::owner_of;
@@ -45,7 +46,12 @@ pub async fn record_prices_and_refunds(sql: &Sql<'_>, jobs: &[Job]) -> Result<()
         .into_iter()
         .filter(|task| task.is_refunded())
         .collect();
-    paid_budgets::update(sql, &created, &refunded).await?;
+    let later_refunds = later_refunds(jobs);
+    let mut all_refunds = later_refunds.clone();
+    for task in &refunded {
+        all_refunds.push((*task, task.refund()));
+    }
+    paid_budgets::update(sql, &created, &all_refunds).await?;
 
     let metered = created.iter().filter(|task| {
         task.payment.is_priced() && !task.is_refunded() && !task.payment.is_unmetered
@@ -73,6 +79,12 @@ pub async fn record_prices_and_refunds(sql: &Sql<'_>, jobs: &[Job]) -> Result<()
             charged => partly_paid.push(Vec::from(values![task.id, PRICE_REPORT, charged])),
         }
     }
+    for (task, _) in later_refunds {
+        match task.kept_amount().micros() {
+            0 => unpaid.push(Vec::from(values![task.id, PRICE_REPORT])),
+            kept => partly_paid.push(Vec::from(values![task.id, PRICE_REPORT, kept])),
+        }
+    }
     sql.defer_each(
         "UPDATE task_usage SET amount = ?3 WHERE task IN (?1) AND report = ?2",
         &partly_paid,
@@ -83,6 +95,17 @@ pub async fn record_prices_and_refunds(sql: &Sql<'_>, jobs: &[Job]) -> Result<()
         &unpaid,
     )
     .await
+}
+
+/// Returns the refunds of money that a provider had already earned, each with its task.
+fn later_refunds(jobs: &[Job]) -> Vec<(&Task, Amount)> {
+    let mut refunds = Vec::new();
+    for job in jobs {
+        for refund in job.refunds() {
+            refunds.extend(job.task().map(|task| (task, refund.amount)));
+        }
+    }
+    refunds
 }
 
 /// Marks the agreements of created tasks as used, and fails if one is used or withdrawn. An agreement

@@ -50,7 +50,7 @@ fn update_values(job: &Job, position: Option<i64>, due_at: Option<Timestamp>) ->
         JobPhase::BehindEarlierTask(_) => "held",
         JobPhase::Parked => "parked",
         JobPhase::BlockedByRule(_) => "limited",
-        JobPhase::InReview(_) | JobPhase::Ended(_) => "in_review",
+        JobPhase::InReview(_) | JobPhase::Disputed | JobPhase::Ended(_) => "in_review",
     };
 
     let holder = match job.state.active_claim().map(|claim| claim.liveness) {
