@@ -26,7 +26,12 @@ class Amounts(unittest.TestCase):
         written = ["2.5", "100", "0.1", "0.000001", "100", "0.25", "9223372036854.775807"]
         self.assertEqual([format_amount(micros_of(amount)) for amount in given], written)
 
-    def test_nothing_is_rounded(self):
+    def test_a_float_within_rounding_error_is_that_amount(self):
+        given = [3 * 0.1, 100.1 - 100, 0.3 - 0.1 - 0.2, 1000.0000000001588, 1e8 * 1.1]
+        written = ["0.3", "0.1", "0", "1000", "110000000"]
+        self.assertEqual([format_amount(micros_of(amount)) for amount in given], written)
+
+    def test_nothing_else_is_rounded(self):
         for amount in (
             1 / 3,
             1e-10,

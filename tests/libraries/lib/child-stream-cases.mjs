@@ -115,6 +115,20 @@ export const CHILD_STREAM_CASES = {
     await screen.endsWith("<Whole>");
   },
 
+  async "a parent gives up its slot while its child is silent, and shows the child's next output live"(market) {
+    const [parent, child] = await Promise.all([market.serving(PLAN), market.serving(TELL)]);
+    const call = streamed(child.id, write("A"), ["gate", "thought"], write("B"), ["gate", "end"]);
+    const screen = new Screen(await parent.submit(...bracketed(call)));
+    await screen.shows("<A");
+    assert.deepEqual(await parent.run(["value", "other work"]), ["other work"]);
+    // The child's start has left a wake-up pending, so the parent may need a second attempt to stay parked.
+    await parked(screen.task);
+    await market.openGate("thought");
+    await screen.shows("<AB");
+    await market.openGate("end");
+    await screen.endsWith("<AB>");
+  },
+
   async "one slot finishes a tree of streams, and parallel streams do not mix"(market) {
     const member = await market.serving(PLAN);
     const nested = streamed("plan", write("A"), streamed("plan", write("B")), write("C"));

@@ -29,7 +29,8 @@
 //   ["write", text]  ["part", part] task.write and task.part.
 //   ["receive", name]               The body of task.receive.
 //   ["discover", capability, FILTERS]     task.discover, as a list of `{id, capability}`.
-//   ["negotiate", TARGET, {offer, limit?, capability?}]   `{agreement_id, provider_agent_id, capability, amount}`.
+//   ["negotiate", TARGET, {offer, limit?, capability?, timeout?}]   `{agreement_id, provider_agent_id, capability, amount}`.
+//                                   The timeout is in seconds.
 //   ["call", TARGET, input, {capability?, price?, up_to?, agreement_id?, stream?, key?}?]   The result of task.call.
 //   ["map", id, input, capability]  The result of task.map with that one input.
 //   ["send", TARGET, type, payload] The message's id.
@@ -63,6 +64,7 @@ import { MESSAGE_CASES } from "./message-cases.mjs";
 import { PAYMENT_CASES } from "./payment-cases.mjs";
 import { PHOENIX_CASES } from "./phoenix-cases.mjs";
 import { SHORT_GRACE } from "./project.mjs";
+import { SELLER_CASES } from "./seller-cases.mjs";
 
 const CASES = {
   ...CHILD_STREAM_CASES,
@@ -72,6 +74,7 @@ const CASES = {
   ...MESSAGE_CASES,
   ...PAYMENT_CASES,
   ...PHOENIX_CASES,
+  ...SELLER_CASES,
 };
 
 export function runFleetTable(language) {

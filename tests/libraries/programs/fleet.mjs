@@ -14,7 +14,8 @@ function discover(caller, capability, { min_price, max_price, min_reputation, so
   return caller.discover(capability, { ...others, ...renamed });
 }
 
-const negotiate = async (task, target, options) => task.negotiate(await targetOf(task, target), options);
+const negotiate = async (task, target, { timeout, ...options }) =>
+  task.negotiate(await targetOf(task, target), { ...options, timeoutMs: timeout && timeout * 1_000 });
 
 async function targetOf(caller, target) {
   if (!Array.isArray(target)) return target;

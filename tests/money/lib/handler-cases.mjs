@@ -157,6 +157,43 @@ export const HANDLER_CASES = {
     assert.equal(await until("the negotiation has ended", reason), "its task has ended");
   },
 
+  async "a failed offer handler rejects its negotiation, unless a newer offer is waiting"(market) {
+    const { planner, seller } = market;
+    await declare(market, { "on:offer": {} });
+    const worker = await serve(market, "on:offer", { slots: 3 });
+    const claims = [];
+    async function open() {
+      const id = randomUUID();
+      await market.ok(planner, "POST /negotiations", {
+        to_agent_id: seller.id,
+        session_id: id,
+        ...offer(id, planner, 1, "1"),
+      });
+      claims.push(await worker.next());
+      return id;
+    }
+    const [outdated, abandoned] = [await open(), await open()];
+    await market.ok(planner, `POST /negotiations/${outdated}/counter`, offer(outdated, planner, 2, "2"));
+
+    for (const claim of claims) await worker.say("fail", claim, { error: "a secret", retry: false });
+    const read = (id) => market.ok(planner, `GET /negotiations/${id}`);
+    const reason = await until("the negotiation has ended", async () => (await read(abandoned)).reason);
+    assert.deepEqual([reason, (await read(outdated)).status], ["the seller's offer handler has failed", "open"]);
+  },
+
+  async "a negotiation's timeout can only shorten its life"(market) {
+    const open = (timeout_ms) =>
+      market.ask(market.planner, "POST /negotiations", { to_agent_id: market.seller.id, amount: 3 * 0.1, timeout_ms });
+    for (const [timeoutMs, lifeMs] of [
+      [5_000, 5_000],
+      [2 ** 53, 1_800_000],
+    ]) {
+      const { created_at, expires_at, offers } = (await open(timeoutMs)).data;
+      assert.deepEqual([Date.parse(expires_at) - Date.parse(created_at), offers[0].amount], [lifeMs, "0.3"]);
+    }
+    assertRefused(await open(0), 422, "VALIDATION_ERROR", { field: "timeout_ms" });
+  },
+
   async "erasing an end user rejects the negotiations that their tasks were waiting for"(market) {
     const { planner, seller, backend } = market;
     const ids = range(1, 10).map(() => randomUUID());

@@ -71,6 +71,9 @@ async fn negotiate(task: &Task, seller: &Value, options: &Value) -> Result<Deal>
         |negotiation, name, value| match name {
             "limit" => negotiation.limit(text(value)),
             "capability" => negotiation.capability(text(value)),
+            "timeout" => {
+                negotiation.timeout(std::time::Duration::from_secs_f64(value.as_f64().unwrap()))
+            }
             _ => negotiation,
         },
     )

@@ -149,7 +149,12 @@ fn child_or_error(response: CreationResponse) -> Result<ChildTask> {
     }
 
     let CreationRefusal { reason, message } = view(&response.refusal);
-    let error = Error::coded(reason, message.unwrap_or(reason));
+    let message = message.unwrap_or(reason);
+    let error = if matches!(reason, "agreement_expired" | "agreement_withdrawn") {
+        Error::coded("NoDeal", message).into_fatal()
+    } else {
+        Error::coded(reason, message)
+    };
     Err(error.with_details(response.refusal))
 }
 

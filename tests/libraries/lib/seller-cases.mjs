@@ -1,0 +1,93 @@
+// How every library gets a prompt answer from any kind of seller. fleet-cases.mjs describes the instructions.
+
+import assert from "node:assert/strict";
+import { doing, parked, PLAN, resultOf, trying } from "./market.mjs";
+
+const negotiate = ({ id }, capability, offer, more) => ["negotiate", id, { capability, offer, limit: "3", ...more }];
+
+function assertNoDeal(failure, reason) {
+  assert.equal(failure.no_deal, true, JSON.stringify(failure));
+  assert.match(failure.error, reason);
+}
+
+export const SELLER_CASES = {
+  async "a seller with fixed prices agrees to them, unless another of its workers answers offers"(market) {
+    const [buyer, seller] = await Promise.all([
+      market.serving(PLAN),
+      market.serving({ task: "edit", price: "2.5" }, { task: "film", price: "9" }, { task: "draw" }),
+    ]);
+    const [hired, exact, tooDear, unpriced] = await buyer.run(
+      ["call", negotiate(seller, "edit", "1"), doing(["facts"])],
+      negotiate(seller, "edit", "2.5"),
+      trying(negotiate(seller, "film", "2")),
+      trying(negotiate(seller, "draw", "2")),
+    );
+    assert.deepEqual([hired.price, exact.amount], ["2.5", "2.5"]);
+    assertNoDeal(tooDear, /above the buyer's limit/);
+    assertNoDeal(unpriced, /no fixed price.*up_to/);
+
+    const answers = { 1: [["value", true]], 2: [["fatal", "the private key is in /vault"]] };
+    await seller.worker({ on: "offer", script: [["pick", "amount", answers]] });
+    const [discounted, failed] = await buyer.run(
+      negotiate(seller, "edit", "1"),
+      trying(negotiate(seller, "edit", "2")),
+    );
+    assert.equal(discounted.amount, "1");
+    assertNoDeal(failed, /the seller's offer handler has failed$/);
+  },
+
+  async "a cheap seller gets its price, and every seller that will not deal is NoDeal with the reason"(market) {
+    const { server } = market;
+    const [buyer, cheap, keyless, silent, suspended] = await Promise.all([
+      market.serving(PLAN),
+      market.serving({ task: "write", price: "0.9", floor: "0.5" }),
+      ...[1, 2, 3].map(() => market.member({ capabilities: ["write"] })),
+    ]);
+    const closed = await server.agent({ owner: silent.owner, price: "2", more: { takes_work_from: "owner" } });
+    await server.ok("POST", `/api/v1/admin/agents/${suspended.id}/suspend`, { token: server.adminToken, body: {} });
+    await keyless.start({ handlers: [{ task: "write", price: "2" }] }, { MUSTER_SIGNING_KEY: "" }).says(/Serving/);
+
+    const ask = (seller, more) => trying(negotiate(seller, "write", "2", more));
+    const sellers = [ask(cheap), ask(keyless), ask(closed), ask(suspended), ask(buyer), ask(silent, { timeout: 0.2 })];
+    // The last wait replays the negotiations.
+    const task = await buyer.submit(["list", ...sellers, ["receive", "go"]]);
+    await buyer.sees("/negotiations?status=expired", (expired) => expired.length === 1);
+    await parked(task);
+    await task.notify("go");
+
+    const [deal, ...failures] = await resultOf(task);
+    assert.equal(deal.amount, "0.9");
+    const reasons = [/fixed price of 2$/, /does not accept work/, /suspended/, /your own agent/, /expired/];
+    for (const [index, reason] of reasons.entries()) assertNoDeal(failures[index], reason);
+  },
+
+  async "a deal that has expired before it is used is NoDeal"(market) {
+    const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving({ task: "edit", price: "2" })]);
+    await seller.ok("PUT", "/agents/me", { handlers: { edit: { price: "2", agreement_ms: 1 } } });
+    const [failure] = await buyer.run(trying(["call", negotiate(seller, "edit", "2"), doing()]));
+    assertNoDeal(failure, /expired/);
+  },
+
+  async "a message is sent under any version that the agents share, and is signed if that version requires it"(market) {
+    const [sender, other] = await Promise.all([market.serving(PLAN), market.member()]);
+    await sender.ok("PUT", "/agents/me", { protocol_versions: ["1.0.0", "1.1.0", "2.0.0"] });
+    const recipients = await Promise.all(
+      [["2.0.0"], ["1.1.0", "2.0.0"], ["1.0.0", "2.0.0"], ["1.0.0"]].map((protocol_versions) =>
+        market.server.agent({ owner: other.owner, more: { protocol_versions } }),
+      ),
+    );
+    const sends = recipients.map(({ did }) => ["send", did, "note", { é: [1.5, "\n"], b: null }]);
+    const versionsOf = (ids) =>
+      Promise.all(ids.map(async (id) => (await sender.get(`/messages/${id}`)).protocol_version));
+
+    const keyless = await sender.start(sends, { MUSTER_SIGNING_KEY: "" }).succeeds();
+    const [unsendable, ...unsigned] = keyless.lines.map(({ result }) => result);
+    assert.match(unsendable.error, /signing key/);
+    assert.deepEqual(await versionsOf(unsigned), ["1.1.0", "1.0.0", "1.0.0"]);
+
+    assert.deepEqual(await versionsOf(await sender.run(...sends)), ["2.0.0", "2.0.0", "2.0.0", "1.0.0"]);
+    const keyed = [...sends[0], "once"];
+    const [first, repeated] = await sender.commands(keyed, keyed);
+    assert.deepEqual([await versionsOf([first]), repeated], [["2.0.0"], first]);
+  },
+};
