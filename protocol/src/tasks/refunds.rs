@@ -17,7 +17,7 @@ use super::record::dispute::TaskDisputeStatus;
 use super::record::payment::EscrowState;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
-use crate::base::idempotency::derive_id;
+use crate::base::idempotency::{derive_id, short_hash};
 use crate::base::text::hex;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
@@ -47,6 +47,8 @@ pub struct RefundRequest {
 pub struct TaskDisputeRequest {
     /// What is wrong with the result, in 1 to 2,000 characters. The provider and the operator read this text.
     pub reason: String,
+    /// Identifies this request. Repeating it with the same key succeeds even after the dispute was closed.
+    pub key: Option<String>,
 }
 
 /// The operator's decision on a disputed task.
@@ -124,7 +126,10 @@ impl TaskDisputeRequest {
             let message = format!("must have 1 to {REASON_CHARS_MAX} characters");
             return Err(Refusal::field(ErrorCode::InvalidPayload, "reason", message));
         }
-        Ok(PaymentAction::OpenDispute(self.reason))
+        Ok(PaymentAction::OpenDispute {
+            reason: self.reason,
+            key_hash: self.key.map(|key| short_hash(&[key.as_bytes()])),
+        })
     }
 }
 
@@ -133,8 +138,11 @@ impl TaskDisputeRequest {
 pub enum PaymentAction {
     /// The provider returns money.
     Refund(RefundOrder),
-    /// The client opens a dispute for this reason.
-    OpenDispute(String),
+    /// The client opens a dispute.
+    OpenDispute {
+        reason: String,
+        key_hash: Option<u64>,
+    },
     /// The client withdraws its dispute.
     WithdrawDispute,
     /// The operator returns this amount to the client, and lets the provider have the rest.
@@ -162,13 +170,22 @@ impl Task {
     pub fn check_payment_action(&self, action: &PaymentAction) -> Result<bool, Refusal> {
         let dispute_status = self.dispute().map(|dispute| dispute.status);
         let awarded = self.dispute().and_then(|dispute| dispute.awarded);
+        let dispute_key_hash = self
+            .queue
+            .as_ref()
+            .and_then(|record| record.dispute_key_hash);
 
         match (action, dispute_status) {
             (PaymentAction::Refund(order), _) => self.check_refund(order.amount).map(|()| true),
 
-            (PaymentAction::OpenDispute(_), Some(TaskDisputeStatus::Open)) => Ok(false),
-            (PaymentAction::OpenDispute(_), _) if self.disputable_until().is_some() => Ok(true),
-            (PaymentAction::OpenDispute(_), _) => Err(Refusal::with_message(
+            (PaymentAction::OpenDispute { .. }, Some(TaskDisputeStatus::Open)) => Ok(false),
+            (PaymentAction::OpenDispute { key_hash, .. }, _)
+                if key_hash.is_some() && *key_hash == dispute_key_hash =>
+            {
+                Ok(false)
+            }
+            (PaymentAction::OpenDispute { .. }, _) if self.disputable_until().is_some() => Ok(true),
+            (PaymentAction::OpenDispute { .. }, _) => Err(Refusal::with_message(
                 ErrorCode::NotDisputable,
                 self.why_not_disputable(),
             )),

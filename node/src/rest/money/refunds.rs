@@ -35,7 +35,8 @@ pub struct RefundView<'a> {
 /// Refunds all or part of a paid task.
 ///
 /// The caller must be the provider, and the task must have ended. The platform returns its fee in proportion. A refund of
-/// everything that is left also closes the task's dispute. `key` defaults to the `Idempotency-Key` header.
+/// everything that is left also closes the task's dispute. With `amount`, `key` defaults to the
+/// `Idempotency-Key` header.
 #[utoipa::path(post, path = "/api/v1/tasks/{id}/refund", request_body = RefundRequest,
     params(("id" = TaskId, Path, description = "The task.")),
     responses((status = 200, body = Envelope<RefundView<'static>>), ErrorResponses))]
@@ -47,7 +48,7 @@ pub async fn refund_task(
     Body(mut request): Body<RefundRequest>,
 ) -> ApiResult {
     let task = require_role(&app, &caller, id, TaskRole::Provider).await?;
-    if request.key.is_none() {
+    if request.key.is_none() && request.amount.is_some() {
         request.key = idempotency_key_text(&app, &headers)?;
     }
 

@@ -273,6 +273,9 @@ pub struct QueueRecord {
     pub disputes_allowed_by: Option<AgentId>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dispute: Option<Box<TaskDispute>>,
+    /// The hash of the key with which the client opened the dispute.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dispute_key_hash: Option<u64>,
     /// Whether to wake the parent task each time a worker claims this task.
     #[serde(default, skip_serializing_if = "is_default")]
     pub wakes_parent: bool,
@@ -346,6 +349,7 @@ impl QueueRecord {
             refunded: Amount::ZERO,
             disputes_allowed_by: None,
             dispute: None,
+            dispute_key_hash: None,
             wakes_parent: false,
             cleanup_of: None,
             has_cleanups: false,

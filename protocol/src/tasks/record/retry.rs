@@ -53,6 +53,7 @@ impl QueueRecord {
             refunded: Amount::ZERO,
             disputes_allowed_by: None,
             dispute: None,
+            dispute_key_hash: None,
             wakes_parent: self.wakes_parent,
             cleanup_of: self.cleanup_of.clone().map(|ended| {
                 Box::new(CleanupOf {

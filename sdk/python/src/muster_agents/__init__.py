@@ -43,6 +43,8 @@ from ._shared.marketplace import (
     Deal,
     DealStatus,
     DiscoveredAgent,
+    Dispute,
+    Refund,
     Team,
 )
 from ._shared.options import ScheduleOptions, SubmitOptions, TaskOptions, TurnOptions
@@ -93,6 +95,7 @@ __all__ = [
     "Deal",
     "DealStatus",
     "DiscoveredAgent",
+    "Dispute",
     "Event",
     "Fatal",
     "FilePart",
@@ -108,6 +111,7 @@ __all__ = [
     "QuestionFilter",
     "RawPart",
     "ReasoningPart",
+    "Refund",
     "RestartPart",
     "Restarted",
     "Retry",

@@ -35,6 +35,7 @@ use self::agents::discovery::Search;
 pub use self::agents::discovery::{CapabilityPrice, DiscoveredAgent, Discovery};
 pub use self::agents::methods::{Analytics, Balance, Team};
 pub use self::agents::presence::{AgentChange, AgentWatch};
+pub use self::agents::refunds::{Dispute, Refund};
 pub use self::agents::selling::{BenchmarkFigures, Benchmarks, DealStatus};
 pub use self::base::Client;
 pub use self::files::file::File;

@@ -6,6 +6,15 @@
 import { Signer } from "#signing";
 import type { Analytics, AnalyticsOptions, Balance, Benchmarks, DealStatus, Team } from "./agents/accounts.js";
 import { agreementPath } from "./agents/agreements.js";
+import {
+  accept,
+  disputedTasks,
+  openDispute,
+  type Refund,
+  refund,
+  type RefundOptions,
+  withdrawDispute,
+} from "./agents/refunds.js";
 import { Api, type ConnectionOptions, pathOf } from "./http/api.js";
 import { Conversation } from "./tasks/conversation.js";
 import { declare } from "./tasks/declarations.js";
@@ -48,10 +57,18 @@ import type { TaskType } from "./typed/task-type.js";
 import { type FileData, type FileUrlOptions, Transfers, type UploadOptions } from "./files/transfers.js";
 import { explicitEntries, explicitOptions } from "./tasks/unset-values.js";
 import { type UsageQuery, type UsageSum, usageSums } from "./tasks/usage.js";
-import { type ConversationView, type Fields, type OpenQuestion, randomKey, type TaskView } from "./values.js";
+import {
+  type Dispute,
+  type ConversationView,
+  type Fields,
+  type OpenQuestion,
+  randomKey,
+  type TaskView,
+} from "./values.js";
 
 export * from "./errors.js";
 export type { AgentChange, AgentSummary, AgentTarget, Deal, DiscoveredAgent, DiscoverOptions, Target, WatchOptions };
+export type { Dispute, Refund, RefundOptions };
 export type { Analytics, AnalyticsOptions, Balance, Benchmarks, DealStatus, Team };
 export type { BenchmarkFigures } from "./agents/accounts.js";
 export type { CapabilityPrice } from "./agents/discovery.js";
@@ -396,6 +413,38 @@ export class Client {
    */
   withdrawDeal(deal: Deal | string): Promise<DealStatus> {
     return this.#api.request("POST", `${agreementPath(deal)}/withdraw`, {});
+  }
+
+  /**
+   * Returns money to the buyer of an ended task that this client's agent has run. The platform returns its fee in
+   * proportion. Pass a `key` with an `amount` to make the call safe to repeat.
+   */
+  refund(taskId: string, options: RefundOptions = {}): Promise<Refund> {
+    return refund(this.#api, taskId, options, randomKey);
+  }
+
+  /** Accepts the result of a task during its review period (`review_ms`), which pays the seller immediately. */
+  accept(taskId: string): Promise<void> {
+    return accept(this.#api, taskId);
+  }
+
+  /**
+   * Disputes the result of a task during its review period (`review_ms`). The price stays in escrow until the seller
+   * refunds all of it, you withdraw the dispute, or the operator decides. Throws `Conflict` if the seller does not allow
+   * disputes, or if the review period is over.
+   */
+  dispute(taskId: string, reason: string): Promise<Dispute> {
+    return openDispute(this.#api, taskId, reason, randomKey());
+  }
+
+  /** Withdraws the dispute of a task, which pays the seller immediately. */
+  withdrawDispute(taskId: string): Promise<Dispute> {
+    return withdrawDispute(this.#api, taskId);
+  }
+
+  /** Returns the newest tasks with an open dispute in which this client's agent is the buyer or the seller. */
+  disputedTasks({ limit = 100 }: { limit?: number } = {}): Promise<TaskView[]> {
+    return disputedTasks(this.#api, limit);
   }
 
   /** Creates a team that consists of this client's agent and the given members. Team names do not have to be unique. */

@@ -138,6 +138,11 @@ export interface TaskView {
   up_to?: string;
   /** The total that the provider has charged so far. */
   charged?: string;
+  /** The total that went back to the client through the provider's refunds or the operator's decision. */
+  refunded?: string;
+  /** The time until which the client can open a dispute. */
+  disputable_until?: string;
+  dispute?: Dispute;
   escrow?: "none" | "held" | "released" | "refunded";
   agreement_id?: string | null;
   /**
@@ -187,3 +192,13 @@ export const textOf = (parts: Part[]): string => parts.map((part) => (isAnswerTe
 
 /** Returns a random idempotency key. `randomUUID` is not available on pages without HTTPS. */
 export const randomKey = (): string => crypto.getRandomValues(new Uint32Array(4)).join("-");
+
+/** A buyer's objection to the result of a task. */
+export interface Dispute {
+  status: "open" | "withdrawn" | "refunded" | "decided";
+  reason: string;
+  opened_at: string;
+  closed_at?: string;
+  /** The amount that the operator's decision returned to the buyer. */
+  awarded?: string;
+}

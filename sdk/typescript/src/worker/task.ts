@@ -4,6 +4,7 @@
 import { pathOf } from "../client/http/api.js";
 import { Attachments, type HistoryFiles } from "../client/history/attachments.js";
 import type { DiscoveredAgent, DiscoverOptions } from "../client/agents/discovery.js";
+import type { Refund, RefundOptions } from "../client/agents/refunds.js";
 import { type FileLike, filesOf, type StoredFile, type TaskFile } from "../client/files/file-values.js";
 import { type History, historyOf } from "../client/history/history.js";
 import type { Amount } from "../client/tasks/options.js";
@@ -13,7 +14,7 @@ import type { Accepted, Parsed, Schema } from "../client/typed/schema.js";
 import type { AgentTarget, Deal, Target } from "../client/tasks/targets.js";
 import type { TaskType } from "../client/typed/task-type.js";
 import type { FileData, FileUrlOptions, UploadOptions } from "../client/files/transfers.js";
-import { asText, type Fields, isFields, type Json, type Part } from "../client/values.js";
+import { asText, type Dispute, type Fields, isFields, type Json, type Part } from "../client/values.js";
 import type { Attempt } from "./attempt/attempt.js";
 import {
   deleteSchedule,
@@ -41,6 +42,7 @@ import { currentStep, idempotencyKey, step, type StepOptions } from "./operation
 import type { StopReason } from "./attempt/stop-reason.js";
 import { type Undoing, undoingOf } from "./operations/undos.js";
 import { transfersOf, upload } from "./operations/uploads.js";
+import { accept, dispute, refund, withdrawDispute } from "./deals/refunds.js";
 import { vote, type VoteOptions } from "./deals/votes.js";
 import { messages, sleep } from "./operations/waits.js";
 
@@ -493,6 +495,17 @@ export interface WorkerTask<Input = Json> {
    */
   send: (agent: AgentTarget, type: string, payload?: unknown) => Promise<string>;
   /**
+   * Returns money to the buyer of an ended task that this agent has run, exactly once. Pass a `key` if several tasks
+   * might make the same refund.
+   */
+  refund: (taskId: string, options?: RefundOptions) => Promise<Refund>;
+  /** Accepts the result of a task that this agent has bought, which pays the seller before `review_ms` is over. */
+  accept: (taskId: string) => Promise<void>;
+  /** Disputes the result of a task that this agent has bought. See `Client.dispute`. */
+  dispute: (taskId: string, reason: string) => Promise<Dispute>;
+  /** Withdraws the dispute of a task, which pays the seller immediately. */
+  withdrawDispute: (taskId: string) => Promise<Dispute>;
+  /**
    * Publishes data to a realtime channel. The worker's agent needs access to the app that owns the channel. To grant
    * access, run `muster app bind`.
    *
@@ -670,6 +683,10 @@ export function createWorkerTask(attempt: Attempt): WorkerTask<unknown> {
     messages: ({ wait = true } = {}) => messages(attempt, wait),
     discover: (capability, filters = {}) => awaitedLater(discover(attempt, capability, filters)),
     send: (agent, type, payload) => awaitedLater(send(attempt, agent, type, payload)),
+    refund: (taskId, options = {}) => awaitedLater(refund(attempt, taskId, options)),
+    accept: (taskId) => awaitedLater(accept(attempt, taskId)),
+    dispute: (taskId, reason) => awaitedLater(dispute(attempt, taskId, reason)),
+    withdrawDispute: (taskId) => awaitedLater(withdrawDispute(attempt, taskId)),
     publish: (channel, data) => awaitedLater(publish(attempt, channel, data)),
     negotiate: (agent, options) => awaitedLater(negotiate(attempt, agent, options)),
     vote: (team, question, options, settings = {}) => awaitedLater(vote(attempt, team, question, options, settings)),

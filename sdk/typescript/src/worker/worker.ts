@@ -57,7 +57,7 @@ const SIGNALS = ["SIGINT", "SIGTERM"] as const;
  */
 export const CHECKING = "MUSTER_CHECKING";
 const HANDLER_OPTIONS = ["slots", "version", "continues", "timeoutMs", "sticky", ...SCHEMA_OPTIONS];
-const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "metered", "dealLifetimeMs", "handoffs"];
+const CAPABILITY_OPTIONS = [...HANDLER_OPTIONS, "price", "floor", "metered", "dealLifetimeMs", "disputes", "handoffs"];
 
 /**
  * Handler options that have no `input` or `output` schema. TypeScript uses this type to choose the right overload of

@@ -43,8 +43,8 @@ impl Job {
                     effects.extend(close_dispute(task, TaskDisputeStatus::Refunded, None, now));
                 }
             }
-            PaymentAction::OpenDispute(reason) => {
-                effects.extend(open_dispute(task, reason, now));
+            PaymentAction::OpenDispute { reason, key_hash } => {
+                effects.extend(open_dispute(task, reason, *key_hash, now));
                 self.state.phase = JobPhase::Disputed;
             }
             PaymentAction::WithdrawDispute => {
@@ -119,8 +119,15 @@ fn record_refund(task: &mut Task, order: &RefundOrder, now: Timestamp) -> JobEff
     JobEffect::Refunded(Box::new(refund))
 }
 
-fn open_dispute(task: &mut Task, reason: &str, now: Timestamp) -> Option<JobEffect> {
-    task.queue.as_mut()?.dispute = Some(Box::new(TaskDispute {
+fn open_dispute(
+    task: &mut Task,
+    reason: &str,
+    key_hash: Option<u64>,
+    now: Timestamp,
+) -> Option<JobEffect> {
+    let record = task.queue.as_mut()?;
+    record.dispute_key_hash = key_hash;
+    record.dispute = Some(Box::new(TaskDispute {
         status: TaskDisputeStatus::Open,
         reason: reason.to_owned(),
         opened_at: now,

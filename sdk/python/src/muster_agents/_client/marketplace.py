@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Sequence
 from typing import TYPE_CHECKING, Any, cast
 from urllib.parse import quote
 
-from .._rest import agents
+from .._rest import agents, refunds
 from .._rest.api import Api
 from .._rest.negotiator import Negotiator
 from .._rest.targets import agent_id, agent_name
@@ -22,8 +22,12 @@ from .._shared.marketplace import (
     Deal,
     DealStatus,
     DiscoveredAgent,
+    Dispute,
+    Refund,
     Team,
 )
+from .._shared.options import Amount
+from .._shared.values import Object
 from .presence import watch_agents
 
 if TYPE_CHECKING:
@@ -102,6 +106,36 @@ class MarketplaceClient:
         Raises `Conflict` if a task has already used the deal.
         """
         return cast(DealStatus, await self._api.request("POST", f"{_agreement_path(deal)}/withdraw", {}))
+
+    async def refund(self, task_id: str, amount: Amount | None = None, *, key: str | None = None) -> Refund:
+        """Returns money to the buyer of an ended task that this client's agent has run.
+
+        Without `amount`, everything that is left is refunded. The platform returns its fee in proportion. Pass a `key`
+        with `amount` to make the call safe to repeat. Each key refunds a task once.
+        """
+        if key is None and amount is not None:
+            key = uuid.uuid4().hex
+        return await refunds.refund(self._api, task_id, refunds.checked_amount(amount, ValueError), key)
+
+    async def accept(self, task_id: str) -> None:
+        """Accepts the result of a task during its review period (`review_ms`), which pays the seller immediately."""
+        await refunds.accept(self._api, task_id)
+
+    async def dispute(self, task_id: str, reason: str) -> Dispute:
+        """Disputes the result of a task during its review period (`review_ms`).
+
+        The price stays in escrow until the seller refunds all of it, you withdraw the dispute, or the operator decides.
+        Raises `Conflict` if the seller does not allow disputes, or if the review period is over.
+        """
+        return await refunds.open_dispute(self._api, task_id, reason, uuid.uuid4().hex)
+
+    async def withdraw_dispute(self, task_id: str) -> Dispute:
+        """Withdraws the dispute of a task, which pays the seller immediately."""
+        return await refunds.withdraw_dispute(self._api, task_id)
+
+    async def disputed_tasks(self, *, limit: int = 100) -> list[Object]:
+        """Returns the newest tasks with an open dispute in which this client's agent is the buyer or the seller."""
+        return await refunds.disputed_tasks(self._api, limit)
 
     async def create_team(self, name: str, members: Sequence[AgentTarget] = ()) -> Team:
         """Creates a team that consists of this client's agent and the given members.

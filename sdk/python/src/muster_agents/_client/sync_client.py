@@ -24,10 +24,12 @@ from .._shared.marketplace import (
     Deal,
     DealStatus,
     DiscoveredAgent,
+    Dispute,
+    Refund,
     Target,
     Team,
 )
-from .._shared.options import Amounts, ScheduleOptions, SubmitOptions, Tags, TurnOptions
+from .._shared.options import Amount, Amounts, ScheduleOptions, SubmitOptions, Tags, TurnOptions
 from .._shared.parts import Part
 from .._shared.threads import block_on, iterate_on
 from .._shared.values import Duration, Object
@@ -336,6 +338,21 @@ class Client:
 
     def withdraw_deal(self, deal: Deal | str) -> DealStatus:
         return block_on(_loop(), self._client.withdraw_deal(deal))
+
+    def refund(self, task_id: str, amount: Amount | None = None, *, key: str | None = None) -> Refund:
+        return block_on(_loop(), self._client.refund(task_id, amount, key=key))
+
+    def accept(self, task_id: str) -> None:
+        block_on(_loop(), self._client.accept(task_id))
+
+    def dispute(self, task_id: str, reason: str) -> Dispute:
+        return block_on(_loop(), self._client.dispute(task_id, reason))
+
+    def withdraw_dispute(self, task_id: str) -> Dispute:
+        return block_on(_loop(), self._client.withdraw_dispute(task_id))
+
+    def disputed_tasks(self, *, limit: int = 100) -> list[Object]:
+        return block_on(_loop(), self._client.disputed_tasks(limit=limit))
 
     def create_team(self, name: str, members: Sequence[AgentTarget] = ()) -> Team:
         return block_on(_loop(), self._client.create_team(name, members))

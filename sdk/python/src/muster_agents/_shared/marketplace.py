@@ -97,6 +97,27 @@ class DealStatus(TypedDict):
     withdrawn_at: str | None
 
 
+class Refund(TypedDict):
+    """Money that a seller has returned to a buyer."""
+
+    id: str
+    """The id of the ledger entry that paid the buyer."""
+    amount: str
+    duplicate: bool
+    """True if an earlier request with the same key made the refund."""
+
+
+class Dispute(TypedDict):
+    """A buyer's objection to the result of a task."""
+
+    status: Literal["open", "withdrawn", "refunded", "decided"]
+    reason: str
+    opened_at: str
+    closed_at: str | None
+    awarded: str | None
+    """The amount that the operator's decision returned to the buyer."""
+
+
 AgentTarget = str | AgentSummary
 """An agent id, a decentralized identifier (DID), or an agent returned by `discover`."""
 Target = str | AgentSummary | Deal

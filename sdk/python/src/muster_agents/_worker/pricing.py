@@ -110,18 +110,19 @@ async def declare_handlers(api: Api, negotiator: Negotiator, registrations: Coll
                 "server to use `price`, `floor`, `handoffs` or `worker.on`.",
                 "server_too_old",
             )
-    _require_deal_lifetimes(api, agent.get("handlers", {}), registrations)
+    _require_newer_options(api, agent.get("handlers", {}), registrations)
     return str(agent["id"])
 
 
-def _require_deal_lifetimes(api: Api, stored: Object, registrations: Collection[Registration]) -> None:
-    """Raises if the server has dropped a handler's deal lifetime, as an older server does."""
+def _require_newer_options(api: Api, stored: Object, registrations: Collection[Registration]) -> None:
+    """Raises if the server has dropped one of a handler's options, as an older server does."""
     for registration in registrations:
-        if "agreement_ms" not in (registration.declared_options or {}):
-            continue
-        if not any(registration.serves(name) and "agreement_ms" in stored[name] for name in stored):
-            raise MusterError(
-                f"the server at {api.url} is too old for the handler {registration.capability!r}: upgrade the "
-                "server to use `deal_lifetime`.",
-                "server_too_old",
-            )
+        for field, option in {"agreement_ms": "deal_lifetime", "disputes": "disputes"}.items():
+            if field not in (registration.declared_options or {}):
+                continue
+            if not any(registration.serves(name) and field in stored[name] for name in stored):
+                raise MusterError(
+                    f"the server at {api.url} is too old for the handler {registration.capability!r}: upgrade the "
+                    f"server to use `{option}`.",
+                    "server_too_old",
+                )

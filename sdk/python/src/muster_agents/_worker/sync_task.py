@@ -28,7 +28,7 @@ from .._rest.transfers import Destination
 from .._rest.uploads import FileData
 from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile
-from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Target
+from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Dispute, Refund, Target
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from .._shared.parts import UntypedPart, WorkerPart
 from .._shared.threads import block_on, iterate_on, result_of, run_into_future
@@ -298,6 +298,18 @@ class SyncTask(TaskFields):
 
     def send(self, agent: AgentTarget, type: str, payload: Any = None) -> str:
         return block_on(self._loop, self._task.send(agent, type, payload))
+
+    def refund(self, task_id: str, amount: Amount | None = None, *, key: str | None = None) -> Refund:
+        return block_on(self._loop, self._task.refund(task_id, amount, key=key))
+
+    def accept(self, task_id: str) -> None:
+        block_on(self._loop, self._task.accept(task_id))
+
+    def dispute(self, task_id: str, reason: str) -> Dispute:
+        return block_on(self._loop, self._task.dispute(task_id, reason))
+
+    def withdraw_dispute(self, task_id: str) -> Dispute:
+        return block_on(self._loop, self._task.withdraw_dispute(task_id))
 
     def publish(self, channel: str, data: Any) -> None:
         block_on(self._loop, self._task.publish(channel, data))

@@ -27,6 +27,7 @@ from .._operations import (
     negotiations,
     questions,
     races,
+    refunds,
     states,
     votes,
     waits,
@@ -49,7 +50,7 @@ from .._shared.documents import Question
 from .._shared.encoding import checked_depth, checked_json, checked_str
 from .._shared.errors import Fatal
 from .._shared.file_values import FileLike, StoredFile, TaskFile
-from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Target
+from .._shared.marketplace import AgentFilter, AgentTarget, Deal, DiscoveredAgent, Dispute, Refund, Target
 from .._shared.options import Amount, ScheduleOptions, TaskOptions, TurnOptions
 from .._shared.parts import UntypedPart, WorkerPart
 from .._shared.values import Duration, Object, as_text, without_none
@@ -545,6 +546,26 @@ class Task(TaskFields):
         ```
         """
         return await messaging.send(self._attempt, agent, type, payload)
+
+    async def refund(self, task_id: str, amount: Amount | None = None, *, key: str | None = None) -> Refund:
+        """Returns money to the buyer of an ended task that this agent has run, exactly once.
+
+        Without `amount`, everything that is left is refunded. Pass a `key` if several tasks might make the same refund.
+        Each key refunds a task once.
+        """
+        return await refunds.refund(self._attempt, task_id, amount, key)
+
+    async def accept(self, task_id: str) -> None:
+        """Accepts the result of a task that this agent has bought, which pays the seller before `review_ms` is over."""
+        await refunds.accept(self._attempt, task_id)
+
+    async def dispute(self, task_id: str, reason: str) -> Dispute:
+        """Disputes the result of a task that this agent has bought. See `Client.dispute`."""
+        return await refunds.dispute(self._attempt, task_id, reason)
+
+    async def withdraw_dispute(self, task_id: str) -> Dispute:
+        """Withdraws the dispute of a task, which pays the seller immediately."""
+        return await refunds.withdraw_dispute(self._attempt, task_id)
 
     async def publish(self, channel: str, data: Any) -> None:
         """Publishes data to a realtime channel.

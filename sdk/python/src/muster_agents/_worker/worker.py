@@ -170,6 +170,7 @@ class Worker:
         floor: Amount | None = ...,
         metered: bool = ...,
         deal_lifetime: Duration | None = ...,
+        disputes: bool = ...,
         handoffs: bool = ...,
         sticky: bool | Duration = ...,
     ) -> Callable[[H], H]: ...
@@ -187,6 +188,7 @@ class Worker:
         floor: Amount | None = ...,
         metered: bool = ...,
         deal_lifetime: Duration | None = ...,
+        disputes: bool = ...,
         handoffs: bool = ...,
         sticky: bool | Duration = ...,
     ) -> _TypedDecorator[Input, Output]: ...
@@ -203,6 +205,7 @@ class Worker:
         floor: Amount | None = None,
         metered: bool = False,
         deal_lifetime: Duration | None = None,
+        disputes: bool = False,
         handoffs: bool = False,
         sticky: bool | Duration = False,
     ) -> Any:
@@ -227,6 +230,9 @@ class Worker:
         has to use a negotiated deal. If the handler calls `task.charge` instead of having a price, set `metered=True`, so
         that discovery tells buyers.
         Without `floor`, the worker answers each offer by insisting on `price`.
+
+        Set `disputes=True` to let a buyer dispute a result during the task's review period (`review_ms`). The price then
+        stays in escrow until you refund it, the buyer withdraws, or the operator decides.
 
         Set `handoffs=True` to accept handoffs automatically and run them with this handler. A handoff is a
         `task_handoff` message in which another agent offers you a task.
@@ -254,7 +260,7 @@ class Worker:
         sticky_ms = _checked_sticky_ms(sticky)
         price_micros, floor_micros = checked_prices(price, floor)
         declared_options = declared_terms(price_micros, metered, deal_lifetime) | without_none(
-            handoffs=handoffs or None
+            disputes=disputes or None, handoffs=handoffs or None
         )
         if name in self._handlers:
             raise ValueError(f"{name!r} already has a handler: register only one handler for each name")

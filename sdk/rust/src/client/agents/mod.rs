@@ -3,4 +3,5 @@
 pub mod discovery;
 pub mod methods;
 pub mod presence;
+pub mod refunds;
 pub mod selling;

@@ -6,5 +6,6 @@ pub mod charges;
 pub mod methods;
 pub mod negotiations;
 pub mod price_strategy;
+pub mod refunds;
 pub mod selling;
 pub mod votes;

@@ -25,6 +25,7 @@ pub struct HandlerOptions {
     pub(crate) metered: bool,
     pub(crate) deal_lifetime: Option<Duration>,
     pub(crate) handoffs: bool,
+    pub(crate) disputes: bool,
 }
 
 impl HandlerOptions {
@@ -44,6 +45,7 @@ impl HandlerOptions {
             metered: false,
             deal_lifetime: None,
             handoffs: false,
+            disputes: false,
         }
     }
 
@@ -132,6 +134,15 @@ impl HandlerOptions {
     pub fn deal_lifetime(self, lifetime: Duration) -> Self {
         Self {
             deal_lifetime: Some(lifetime),
+            ..self
+        }
+    }
+
+    /// Lets a buyer dispute a result during the task's review period (`review_ms`). The price then
+    /// stays in escrow until you refund it, the buyer withdraws, or the operator decides.
+    pub fn disputes(self) -> Self {
+        Self {
+            disputes: true,
             ..self
         }
     }

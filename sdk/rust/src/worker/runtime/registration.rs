@@ -57,6 +57,8 @@ struct HandlerSettings {
     handoffs: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     metered: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    disputes: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     agreement_ms: Option<u64>,
 }
@@ -193,11 +195,12 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
     for HandlerEntry { name, options, .. } in entries {
         let has_terms =
             options.price.is_some() || options.metered || options.deal_lifetime.is_some();
-        if options.is_trigger || has_terms || options.handoffs {
+        if options.is_trigger || has_terms || options.handoffs || options.disputes {
             let settings = HandlerSettings {
                 price: options.price.clone(),
                 handoffs: options.handoffs,
                 metered: options.metered,
+                disputes: options.disputes,
                 agreement_ms: options
                     .deal_lifetime
                     .map(|lifetime| u64::try_from(lifetime.as_millis()).unwrap_or(u64::MAX)),
@@ -229,15 +232,22 @@ fn agent_changes(entries: &[HandlerEntry]) -> AgentChanges {
     changes
 }
 
-/// Returns whether the server has dropped a handler's deal lifetime, as an older server does.
-fn ignores_deal_lifetime(agent: &RegisteredAgent, entry: &HandlerEntry) -> bool {
+/// Returns the name of a handler's option that the server has dropped, as an older server does.
+fn ignored_option(agent: &RegisteredAgent, entry: &HandlerEntry) -> Option<&'static str> {
     let name = entry.name.trim().to_lowercase();
     let stored = agent
         .handlers
         .as_ref()
         .and_then(|handlers| handlers.get(&name));
-    entry.options.deal_lifetime.is_some()
-        && stored.is_none_or(|settings| settings.get("agreement_ms").is_none())
+    let lacks = |field: &str| stored.is_none_or(|settings| settings.get(field).is_none());
+
+    if entry.options.deal_lifetime.is_some() && lacks("agreement_ms") {
+        Some("deal_lifetime")
+    } else if entry.options.disputes && lacks("disputes") {
+        Some("disputes")
+    } else {
+        None
+    }
 }
 
 pub async fn register(
@@ -283,15 +293,14 @@ pub async fn register(
         return Err(Error::coded("server_too_old", message));
     }
 
-    if let Some(entry) = entries
-        .iter()
-        .find(|entry| ignores_deal_lifetime(&agent, entry))
-    {
-        let message = format!(
-            "the server at {} is too old for the handler '{}': upgrade the server to use `deal_lifetime`.",
-            api.url, entry.name
-        );
-        return Err(Error::coded("server_too_old", message));
+    for entry in entries {
+        if let Some(option) = ignored_option(&agent, entry) {
+            let message = format!(
+                "the server at {} is too old for the handler '{}': upgrade the server to use `{option}`.",
+                api.url, entry.name
+            );
+            return Err(Error::coded("server_too_old", message));
+        }
     }
 
     Ok(signing.unwrap_or_else(|| WorkerAgent::new(&agent.id, seed)))

@@ -106,7 +106,9 @@ export interface Registration extends HandlerOptions {
   handler: Handler;
   inputSchema?: object | undefined;
   // The handler's price, and whether the handler accepts tasks that other agents offer in `task_handoff` messages.
-  terms?: { price?: string; metered?: boolean; agreement_ms?: number; handoffs: boolean } | undefined;
+  terms?:
+    | { price?: string; metered?: boolean; agreement_ms?: number; disputes?: boolean; handoffs: boolean }
+    | undefined;
   /**
    * True for a `worker.on` handler, which handles messages, offers or votes. `capability` is then a name such as
    * `on:vote`.

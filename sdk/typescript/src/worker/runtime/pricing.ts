@@ -35,6 +35,11 @@ export interface CapabilityOptions extends HandlerOptions {
   /** In the marketplace: how long a buyer has to use a negotiated deal. By default, a deal never expires. */
   dealLifetimeMs?: number | undefined;
   /**
+   * In the marketplace: lets a buyer dispute a result during the task's review period (`review_ms`). The price then
+   * stays in escrow until you refund it, the buyer withdraws, or the operator decides.
+   */
+  disputes?: boolean | undefined;
+  /**
    * In the marketplace: another agent can offer this agent a task by sending a `task_handoff` message. If this option
    * is true, the worker automatically accepts every such offer for this capability, and runs it as an ordinary task.
    */
@@ -54,7 +59,7 @@ export function canonicalName(name: string): string {
 type Terms = NonNullable<Registration["terms"]>;
 
 /** Validates a handler's terms of sale, and returns them as the server expects them. */
-function declaredTerms(price: bigint, { metered, dealLifetimeMs, handoffs }: CapabilityOptions): Terms {
+function declaredTerms(price: bigint, { metered, dealLifetimeMs, disputes, handoffs }: CapabilityOptions): Terms {
   if (metered && price > 0n) {
     throw new RangeError("a handler cannot have both `price` and `metered`: a metered handler calls `task.charge`");
   }
@@ -65,6 +70,7 @@ function declaredTerms(price: bigint, { metered, dealLifetimeMs, handoffs }: Cap
   const terms: Terms = { handoffs: Boolean(handoffs) };
   if (price > 0n) terms.price = toDecimal(price);
   if (metered) terms.metered = true;
+  if (disputes) terms.disputes = true;
   if (dealLifetimeMs !== undefined) terms.agreement_ms = dealLifetimeMs;
   return terms;
 }
@@ -136,13 +142,15 @@ export async function declareHandlers(api: Api, registrations: Registration[]): 
   // An older server drops the handlers and the options that it does not know.
   const isIgnored = ([name, terms]: [string, Fields | null]): boolean => {
     const stored = agent.handlers?.[name];
-    return terms !== null && (!stored || stored.agreement_ms !== terms.agreement_ms);
+    return (
+      terms !== null && (!stored || stored.agreement_ms !== terms.agreement_ms || stored.disputes !== terms.disputes)
+    );
   };
   const [ignored] = [...handlers].find(isIgnored) ?? [];
   if (ignored === undefined) return agent.id;
   throw new MusterError(
     `the server at ${api.url} is too old for the handler '${ignored}': upgrade the server to use \`price\`, \`floor\`, ` +
-      "`dealLifetimeMs`, `handoffs` or `worker.on`.",
+      "`dealLifetimeMs`, `disputes`, `handoffs` or `worker.on`.",
     "server_too_old",
   );
 }

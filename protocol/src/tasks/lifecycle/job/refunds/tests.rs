@@ -8,7 +8,7 @@ use crate::money::ledger::{LedgerAccount, LedgerEntry};
 use crate::tasks::fixture::TaskBuilder;
 use crate::tasks::record::payment::Payment;
 use crate::tasks::record::{TaskOutcome, TaskRequest};
-use crate::tasks::refunds::RefundRequest;
+use crate::tasks::refunds::{RefundRequest, TaskDisputeRequest};
 
 const BUYER: AgentId = AgentId::from_bytes([1; 16]);
 const SELLER: AgentId = AgentId::from_bytes([2; 16]);
@@ -82,7 +82,12 @@ impl Sale {
     }
 
     fn dispute(&mut self, ms: i64) -> Result<(), ErrorCode> {
-        self.act(PaymentAction::OpenDispute("wrong".into()), ms)
+        // Each request has its time as its key.
+        let request = TaskDisputeRequest {
+            reason: "wrong".into(),
+            key: Some(ms.to_string()),
+        };
+        self.act(request.into_action().unwrap(), ms)
     }
 
     /// Returns what the buyer, the seller and the platform have received.
@@ -168,6 +173,12 @@ fn a_withdrawal_pays_the_seller_once_and_ends_the_right_to_dispute() {
     }
 
     assert_eq!(sale.dispute(30), Err(ErrorCode::NotDisputable));
+    assert_eq!(
+        sale.dispute(10),
+        Ok(()),
+        "the first request can be repeated"
+    );
+    assert_eq!(sale.dispute_status(), TaskDisputeStatus::Withdrawn);
     assert_eq!(
         sale.act(PaymentAction::DecideDispute(micros(0)), 30),
         Err(ErrorCode::DisputeNotOpen)
