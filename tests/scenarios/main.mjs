@@ -5,12 +5,12 @@ import { readFileSync, writeFileSync } from "node:fs";
 import path from "node:path";
 import { parseArgs } from "node:util";
 import { forget, runFolder } from "../chaos/folders.mjs";
-import { runBatch } from "./lib/batch.mjs";
-import { generate, handlesErrors, hasSeller, isLongRunning } from "./lib/generate.mjs";
-import { Checkout, FEATURES, withoutFeatures, withoutRust } from "./lib/release.mjs";
-import { byKind, describe, trace } from "./lib/report.mjs";
-import { format, LANGUAGES } from "./lib/scenario.mjs";
-import { shrink } from "./lib/shrink.mjs";
+import { handlesErrors, hasSeller, isLongRunning } from "./lib/generate.mjs";
+import { Checkout, withoutRust } from "./lib/release.mjs";
+import { byKind, describe } from "./lib/report.mjs";
+import { LANGUAGES } from "./lib/scenario.mjs";
+import { SCENARIOS } from "./lib/suite.mjs";
+import { MARKETS } from "./owners/suite.mjs";
 
 const USAGE = `Usage: scripts/chaos scenarios [OPTION]… [FILE]…
 
@@ -19,11 +19,13 @@ const USAGE = `Usage: scripts/chaos scenarios [OPTION]… [FILE]…
   --library NAME       ${LANGUAGES.join(", ")}; by default the seed chooses
   --store NAME         embedded or postgres; by default both, and every eighth batch on a cluster
   --cluster            run all on three nodes, two of which are killed in turn
+  --owners             run markets of three or more owners instead of single handlers
   --market             run only the seeds whose scenarios deal with another owner
   --long-running       run only the seeds whose scenarios have cleanups and drains
   --errors             run only the seeds whose scenarios branch on errors, undo steps or vary their inputs
   --checkout FOLDER    use the Python and the built TypeScript library of another checkout, and no Rust worker
-  --without NAME,…     leave out what that checkout lacks: ${Object.keys(FEATURES).join(", ")}
+  --without NAME,…     leave out what that checkout lacks: ${Object.keys(SCENARIOS.features).join(", ")};
+                       with --owners: ${Object.keys(MARKETS.features).join(", ")}
   --minutes N          start no batch after this time, and fail if scenarios are left (40)
   --shrink-minutes N   the time for shrinking afterwards; 0 turns it off (10)
   --batch N            how many scenarios share their nodes (20)
@@ -37,7 +39,10 @@ function readOptions() {
     name,
     { type: "string" },
   ]);
-  const flags = ["cluster", "market", "long-running", "errors", "help"].map((name) => [name, { type: "boolean" }]);
+  const flags = ["cluster", "owners", "market", "long-running", "errors", "help"].map((name) => [
+    name,
+    { type: "boolean" },
+  ]);
   const options = Object.fromEntries([...strings, ...flags]);
   const { values, positionals } = parseArgs({ options, allowPositionals: true });
   for (const [name, standard] of Object.entries(NUMBERS)) {
@@ -48,14 +53,18 @@ function readOptions() {
   }
   // The Rust interpreter compiles only with the library of its own checkout.
   const languages = LANGUAGES.filter((language) => !values.checkout || language !== "rust");
+  const saved = positionals.map((file) => JSON.parse(readFileSync(file, "utf8")).scenario);
+  const suite = values.owners || saved.some(({ setup }) => setup.parties) ? MARKETS : SCENARIOS;
+  if (values.owners && (values.market || values["long-running"] || values.errors))
+    throw new Error("--owners cannot be combined with --market, --long-running or --errors.");
   const without = values.without?.split(",") ?? [];
-  const unknown = without.find((feature) => !(feature in FEATURES));
+  const unknown = without.find((feature) => !(feature in suite.features));
   if (unknown) throw new Error(`--without does not know ${unknown}.`);
   const stores = values.cluster ? ["postgres"] : ["embedded", "postgres"];
   for (const [name, choices] of Object.entries({ library: languages, store: stores })) {
     if (values[name] && !choices.includes(values[name])) throw new Error(`--${name} must be ${choices.join(" or ")}.`);
   }
-  return { ...values, without, files: positionals };
+  return { ...values, without, saved, suite };
 }
 
 const chunks = (items, size) =>
@@ -69,7 +78,7 @@ async function inParallel(items, jobs, work) {
   await Promise.all(Array.from({ length: jobs }, job));
 }
 
-function save(folder, name, result) {
+function save({ format, trace }, folder, name, result) {
   const file = path.join(folder, name.replace(/\W+/g, "-"));
   writeFileSync(`${file}.json`, JSON.stringify(result));
   writeFileSync(`${file}.txt`, `${format(result.scenario)}\n\n${trace(result)}\n`);
@@ -84,9 +93,9 @@ async function search(scenarios, options, folder) {
     const shape = options.cluster ? "cluster" : (options.store ?? MIX[place % MIX.length]);
     const title = `Seeds ${batch[0].seed} to ${batch.at(-1).seed}, ${shape}`;
     try {
-      const { results, nodeKills } = await runBatch(batch, shape, { checkout: options.checkout });
+      const { results, nodeKills } = await options.suite.runBatch(batch, shape, { checkout: options.checkout });
       const bad = results.filter(({ error, violations }) => error || violations.length > 0);
-      for (const result of bad) save(folder, `seed ${result.scenario.seed}`, result);
+      for (const result of bad) save(options.suite, folder, `seed ${result.scenario.seed}`, result);
       failed.push(...bad);
       passed += results.length - bad.length;
       const kills = nodeKills ? ` with ${nodeKills} killed nodes` : "";
@@ -98,12 +107,12 @@ async function search(scenarios, options, folder) {
   return { failed, passed };
 }
 
-async function shrinkResult(result, kind, { batch: batchSize, checkout }, end) {
+async function shrinkResult(result, kind, { batch: batchSize, checkout, suite }, end) {
   const failing = new Map();
-  const smallest = await shrink(result.scenario, async (candidates) => {
+  const smallest = await suite.shrink(result.scenario, async (candidates) => {
     for (const batch of chunks(candidates, batchSize)) {
       if (Date.now() > end) break;
-      for (const one of (await runBatch(batch, result.shape, { wanted: kind, checkout })).results) {
+      for (const one of (await suite.runBatch(batch, result.shape, { wanted: kind, checkout })).results) {
         if (one.violations.some((found) => found.kind === kind)) failing.set(JSON.stringify(one.scenario), one);
       }
     }
@@ -121,14 +130,11 @@ function seedsOf({ seed: first, count, market, "long-running": longRunning, erro
 }
 
 async function main(options) {
-  const { files, library } = options;
-  const saved = files.map((file) => ({
-    ...JSON.parse(readFileSync(file, "utf8")).scenario,
-    ...(library && { language: library }),
-  }));
-  const chosen = files.length > 0 ? saved : seedsOf(options).map((seed) => generate(seed, library));
+  const { suite, library } = options;
+  const saved = options.saved.map((scenario) => ({ ...scenario, ...(library && { language: library }) }));
+  const chosen = saved.length > 0 ? saved : seedsOf(options).map((seed) => suite.generate(seed, library));
   const scenarios = chosen
-    .map((scenario) => withoutFeatures(scenario, options.without))
+    .map((scenario) => suite.withoutFeatures(scenario, options.without))
     .map((scenario) => (options.checkout ? withoutRust(scenario) : scenario));
   const folder = runFolder("violations");
   console.log(`Failed scenarios and their traces are saved in ${folder}.`);
@@ -142,14 +148,14 @@ async function main(options) {
     } catch (error) {
       console.log(`"${kind}" could not be shrunk: ${error.message}`);
     }
-    save(folder, kind, results[0]);
+    save(suite, folder, kind, results[0]);
   });
   for (const [kind, results] of groups) {
     const seeds = results
       .slice(0, 8)
       .map(({ scenario }) => scenario.seed)
       .join(", ");
-    console.log(`\n${describe(results[0], kind)}`);
+    console.log(`\n${describe(results[0], kind, suite.format)}`);
     console.log(`     Scenarios: ${results.length}. Seeds: ${seeds}.`);
   }
   for (const { scenario, error } of failed.filter((result) => result.error))

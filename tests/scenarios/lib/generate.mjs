@@ -18,12 +18,12 @@ const IN_CHATS = ["post", "title", "messages"];
 /** None is a multiple of a skip, so no timer ends close to an action. The last is beyond the default deadline. */
 const DAYS = [1, 2, 5, 9];
 
-function diceOf(seed) {
+export function diceOf(seed) {
   const dice = random(seed);
   return {
     ...dice,
     some: (least, most, make) => Array.from({ length: dice.between(least, most) }, () => make()),
-    maybe: (chance, value) => (dice.next() < chance ? value : undefined),
+    maybe: (chance, value, otherwise) => (dice.next() < chance ? value : otherwise),
   };
 }
 

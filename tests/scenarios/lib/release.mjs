@@ -4,7 +4,11 @@ import path from "node:path";
 import { librariesOf, projectWith } from "../../compat/libraries.mjs";
 import { scriptWorker } from "../../compat/story/workers.mjs";
 
-const INTERPRETER_FILES = ["libraries/programs/program.mjs", "libraries/lib/script.mjs"];
+const INTERPRETER_FILES = [
+  "libraries/programs/program.mjs",
+  "libraries/programs/traders.mjs",
+  "libraries/lib/script.mjs",
+];
 
 /** For each feature that a release may lack: whether a field of a scenario uses that feature. */
 export const FEATURES = {

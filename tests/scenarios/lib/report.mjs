@@ -12,9 +12,9 @@ export function byKind(results) {
   return [...groups].sort(([a], [b]) => a.localeCompare(b, "en", { numeric: true }));
 }
 
-export function describe({ scenario, shape, violations }, kind) {
+export function describe({ scenario, shape, violations }, kind, formatScenario = format) {
   const { detail } = violations.find((found) => found.kind === kind);
-  return `${kind}${detail ? ` (${detail})` : ""}\n${`${shape}, ${format(scenario)}`.replace(/^/gm, "    ")}`;
+  return `${kind}${detail ? ` (${detail})` : ""}\n${`${shape}, ${formatScenario(scenario)}`.replace(/^/gm, "    ")}`;
 }
 
 function showTask(task) {

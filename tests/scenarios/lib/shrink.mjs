@@ -33,15 +33,19 @@ const OPTIONAL = [
   "reference",
 ];
 const BODY_LENGTH_MIN = { race: 2, all: 1, map: 1, catch: 1, cleanup: 1, rethrow: 1, finally: 1, message: 1 };
-const without = (object, field) => Object.fromEntries(Object.entries(object).filter(([name]) => name !== field));
+export const without = (object, field) => Object.fromEntries(Object.entries(object).filter(([name]) => name !== field));
 
 export const sizeOf = ({ setup, handler, actions }) => JSON.stringify([setup, handler, actions]).length;
 
 /** An edit that replaces an operation or action by a list of them. Edits go by id, so they can be combined. */
-function replacing(id, replace) {
+export function replacing(id, replace) {
   const edit = (list) =>
     list.flatMap((item) => (item.id === id ? replace(item) : [item.body ? { ...item, body: edit(item.body) } : item]));
-  return (scenario) => ({ ...scenario, handler: edit(scenario.handler), actions: edit(scenario.actions) });
+  return (scenario) => ({
+    ...scenario,
+    handler: scenario.handler && edit(scenario.handler),
+    actions: edit(scenario.actions),
+  });
 }
 
 const removals = ({ handler, actions }) => [...actions, ...flatten(handler)].map(({ id }) => replacing(id, () => []));
@@ -77,9 +81,12 @@ export function isWellFormed({ setup, handler }) {
   });
 }
 
+/** Each of the `rounds` lists the edits to try on a scenario. */
+const GRAMMAR = { rounds: [removals, simplifications], isWellFormed };
+
 /** Tries each edit alone, and then those that kept the failure together. Returns the smallest scenario that failed. */
-async function applyBest(scenario, allEdits, whichFail) {
-  const edits = allEdits.filter((edit) => isWellFormed(edit(scenario)));
+async function applyBest(scenario, allEdits, whichFail, grammar) {
+  const edits = allEdits.filter((edit) => grammar.isWellFormed(edit(scenario)));
   const verdicts = await whichFail(edits.map((edit) => edit(scenario)));
   const harmless = edits
     .filter((_, place) => verdicts[place])
@@ -87,7 +94,7 @@ async function applyBest(scenario, allEdits, whichFail) {
   const chain = [scenario];
   for (const edit of harmless) {
     const next = edit(chain.at(-1));
-    if (isWellFormed(next) && sizeOf(next) < sizeOf(chain.at(-1))) chain.push(next);
+    if (grammar.isWellFormed(next) && sizeOf(next) < sizeOf(chain.at(-1))) chain.push(next);
   }
   if (chain.length <= 2 || (await whichFail(chain.slice(-1)))[0]) return chain.at(-1);
   return chain[2 + (await whichFail(chain.slice(2, -1))).lastIndexOf(true)];
@@ -99,7 +106,7 @@ async function applyBest(scenario, allEdits, whichFail) {
  * @param {import("./scenario.mjs").Scenario} scenario
  * @param {(candidates: import("./scenario.mjs").Scenario[]) => Promise<boolean[]>} whichFail
  */
-export async function shrink(scenario, whichFail) {
+export async function shrink(scenario, whichFail, grammar = GRAMMAR) {
   const verdicts = new Map();
   async function remembering(candidates) {
     const keys = candidates.map((candidate) => JSON.stringify(candidate));
@@ -110,7 +117,7 @@ export async function shrink(scenario, whichFail) {
   }
   for (let best = scenario; ; ) {
     const before = best;
-    for (const editsOf of [removals, simplifications]) best = await applyBest(best, editsOf(best), remembering);
+    for (const editsOf of grammar.rounds) best = await applyBest(best, editsOf(best), remembering, grammar);
     if (best === before) return best;
   }
 }

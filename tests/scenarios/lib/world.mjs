@@ -37,8 +37,9 @@ export class World {
   /**
    * @param {keyof SHAPES} shape
    * @param {import("./release.mjs").Checkout} [checkout] Has the workers' libraries, if they are not today's.
+   * @param {string[]} [settings] Further settings of the nodes.
    */
-  static async start(shape, checkout) {
+  static async start(shape, checkout, settings = []) {
     const world = Object.assign(new World(), { folder: runFolder("scenarios"), checkout });
     // Every batch begins early on the first of a month, so the periods of rules do not depend on the real date.
     world.#moveClock(Date.UTC(new Date().getUTCFullYear() + 1, 2, 1, 2) - Date.now());
@@ -48,7 +49,7 @@ export class World {
       folder: world.folder,
       network: "loopback",
       redis: false,
-      set: ["drills.enabled=true", ...SHORT_GRACE.set, ...RETENTION],
+      set: ["drills.enabled=true", ...SHORT_GRACE.set, ...RETENTION, ...settings],
       environment: { ...world.environment, ...NO_CERTIFICATES },
     });
     // Callers use the one node that is never killed, so the checker knows which requests were acknowledged.

@@ -1,0 +1,236 @@
+// Runs one market, and writes down everything that can be observed.
+
+import { randomBytes, randomUUID } from "node:crypto";
+import { sleep, until } from "../../harness/server.mjs";
+import { isOpen } from "../lib/scenario.mjs";
+import { GIVE_UP_MS } from "../lib/world.mjs";
+import { ACTIONS, finish } from "./actions.mjs";
+import { check, isConclusive } from "./checker/check.mjs";
+import { CHORE, GOODS, operationsOf } from "./market.mjs";
+import { Party } from "./party.mjs";
+
+/** The market is first read several times in quick succession, and then once a second. */
+const QUICK_READS = 8;
+/**
+ * How many slow reads in a row must be equal before a violation counts. Something that has yet to happen gets longer,
+ * because the server may keep a task from a worker that has lost it for 30 seconds.
+ */
+const PATIENCE = { wrong: 5, overdue: 45 };
+
+class Ended extends Error {}
+
+export class MarketRun {
+  /** @type {import("./checker/model.mjs").Entry[]} */
+  log = [];
+  /** The market's tasks when they were last read, by the ids of their operations. */
+  tasks = new Map();
+  /** The request and the task of each order that was placed over REST, and the agreement of each `agree`. */
+  placed = new Map();
+  /** The search that the next reading of the market includes. */
+  search;
+  /** The parties that have unregistered their message handler. */
+  mailboxes = new Set();
+  #suffix = randomBytes(5).toString("hex");
+  #warningsOfUnpaid = new Map();
+  #isAtRest = false;
+
+  /**
+   * @param {{ world: import("../lib/world.mjs").World, hosts: import("./hosts.mjs").Hosts, shopper: object }} shared
+   * @param {import("./market.mjs").Market} market
+   * @param {string} [wanted] The run ends at the first violation of this kind.
+   */
+  constructor(shared, market, wanted) {
+    Object.assign(this, shared, { market, wanted });
+    this.operations = operationsOf(market);
+    this.operator = { token: this.world.node.adminToken };
+    const parties = Object.entries(market.setup.parties);
+    this.parties = new Map(parties.map(([name, setup]) => [name, new Party(this, name, setup)]));
+  }
+
+  async play() {
+    try {
+      for (const party of this.parties.values()) await party.open();
+      for (const action of this.market.actions) await this.act(this.operations.get(action.id));
+      await finish(this);
+    } catch (error) {
+      if (!(error instanceof Ended)) this.note("error", { message: error.stack });
+    } finally {
+      for (const party of this.parties.values()) party.abandon();
+    }
+    // Stopping workers may still print lines.
+    return [...this.log];
+  }
+
+  async act(action) {
+    if (!action.rush) await this.settle();
+    await ACTIONS[action.kind](this, action);
+  }
+
+  /** Markets share their nodes, so each has its own names for capabilities and agents. */
+  unique(name) {
+    return `${name}-${this.#suffix}`;
+  }
+
+  nameOf(agentId) {
+    return [...this.parties.values()].find(({ id }) => id === agentId)?.name;
+  }
+
+  note(type, fields) {
+    this.#isAtRest = false;
+    this.log.push({ type, ...fields });
+    return this.log.at(-1);
+  }
+
+  /** Takes a line from a worker. */
+  hear({ type, ...fields }) {
+    this.note(type, fields);
+    if (type === "started") this.world.killNode();
+  }
+
+  /** A request below /api/v1, by default from the operator. It is repeated while the node is unavailable. */
+  request(route, body, credential = this.operator) {
+    const [method, path] = route.split(" ");
+    const send = async () => {
+      const answer = await this.world.node.request(method, `/api/v1${path}`, { ...credential, body });
+      const code = answer.error?.code.toLowerCase();
+      const isOutage = answer.status === 503 && code !== "agent_unavailable";
+      return !isOutage && { ...answer, code, ok: answer.status < 300 };
+    };
+    return until(route, send, GIVE_UP_MS, 1_000);
+  }
+
+  async ok(...request) {
+    const { ok, data, text } = await this.request(...request);
+    if (!ok) throw new Error(`${request[0]}: ${text}`);
+    return data;
+  }
+
+  /** Notes a request with its result. The entry comes first, because workers may react before the response arrives. */
+  async attempt(type, fields, ...request) {
+    const entry = this.note(type, fields);
+    const answer = await this.request(...request);
+    Object.assign(entry, { ok: answer.ok, code: answer.code, message: answer.error?.message });
+    return answer;
+  }
+
+  /** @param {"credit" | "debit"} type */
+  moveMoney(type, party, amount) {
+    const body = { agent_id: party.id, amount, reference: randomUUID() };
+    return this.attempt(type, { party: party.name, amount }, `POST /admin/ledger/${type}`, body);
+  }
+
+  async readBalances() {
+    const balances = {};
+    for (const { account, available, held } of await this.ok(`GET /admin/ledger/balances?q=${this.#suffix}`)) {
+      balances[this.nameOf(account.id)] = { available, held };
+    }
+    return balances;
+  }
+
+  async #readTasks() {
+    const ordered = new Set([...this.operations.values()].map(({ kind, good }) => kind === "order" && good));
+    const tasks = [];
+    for (const capability of [CHORE, ...GOODS.filter((good) => ordered.has(good))]) {
+      tasks.push(...(await this.ok(`GET /tasks?capability=${this.unique(capability)}&descendants=true&limit=100`)));
+    }
+    this.tasks = new Map(tasks.map((task) => [task.input.op, task]));
+
+    const shown = [];
+    for (const task of tasks.reverse()) {
+      const { id, input, status, waiting_for, escrow, price, up_to, charged, error } = task;
+      const ending = error && { type: error.type, message: error.message };
+      const warned = Number(price) > 0 && escrow === "none" ? await this.#readWarnings(task) : undefined;
+      shown.push({ op: input.op, id, status, waiting_for, escrow, price, up_to, charged, error: ending, warned });
+    }
+    return shown;
+  }
+
+  /** Whether both sides of an unpaid order are told so, as far as they can still ask. */
+  async #readWarnings({ id, input }) {
+    if (this.#warningsOfUnpaid.has(id)) return this.#warningsOfUnpaid.get(id);
+    const { actor, provider } = this.operations.get(input.op);
+    let areWarned = true;
+    for (const party of [actor, provider].map((name) => this.parties.get(name)).filter(({ gone }) => !gone)) {
+      const { data } = await this.request(`GET /tasks/${id}`, undefined, party.asTrader);
+      areWarned &&= Boolean(data?.warnings?.some(({ code }) => code === "price_unpaid"));
+    }
+    this.#warningsOfUnpaid.set(id, areWarned);
+    return areWarned;
+  }
+
+  /** The results of a search by a stranger, the cheapest first. */
+  async discover({ good, maxPrice, online }) {
+    const filters = {
+      sort_by: "price",
+      ...(maxPrice && { max_price: maxPrice }),
+      ...(online && { online_only: true }),
+    };
+    const query = new URLSearchParams({ capability: this.unique(good), ...filters });
+    const agents = await this.ok(`GET /agents/discover?${query}`, undefined, this.shopper);
+    return agents.map(({ id, price, pricing, base_price, online: isOnline }) => ({
+      party: this.nameOf(id),
+      price,
+      pricing,
+      basePrice: base_price,
+      isOnline,
+    }));
+  }
+
+  /** The operations whose messages wait in a mailbox, and not in a task. */
+  async #readMailboxes() {
+    const waiting = [];
+    for (const { id, asTrader } of [...this.mailboxes].filter(({ gone }) => !gone)) {
+      const messages = await this.ok(`GET /messages?to_agent_id=${id}&status=queued&limit=100`, undefined, asTrader);
+      for (const message of messages) {
+        const { ok, data } = await this.request(`GET /tasks/${message.id}`, undefined, asTrader);
+        if (!ok || !isOpen(data)) waiting.push(message.payload?.op);
+      }
+    }
+    return waiting;
+  }
+
+  async #read() {
+    return {
+      type: "settled",
+      tasks: await this.#readTasks(),
+      balances: await this.readBalances(),
+      mailboxes: await this.#readMailboxes(),
+      search: this.search && { ...this.search, results: await this.discover(this.search) },
+    };
+  }
+
+  /**
+   * Reads the market until its state keeps all guarantees, or until a state that violates one no longer changes. The checker
+   * therefore also decides when the market has come to rest.
+   */
+  async settle() {
+    if (this.#isAtRest) return;
+    const begun = Date.now();
+    const known = check(this.market, this.log).length;
+    let previous = "";
+    let equalReads = 0;
+
+    for (let reads = 0; ; reads += 1) {
+      this.hosts.throwIfCrashed();
+      for (const party of this.parties.values()) await party.restartIfFailed();
+      const lines = this.log.length;
+      const state = await this.#read();
+      const text = JSON.stringify([state, this.log.length]);
+      equalReads = text === previous ? equalReads + 1 : 0;
+      previous = text;
+
+      const violations = check(this.market, [...this.log, state]);
+      const isOverdue = violations.some((violation) => violation.isOverdue);
+      const isClean = violations.length === known && lines === this.log.length;
+      if (isClean || equalReads >= QUICK_READS + (isOverdue ? PATIENCE.overdue : PATIENCE.wrong)) {
+        this.log.push(state);
+        this.search = undefined;
+        this.#isAtRest = true;
+        if (isConclusive(violations) || violations.some(({ kind }) => kind === this.wanted)) throw new Ended();
+        return;
+      }
+      if (Date.now() - begun > GIVE_UP_MS) throw new Error("the market did not come to rest");
+      await sleep(equalReads < QUICK_READS ? 150 + 30 * Math.min(reads, 10) : 1_000);
+    }
+  }
+}
