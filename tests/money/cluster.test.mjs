@@ -7,6 +7,7 @@ import { assertSound, credit, money, openChannel } from "../harness/money.mjs";
 import { until } from "../harness/server.mjs";
 import { range } from "../harness/streams.mjs";
 import { DEPARTURE_CASES } from "./lib/departure-cases.mjs";
+import { ESCROW_CASES } from "./lib/escrow-cases.mjs";
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { Market } from "./lib/market.mjs";
 import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
@@ -159,6 +160,11 @@ describe("paid work on three nodes", () => {
     assert.deepEqual([answers.map(({ error }) => error?.code), plain.status], [Array(5).fill("UPGRADE_PENDING"), 200]);
   });
 
-  for (const [name, check] of Object.entries({ ...PAID_WORK_CASES, ...HANDLER_CASES, ...DEPARTURE_CASES }))
+  for (const [name, check] of Object.entries({
+    ...PAID_WORK_CASES,
+    ...HANDLER_CASES,
+    ...ESCROW_CASES,
+    ...DEPARTURE_CASES,
+  }))
     test(name, async () => check(await Market.open(world.nodes, world.open)));
 });

@@ -156,7 +156,7 @@ export const ESCROW_CASES = {
         await market.ok(agent, `POST /tasks/${parent.id}/claim`);
         const children = range(1, 8).map(() => ({ task: order }));
         const created = await market.ok(agent, `POST /tasks/${parent.id}/children`, { children });
-        return created.children.map(({ child }) => child);
+        return created.map(({ child }) => child);
       },
     };
 
