@@ -398,4 +398,17 @@ describe("the limits of conversations", () => {
       ["chat"],
     );
   });
+
+  test("a turn that outlasts the retention period is kept for that period after it ends", async () => {
+    const { fleet, chat, worker } = await chatting(world);
+    await chat.send("a");
+    await act(worker, "release", await worker.next(), { sleep_ms: 2 * DAY_MS });
+    await world.advance(2 * DAY_MS);
+    await act(worker, "complete", await worker.next());
+
+    await world.server.advanceClock(0.6 * DAY_MS, { purge: true });
+    assert.equal((await list(fleet)).data.length, 1);
+    await world.server.advanceClock(0.6 * DAY_MS, { purge: true });
+    assert.equal((await list(fleet)).data.length, 0);
+  });
 });

@@ -69,7 +69,7 @@ pub struct TaskSettings {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ConversationSettings {
-    /// How long a conversation is stored after its last turn was submitted, where 0 means forever.
+    /// How long a conversation is stored after its last task has ended, where 0 means forever.
     /// A conversation is not deleted while it has open tasks.
     pub retention_ms: u64,
 }

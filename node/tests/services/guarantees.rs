@@ -122,6 +122,7 @@ async fn a_conversation_does_not_expire_while_its_background_work_is_open() {
     assert_eq!(node.result(refund.task).await, None);
 
     node.cancel(refund.task).await;
+    node.advance(2 * DAY).await;
     conversations
         .purge(&CancellationToken::new())
         .await

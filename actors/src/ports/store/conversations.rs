@@ -145,7 +145,7 @@ pub trait ConversationStore: Send + Sync + 'static {
     /// Stores the merged output of a turn that has ended.
     async fn save_folded_output(&self, task: TaskId, folded: AssembledOutput) -> StoreResult<()>;
     /// Lists the conversations that need to be erased. A conversation is listed if it is marked as
-    /// deleted, or if it has no open turn and has had no new turn since `idle_since`.
+    /// deleted, or if all of its tasks ended before `idle_since`.
     async fn conversations_to_delete(
         &self,
         idle_since: Timestamp,

@@ -41,6 +41,18 @@ fn is_needed_by_cleanup(idle_since: &str) -> String {
     )
 }
 
+/// Returns the condition that a task of a row of `conversations` is open, or has ended since
+/// `idle_since`, which is an SQL expression. Retention counts from the end of the work, because a turn
+/// can wait for longer than the retention period, and its client must still be able to read or retry it.
+fn has_recent_work(idle_since: &str) -> String {
+    format!(
+        "(EXISTS (SELECT 1 FROM tasks WHERE tasks.conversation = conversations.id AND tasks.parent IS NOT NULL
+            AND (tasks.ended_at IS NULL OR tasks.ended_at >= {idle_since}))
+        OR EXISTS (SELECT 1 FROM turns WHERE turns.conversation = conversations.id
+            AND (SELECT tasks.ended_at FROM tasks WHERE tasks.id = turns.task) >= {idle_since}))"
+    )
+}
+
 /// Returns how many tasks one transaction erases. The limit is low for SQLite, where all other
 /// writes wait for the transaction.
 const fn tasks_max(dialect: Dialect) -> usize {
@@ -65,9 +77,9 @@ pub async fn list_deletable(
     let query = format!(
         "SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = true ORDER BY id LIMIT ?2) AS marked UNION ALL
         SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = false AND last_turn < ?1 AND open_turns = '[]'
-            AND NOT EXISTS (SELECT 1 FROM tasks WHERE conversation = conversations.id AND parent IS NOT NULL AND ended_at IS NULL)
-            AND NOT {}
+            AND NOT {} AND NOT {}
             ORDER BY last_turn LIMIT ?2) AS idle",
+        has_recent_work("?3"),
         is_needed_by_cleanup("?3")
     );
     // The list is kept short, because every erasure transaction locks all of the listed
@@ -97,15 +109,14 @@ pub async fn mark_idle_deleted(
     // Check again that the conversations are idle. Since they were listed, a new turn may have been
     // added, or a child task may have been retried and may have left a cleanup.
     let query = format!(
-        "SELECT conversation FROM tasks WHERE conversation = ANY(?1) AND parent IS NOT NULL AND ended_at IS NULL
-        UNION ALL SELECT id FROM conversations WHERE id = ANY(?1) AND {}",
+        "SELECT id FROM conversations WHERE id = ANY(?1) AND ({} OR {})",
+        has_recent_work("?2"),
         is_needed_by_cleanup("?2")
     );
-    let with_open_task: Vec<ConversationId> =
-        sql.many(&query, &parameters, |row| row.take()).await?;
+    let in_use: Vec<ConversationId> = sql.many(&query, &parameters, |row| row.take()).await?;
     found.retain(|conversation| {
-        let is_idle = conversation.last_turn < first_id_at(idle_since)
-            && !with_open_task.contains(&conversation.id);
+        let is_idle =
+            conversation.last_turn < first_id_at(idle_since) && !in_use.contains(&conversation.id);
         conversation.is_deleted || is_idle
     });
 
