@@ -174,7 +174,7 @@ describe("a conversation", () => {
     const questions = [approval("bill", { to: "owner" }), { id: "sum", kind: "input", to: "owner" }, approval("any")];
     await act(worker, "release", await worker.next(), { questions });
     const answer = (id) => buyer.refusal(buyer.owner, `POST /${root.id}/answers`, answers(`${child.id}:${id}`, true));
-    assert.deepEqual([await answer("bill"), await answer("any")], ["FORBIDDEN", undefined]);
+    assert.deepEqual([await answer("bill"), await answer("any")], ["VALIDATION_ERROR", undefined]);
     await buyer.ok(buyer.client, `POST /${root.id}/messages`, { content: "900" });
     const open = await contractor.ok(worker.agent, `POST /${child.id}/answers`, answers("bill", true));
     assert.deepEqual(open.questions, [questions[1]]);
@@ -193,9 +193,11 @@ describe("a conversation", () => {
       const send = () => buyer.ok(buyer.client, `POST /${root.id}/messages`, { content: "900" });
       await Promise.all(Array.from({ length: 8 }, send));
       const open = await buyer.ok(buyer.owner, `POST /${root.id}/answers`, answers(`${child.id}:last`, true));
+      assert.deepEqual(open.questions, []);
+      const { questions: left } = await contractor.ok(worker.agent, `GET /${child.id}`);
       assert.deepEqual(
-        open.questions.map(({ id }) => id),
-        isOwn ? [] : [`${child.id}:sum`],
+        left.map(({ id }) => id),
+        isOwn ? [] : ["sum"],
       );
     });
   }

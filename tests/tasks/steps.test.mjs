@@ -88,7 +88,7 @@ describe("step records", () => {
     assert.match(JSON.stringify(await worker.say("renew", held, { questions: [approval("c")] })), /waits_per_task_max/);
   });
 
-  test("another owner's client sees the steps, but no result, caught error or log", async () => {
+  test("another owner's client sees no step or log", async () => {
     const { fleet, owner, worker, task, claim } = await claimed({ isForeign: true });
     const records = [
       record(1, "look", { result: "secret" }),
@@ -104,12 +104,9 @@ describe("step records", () => {
     const seen = (who) =>
       Promise.all(["steps", "steps/1", "steps/2", "logs"].map((path) => fleet.ok(who, `GET /${task.id}/${path}`)));
     for (const who of [fleet.client, fleet.owner]) {
-      const all = await seen(who);
-      assert.deepEqual(
-        all[0].map(({ name }) => name),
-        ["look", "try"],
-      );
-      assert.doesNotMatch(JSON.stringify(all), /secret/);
+      assert.deepEqual(await fleet.ok(who, `GET /${task.id}/steps`), []);
+      assert.deepEqual(await fleet.ok(who, `GET /${task.id}/logs`), []);
+      assert.equal(await fleet.refusal(who, `GET /${task.id}/steps/1`), "NOT_FOUND");
     }
     for (const who of [worker.agent, owner]) {
       const [list, look, , logs] = await seen(who);

@@ -338,7 +338,7 @@ describe("undos and ordered cleanups", () => {
     assert.deepEqual(await saga.undo(), { step: "charge", key: "key of charge", finished: false });
   });
 
-  test("a client sees that another owner's undo has failed, but not that owner's other cleanup", async () => {
+  test("a client learns that another owner's undo has failed, but nothing about that owner's cleanups", async () => {
     const fleet = await world.fleet();
     const seller = Object.assign(await world.fleet(), { capability: fleet.capability });
     const saga = await sagaOf(seller);
@@ -349,11 +349,15 @@ describe("undos and ordered cleanups", () => {
     await saga.fail(saga.worker, claim);
     await saga.fail(saga.undoer, await saga.undoer.next());
     await saga.fail(saga.undoer, await saga.undoer.next());
-    const { cleanups } = await fleet.ok(fleet.client, `GET /${order.id}/cleanups`);
+    assert.deepEqual(await fleet.ok(fleet.client, `GET /${order.id}/cleanups`), { cleanups: [] });
+    const { warnings } = await fleet.show(order);
     assert.deepEqual(
-      cleanups.map(({ task_status }) => task_status),
-      [undefined, "failed"],
+      warnings.map(({ code }) => code),
+      ["cleanup_failed"],
     );
+    const refusal = await fleet.ask(fleet.client, `POST /${order.id}/retry`);
+    assert.equal(refusal.error.field, "from");
+    assert.doesNotMatch(JSON.stringify([warnings, refusal.error]), /charge/);
   });
 });
 

@@ -64,7 +64,9 @@ export async function submit(run) {
 
 /** The number or name of the step that an operation has recorded, and how many steps that fits. */
 async function findStep(run, task, op, byName) {
-  const steps = await run.ok(`GET /tasks/${task.id}/steps?limit=100`, undefined, run.owner);
+  // A buyer does not see a seller's steps.
+  const reader = task.capability === run.market?.name ? run.market.seller : run.owner;
+  const steps = await run.ok(`GET /tasks/${task.id}/steps?limit=100`, undefined, reader);
   const isChild = (id) => op.startsWith("call") && tasksOf(run, op).some((child) => child.id === id);
   const step = steps.find(({ name, child_task_id }) => name === op || isChild(child_task_id));
   return byName ? [step?.name, steps.filter(({ name }) => name === step?.name).length] : [step?.number];

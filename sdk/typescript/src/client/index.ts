@@ -238,7 +238,8 @@ export class Client {
   /**
    * Returns the open questions that are addressed to your staff rather than to an end user. To address a question to
    * your staff, a handler calls `task.ask("Which plan?", { to: "owner" })`. The list includes questions from this
-   * client's tasks and from their descendants. The questions of the newest task come first.
+   * client's tasks and from their descendants. It also includes the questions that your workers have asked with
+   * `to: "provider"`. The questions of the newest task come first.
    */
   questions(filter: QuestionFilter = {}): Promise<OpenQuestion[]> {
     return listQuestions(this.#api, filter);

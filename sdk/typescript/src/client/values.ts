@@ -19,10 +19,11 @@ export interface Question extends Fields {
   kind: "approval" | "input" | "tool";
   prompt?: string;
   /**
-   * Specifies who can answer the question. If the value is "owner", your staff or backend must answer, and the end user
-   * cannot.
+   * Specifies who can answer the question. If the value is "owner", the staff or backend that submitted the task must
+   * answer, and the end user cannot. If it is "provider", the owner of the worker's own agent must answer, and no other
+   * owner sees the question.
    */
-  to?: "client" | "owner";
+  to?: "client" | "owner" | "provider";
   /**
    * Additional data about the question, such as fields that only one protocol uses. If the task is asking for a larger
    * budget, `extra.budget.total` is the current budget, and `extra.budget.more` is the requested increase. Both have
@@ -33,7 +34,7 @@ export interface Question extends Fields {
 
 /** An unanswered question that is addressed to your staff. Answer it with `client.task(task_id).answer(id, value)`. */
 export interface OpenQuestion extends Question {
-  to: "owner";
+  to: "owner" | "provider";
   /**
    * The id of the task that asked the question. The fields `capability`, `external_client`, `tags` and `created_at` are
    * copied from that task.

@@ -51,10 +51,11 @@ export interface QuestionOptions<Answer> {
   /** The id that clients use to answer the question. By default, the id is derived from the content of the question. */
   id?: string;
   /**
-   * Specifies who can answer the question. If the value is "owner", your staff or backend must answer, and the end user
-   * cannot.
+   * Specifies who can answer the question. If the value is "owner", the staff or backend that submitted the task must
+   * answer, and the end user cannot. If it is "provider", the owner of the worker's own agent must answer, and no other
+   * owner sees the question.
    */
-  to?: "client" | "owner";
+  to?: "client" | "owner" | "provider";
   /**
    * The answer to use if nobody answers within `timeoutMs` (7 days by default). If you do not set a default answer, the
    * task fails when the question expires.

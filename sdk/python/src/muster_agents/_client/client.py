@@ -500,8 +500,8 @@ class AsyncClient(MarketplaceClient):
         For example, a handler asks your staff when it calls `task.ask(prompt, to="owner")`. End users cannot
         answer such a question.
 
-        The list includes questions from this client's tasks and from their descendants. The questions of the
-        newest task come first.
+        The list includes questions from this client's tasks and from their descendants. It also includes the
+        questions that your workers have asked with `to="provider"`. The questions of the newest task come first.
         """
         query = selection.filter_fields(filter, QuestionFilter.__optional_keys__)
         return await self._api.items("/api/v1/questions", **query)

@@ -52,7 +52,7 @@ class OpenQuestion(_QuestionDetails):
 
     id: str
     kind: Literal["approval", "input", "tool"]
-    to: Literal["owner"]
+    to: Literal["owner", "provider"]
     task_id: str
     """The id of the task that asked the question.
 

@@ -67,9 +67,9 @@ async def _ask_and_record(
     attempt: Attempt, scope: Scope, record: Record, name: str, question: Question, expires_ms: int | None
 ) -> None:
     # Clients display an approval next to a tool call. If the approval has no call, write a placeholder call
-    # to the task's stream.
+    # to the task's stream. The client reads that stream, so a question for the provider gets no placeholder.
     call: ToolCallPart | None = None
-    if question["kind"] == "approval" and "call" not in question:
+    if question["kind"] == "approval" and "call" not in question and question.get("to") != "provider":
         suffix = f"-{scope.tries}" if scope.tries > 1 else ""
         question = {**question, "call": f"approval_{digest([attempt.task['id'], scope.key])}{suffix}"}
         arguments = as_text({"prompt": question["prompt"]})

@@ -65,10 +65,11 @@ if TYPE_CHECKING:
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Respondent = Literal["client", "owner"]
+Respondent = Literal["client", "owner", "provider"]
 """Specifies who can answer the question.
 
-If the value is "owner", your staff or backend must answer, and the end user cannot.
+If the value is "owner", the staff or backend that submitted the task must answer, and the end user cannot. If it is
+"provider", the owner of the worker's own agent must answer, and no other owner sees the question.
 """
 
 # The server's default limit on the open children of one task.

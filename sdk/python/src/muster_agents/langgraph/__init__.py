@@ -124,10 +124,11 @@ async def _run_as_subgraph(
     try:
         return await graph.ainvoke(graph_input, config, **options)
     except GraphInterrupt:
-        if current_approver.get() == "owner" and _graph_approver.get() != "owner":
+        approver, outer_approver = current_approver.get(), _graph_approver.get()
+        if approver not in ("client", outer_approver):
             raise Fatal(
-                "a subgraph has a question for the owner, but the outer graph would send it to the client. "
-                'Pass approver="owner" when you run the outer graph'
+                f"a subgraph has a question for the {approver}, but the outer graph would send it to the "
+                f'{outer_approver}. Pass approver="{approver}" when you run the outer graph'
             ) from None
         raise
 

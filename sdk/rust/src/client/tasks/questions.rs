@@ -26,7 +26,7 @@ pub struct OpenQuestion {
     pub kind: String,
     /// The text to show to the person who answers.
     pub prompt: Option<String>,
-    /// Specifies who must answer. The value is always `owner`.
+    /// Specifies who must answer. The value is `owner` or `provider`.
     pub to: String,
     /// The JSON Schema that describes a valid answer.
     pub schema: Option<Value>,
@@ -49,7 +49,8 @@ pub struct OpenQuestion {
 
 impl Client {
     /// Returns the unanswered questions that are addressed to your staff. The list covers this
-    /// client's tasks and their descendants, newest task first.
+    /// client's tasks and their descendants, newest task first. It also has the questions that your
+    /// workers have asked with `.to("provider")`.
     ///
     /// An example filter is `json!({"tags": {"org": "acme"}})`. You can also filter by
     /// `capability`, `user`, `created_after` and `created_before`.

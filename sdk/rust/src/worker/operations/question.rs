@@ -100,7 +100,9 @@ impl<T: DeserializeOwned> Question<T> {
         }
     }
 
-    /// Specifies who can answer: `client` or `owner`. With `owner`, the end user cannot answer.
+    /// Specifies who can answer: `client`, `owner` or `provider`. With `owner`, the staff that submitted
+    /// the task must answer, and the end user cannot. With `provider`, the owner of the worker's own
+    /// agent must answer, and no other owner sees the question.
     pub fn to(mut self, respondent: &str) -> Self {
         self.content.to = Some(respondent.to_owned());
         self
@@ -196,8 +198,11 @@ impl<T: DeserializeOwned> Question<T> {
             earlier,
         } = operation;
         // Chat clients display an approval as part of a tool call. If the approval refers to no
-        // tool call, write a tool call for it.
-        let writes_call = self.content.kind == "approval" && self.content.call.is_none();
+        // tool call, write a tool call for it. The client reads the stream, so a question for the
+        // provider gets no tool call.
+        let is_for_provider = self.content.to.as_deref() == Some("provider");
+        let writes_call =
+            self.content.kind == "approval" && self.content.call.is_none() && !is_for_provider;
         // Each try of the question gets its own tool call id.
         let tries = attempt.state.lock().replay.scope(key).tries;
         let suffix = if tries > 1 {

@@ -70,8 +70,8 @@ async function runQuestion(
   send: SendQuestion,
 ): Promise<void> {
   // Clients show an approval as a request to allow a tool call. So if the approval names no tool call, write a
-  // placeholder call to the stream.
-  const writesCall = question.kind === "approval" && !question.call;
+  // placeholder call to the stream. The client reads that stream, so a question for the provider gets no placeholder.
+  const writesCall = question.kind === "approval" && !question.call && question.to !== "provider";
   const call = `approval_${digest([attempt.task.id, scope.key])}${scope.tries > 1 ? `-${scope.tries}` : ""}`;
   const parts: Part[] = writesCall
     ? [{ type: "tool_call", id: call, name: "approval", arguments: asText({ prompt: question.prompt }) }]
