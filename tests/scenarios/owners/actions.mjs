@@ -170,7 +170,7 @@ async function release(run, op) {
 }
 
 async function empty(run, party) {
-  const { available = "0" } = (await run.readBalances())[party.name] ?? {};
+  const { available } = await run.readBalance(party);
   if (available !== "0") await run.moveMoney("debit", party, available);
 }
 

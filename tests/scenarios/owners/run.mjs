@@ -119,11 +119,15 @@ export class MarketRun {
     return this.attempt(type, { party: party.name, amount }, `POST /admin/ledger/${type}`, body);
   }
 
-  async readBalances() {
+  /** The operator can also read the account of a banned or erased agent. */
+  async readBalance({ id }) {
+    const [account] = await this.ok(`GET /admin/ledger/balances?agent_id=${id}`);
+    return { available: account?.available ?? "0", held: account?.held ?? "0" };
+  }
+
+  async #readBalances() {
     const balances = {};
-    for (const { account, available, held } of await this.ok(`GET /admin/ledger/balances?q=${this.#suffix}`)) {
-      balances[this.nameOf(account.id)] = { available, held };
-    }
+    for (const party of this.parties.values()) balances[party.name] = await this.readBalance(party);
     return balances;
   }
 
@@ -193,7 +197,7 @@ export class MarketRun {
     return {
       type: "settled",
       tasks: await this.#readTasks(),
-      balances: await this.readBalances(),
+      balances: await this.#readBalances(),
       mailboxes: await this.#readMailboxes(),
       search: this.search && { ...this.search, results: await this.discover(this.search) },
     };

@@ -18,6 +18,7 @@ mod long_running;
 mod saga;
 mod scenarios;
 mod schedules;
+mod traders;
 mod typed;
 
 use std::sync::Arc;
@@ -456,6 +457,9 @@ fn failure(error: &Error) -> Value {
 async fn main() -> Result {
     if std::env::args().nth(1).unwrap() == "fleet" {
         return fleet::main().await;
+    }
+    if std::env::args().nth(1).unwrap() == "traders" {
+        return traders::main().await;
     }
     if std::env::args().nth(1).unwrap() == "saga" {
         return saga::main().await;

@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::{list, ms, text};
 
 const TRIGGER_SLOTS: usize = 10;
-const VOTE_PERIOD: Duration = Duration::from_hours(24);
+const VOTE_PERIOD: Duration = Duration::from_secs(86_400);
 
 fn say(settings: &Value, kind: &str, mut fields: Value) {
     fields["worker"] = settings["worker"].clone();

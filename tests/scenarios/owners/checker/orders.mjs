@@ -7,8 +7,6 @@ import { costOf, leastAvailable } from "./accounts.mjs";
 import { wrong } from "./model.mjs";
 import { needsEscrow } from "./money.mjs";
 
-const SELLER_IS_GONE = ["not_found", "agent_unavailable"];
-
 const termsFor = (model, order) => model.providerOf(order).termsSince(order.op.good, model.originOf(order));
 const lowestPriceIn = ({ price, floor }) => amountOf(floor ?? price);
 
@@ -29,7 +27,8 @@ function reasonsToRefuse(model, order) {
   const seller = model.providerOf(order);
   const terms = termsFor(model, order);
   const codes = faultsOfAgreement(model, order);
-  if (seller.gone || seller.setup.closed) codes.push(...SELLER_IS_GONE);
+  if (seller.gone) codes.push("not_found", "agent_unavailable");
+  if (seller.setup.closed) codes.push("forbidden");
   if (terms.some(({ state }) => state === "unregistered")) codes.push("capability_mismatch");
   if (!op.offer && !op.deal && terms.some(({ price }) => order.price < amountOf(price))) codes.push("invalid_amount");
 
