@@ -54,6 +54,8 @@ struct ErrorDetails {
     client_fault: bool,
     /// The code of the warning that has stopped a strict worker.
     warning: Option<String>,
+    /// Whom an expired question was addressed to, if that was not the client's side.
+    to: Option<String>,
 }
 
 /// Returns whether a failed task is excused, provided that its client has another owner.
@@ -81,7 +83,7 @@ pub fn is_failure_excused(task: &Task) -> bool {
     let has_got_invalid_answer = record
         .warnings
         .iter()
-        .any(|warning| warning.code == "answer_mismatch");
+        .any(|warning| warning.is_from_server("answer_mismatch"));
 
     has_missed_clients_deadline
         || has_lost_all_tries && policy.has_short_timeout()
@@ -94,8 +96,11 @@ fn names_client(error: &ErrorFields) -> bool {
         .as_ref()
         .and_then(|details| details.parse().ok())
         .unwrap_or_default();
-    let message = error.message.as_deref().unwrap_or_default();
+    if error.error_type == INPUT_EXPIRED && details.to.as_deref() == Some("provider") {
+        return false;
+    }
 
+    let message = error.message.as_deref().unwrap_or_default();
     EXCUSED_ERROR_TYPES.contains(&error.error_type.as_str())
         || details.client_fault
         || details.warning.as_deref() == Some("price_unpaid")
@@ -155,6 +160,10 @@ mod tests {
             (json!({"type": "invalid_amount"}), true),
             (json!({"type": "budget_spent"}), true),
             (json!({"type": "input_expired"}), true),
+            (
+                json!({"type": "input_expired", "details": {"to": "provider"}}),
+                false,
+            ),
             (json!({"type": "Fatal", "message": late_sleep}), true),
             (
                 json!({"type": "Fatal", "details": {"client_fault": true}}),
