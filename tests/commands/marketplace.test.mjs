@@ -140,6 +140,20 @@ onNode("the marketplace in commands and the console", [], (world) => {
     await market.plannerHas("96.5", "0");
   });
 
+  test("discover shows the capability's price, and a seller withdraws an agreement", async () => {
+    const market = await Market.open([world.server], world.closers);
+    const { planner, seller, sellers } = market;
+    const handlers = { [sellers.capability]: { price: "3" }, "on:offer": {}, draw: { metered: true } };
+    const { id } = (await market.agree("2")).data;
+    await market.ok(seller, "PUT /agents/me", { handlers });
+    assert.match(await text(["discover", sellers.capability, "--max-price", "3"], planner), /offline +3 .* negotiable/);
+    has(await page(`agents/${seller.id}`), `${sellers.capability}: 3, negotiable draw: metered`);
+
+    assert.equal(await text(["agreement", "status", id], planner), `Agreement ${id} is unused\n`);
+    await fails(["agreement", "withdraw", id], /only the seller/, planner);
+    assert.equal(await text(["agreement", "withdraw", id], seller), `Agreement ${id} is withdrawn\n`);
+  });
+
   test("an agent shows its reputation, and the price of each capability", async () => {
     const agent = await world.server.agent({ capabilities: ["write", "draw"] });
     const handlers = { write: { price: "4" }, draw: { price: "0.5" }, "on:vote": {} };

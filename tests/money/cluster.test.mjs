@@ -11,6 +11,7 @@ import { ESCROW_CASES } from "./lib/escrow-cases.mjs";
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { Market } from "./lib/market.mjs";
 import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
+import { PRICE_CASES } from "./lib/price-cases.mjs";
 
 describe("money on two nodes", () => {
   const world = onCluster({ count: 2, balancer: false });
@@ -165,6 +166,7 @@ describe("paid work on three nodes", () => {
     ...HANDLER_CASES,
     ...ESCROW_CASES,
     ...DEPARTURE_CASES,
+    ...PRICE_CASES,
   }))
     test(name, async () => check(await Market.open(world.nodes, world.open)));
 });

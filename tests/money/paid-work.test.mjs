@@ -11,9 +11,15 @@ import { DEPARTURE_CASES } from "./lib/departure-cases.mjs";
 import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { Market } from "./lib/market.mjs";
 import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
+import { PRICE_CASES } from "./lib/price-cases.mjs";
 
 onNodeWith({ finalCheck: assertSound })("paid work", SETTINGS, (world) => {
-  for (const [name, check] of Object.entries({ ...PAID_WORK_CASES, ...HANDLER_CASES, ...DEPARTURE_CASES }))
+  for (const [name, check] of Object.entries({
+    ...PAID_WORK_CASES,
+    ...HANDLER_CASES,
+    ...DEPARTURE_CASES,
+    ...PRICE_CASES,
+  }))
     test(name, async () => check(await Market.open([world.server], world.closers)));
 
   test("stored handlers of an unknown form do not make an agent's work free", async () => {

@@ -246,6 +246,7 @@ describe("the OpenAPI document", () => {
     );
     await v1("GET /analytics/agents/{id}/revenue", { ...figures, query: { period: "7d" } });
     await v1("GET /analytics/agents/{id}/heatmap", figures);
+    await v1("GET /analytics/agents/{id}/benchmarks", figures);
     for (const metric of ["tasks_total", "success_rate", "revenue"]) {
       const { points } = await v1("GET /analytics/agents/{id}/time-series", {
         ...figures,
@@ -368,6 +369,8 @@ describe("the OpenAPI document", () => {
     await v1("POST /negotiations/{id}/accept", { ...as(client), id, body: accept(id, client, "90", ["80", "100"]) });
     const agreed = await v1("GET /negotiations/{id}", { ...as(client), id });
     await v1("GET /agreements/{id}", { ...as(client), id: agreed.agreement_id });
+    await v1("GET /agreements/{id}/status", { ...as(client), id: agreed.agreement_id });
+    await v1("POST /agreements/{id}/withdraw", { ...as(provider), id: agreed.agreement_id });
     await v1("GET /server-key");
     await v1("POST /negotiations/{id}/reject", { ...as(provider), id: await begin(), body: { reason: "no" } });
     await v1("GET /negotiations", { ...as(client), query: { status: "accepted" } });

@@ -380,6 +380,9 @@ export const REQUESTS = {
   }),
   "PUT /agents/{id}/public_key": (cast) => ({ in: cast.client, body: { public_key: cast.client.signer.publicKey } }),
   "GET /agreements/{id}": made("agreement"),
+  "GET /agreements/{id}/status": made("agreement"),
+  "POST /agreements/{id}/withdraw": made("agreement"),
+  "GET /analytics/agents/{id}/benchmarks": onClient(),
   "GET /analytics/agents/{id}/heatmap": onClient(),
   "GET /analytics/agents/{id}/metrics": onClient(),
   "GET /analytics/agents/{id}/revenue": onClient(),
@@ -751,6 +754,7 @@ export const PUSHES = {
     task_id: (await cast.task()).id,
     content: "…",
   })),
+  "request_benchmarks on analytics:agent:{agent_id}": (cast) => ({ id: cast.client.id, payload: {} }),
   "work.ready on agent:{agent_id}": ofAgent("provider", () => ({ slots: 0 })),
   "task.claim on agent:{agent_id}": ofAgent("provider", async (cast) => ({ task_id: (await cast.task()).id })),
   ...Object.fromEntries(

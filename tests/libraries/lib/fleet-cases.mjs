@@ -9,6 +9,7 @@
 // start, it prints the error on stderr and exits with a code other than 0. A HANDLER is
 // `{task: name, price?, floor?, handoffs?, slots?, script?}` or `{on: type, slots?, script?}`, with 10 slots by default.
 // It runs its own `script`, or else the task's `input.script`, or else an empty one, and returns the script's result.
+// A `task` may also have `metered`, and a `deal_lifetime` in seconds.
 // The HANDLER `{unregister: name}` instead removes the handler of an earlier deployment.
 //
 // A script is a list of instructions, and its result is that of its LAST instruction (null if that has none):
@@ -48,8 +49,10 @@
 //   ["run", TARGET, input, {capability?, price?, up_to?}?]   The task's result. The TARGET is a string or a "discover".
 //   ["send", TARGET, type, payload, key?] The message's id.
 //   ["balance"]  ["analytics"]      What the library gives without arguments, under the server's field names.
+//   ["quote", capability]           `[price, pricing, the number of prices]` of the first agent that client.discover finds.
+//   ["deal_status", id]  ["withdraw_deal", id]  ["benchmarks", capability]   The library's result.
 //   ["team", name, member ids]      The id of the team that create_team makes.
-//   ["watch", capability]           Prints `{watched: type, id: the agent's id}` for each change, and never ends. Agents
+//   ["watch", capability]           Prints `{watched: type, id, price}` for each change, and never ends. Agents
 //                                   that are online when it begins come first, as "online".
 
 import { after, before, describe, test } from "node:test";

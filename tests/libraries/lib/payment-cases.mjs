@@ -93,7 +93,7 @@ export const PAYMENT_CASES = {
     assert.deepEqual([Boolean(refused.error), bought, await buyer.money()], [true, "3", ["117", "0"]]);
   },
 
-  async "a new price spares only the work that has begun and has money in escrow"(market) {
+  async "a new price spares the work that has money in escrow"(market) {
     const [buyer, seller] = await Promise.all([market.member({ funds: "5" }), market.serving(DRAW)]);
     const submit = async (price, ...script) => {
       const task = await buyer.client.submit(
@@ -105,12 +105,49 @@ export const PAYMENT_CASES = {
       return task;
     };
     const step = ["step", "first", []];
-    const [begun, ...unpaid] = await Promise.all([submit("1", step), submit("1"), submit(undefined, step)]);
+    const [begun, unbegun, unpaid] = await Promise.all([submit("1", step), submit("1"), submit(undefined, step)]);
     await seller.process.kill();
     await market.openGate("a");
     await seller.worker({ ...DRAW, price: "2" });
-    assert.equal(await resultOf(begun), 1);
-    for (const task of unpaid) await assert.rejects(resultOf(task), /in escrow/);
+    assert.deepEqual([await resultOf(begun), await resultOf(unbegun)], [1, 1]);
+    await assert.rejects(resultOf(unpaid), /in escrow/);
+  },
+
+  async "an order that waits through a deploy is done at the price at which it was accepted"(market) {
+    const [buyer, seller] = await Promise.all([market.member({ funds: "5" }), market.serving({ ...DRAW, price: "4" })]);
+    await seller.process.kill();
+    const task = await buyer.client.submit(seller.id, doing(["value", 1]), { price: "4" });
+    await seller.worker({ ...DRAW, price: "5" });
+    assert.equal(await resultOf(task), 1);
+    assert.deepEqual(await buyer.money(), ["1", "0"]);
+  },
+
+  async "a seller lists its prices, limits and withdraws a deal, and compares itself"(market) {
+    const handlers = [
+      { task: "carve", price: "4", floor: "2", deal_lifetime: 600 },
+      { task: "cast", price: "90" },
+      { task: "polish", metered: true },
+    ];
+    const [buyer, seller] = await Promise.all([market.serving(PLAN), market.serving(...handlers)]);
+    const quotes = await buyer.commands(...handlers.map(({ task }) => ["quote", task]));
+    assert.deepEqual(quotes, [
+      ["4", "negotiable", 3],
+      ["90", "fixed", 3],
+      [null, "metered", 3],
+    ]);
+    const watch = buyer.start([["watch", "carve"]]);
+    await watch.says(/"price": ?"4"/);
+
+    const [deal] = await buyer.run(["negotiate", seller.id, { offer: "4", capability: "carve" }]);
+    const id = deal.agreement_id;
+    const [before, after, { agent }] = await seller.commands(
+      ["deal_status", id],
+      ["withdraw_deal", id],
+      ["benchmarks", "cast"],
+    );
+    assert.deepEqual([before.status, after.status, agent.price], ["unused", "withdrawn", "90"]);
+    const { created_at } = await buyer.get(`/agreements/${id}`);
+    assert.equal(Date.parse(before.expires_at) - Date.parse(created_at), 600_000);
   },
 
   async "a replay does not give a map the results of another capability"(market) {

@@ -75,9 +75,17 @@ const COMMANDS = {
     client.send(await targetOf(client, target), type, payload, { key }),
   balance: (client) => client.balance(),
   analytics: (client) => client.analytics(),
+  async quote(client, capability) {
+    const [{ price, pricing, prices }] = await client.discover(capability);
+    return [price, pricing, prices.length];
+  },
+  deal_status: (client, id) => client.dealStatus(id),
+  withdraw_deal: (client, id) => client.withdrawDeal(id),
+  benchmarks: (client, capability) => client.benchmarks(capability),
   team: async (client, name, members) => (await client.createTeam(name, members)).id,
   async watch(client, capability) {
-    for await (const { type, agent } of client.watchAgents({ capability })) print({ watched: type, id: agent.id });
+    for await (const { type, agent } of client.watchAgents({ capability }))
+      print({ watched: type, id: agent.id, price: agent.price });
   },
 };
 
@@ -88,7 +96,8 @@ if (Array.isArray(given)) {
     print({ result: (await COMMANDS[name](client, ...args).catch(failure)) ?? null });
 } else {
   const worker = new Worker({ drainTimeoutMs: 1_000 });
-  for (const { task: capability, on, unregister, script, ...options } of given.handlers) {
+  for (const { task: capability, on, unregister, script, deal_lifetime, ...options } of given.handlers) {
+    if (deal_lifetime) options.dealLifetimeMs = deal_lifetime * 1_000;
     const handler = (task) => run(task, script ?? task.input?.script ?? []);
     if (unregister) worker.unregister(unregister);
     else if (on) worker.on(on, options, handler);

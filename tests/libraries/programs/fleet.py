@@ -121,11 +121,16 @@ def obey(client, command):
             return client.send(found(target), type, payload, key=key[0] if key else None)
         case ["balance" | "analytics" as method]:
             return getattr(client, method)()
+        case ["quote", capability]:
+            agent = client.discover(capability)[0]
+            return [agent["price"], agent["pricing"], len(agent["prices"])]
+        case ["deal_status" | "withdraw_deal" | "benchmarks" as method, argument]:
+            return getattr(client, method)(argument)
         case ["team", name, members]:
             return client.create_team(name, members)["id"]
         case ["watch", capability]:
             for change in client.watch_agents(capability):
-                say(watched=change["type"], id=change["agent"]["id"])
+                say(watched=change["type"], id=change["agent"]["id"], price=change["agent"]["price"])
         case _:
             raise SystemExit(f"unknown command: {command}")
 

@@ -212,6 +212,13 @@ async fn request(muster: &Client, command: &Value) -> Result<Value> {
             .into(),
         "balance" => json!(muster.balance().await?),
         "analytics" => json!(muster.analytics(None).await?),
+        "quote" => {
+            let agents = muster.agents(text(a)).await?;
+            json!([agents[0].price, agents[0].pricing, agents[0].prices.len()])
+        }
+        "deal_status" => json!(muster.deal_status(text(a)).await?),
+        "withdraw_deal" => json!(muster.withdraw_deal(text(a)).await?),
+        "benchmarks" => json!(muster.benchmarks(text(a), None).await?),
         "team" => muster.create_team(text(a), &texts(b)).await?.id.into(),
         "watch" => {
             let mut watch = muster.watch_agents(a.as_str());
@@ -220,7 +227,10 @@ async fn request(muster: &Client, command: &Value) -> Result<Value> {
                     AgentChange::Online(agent) => ("online", agent),
                     AgentChange::Offline(agent) => ("offline", agent),
                 };
-                println!("{}", json!({ "watched": kind, "id": agent.id }));
+                println!(
+                    "{}",
+                    json!({ "watched": kind, "id": agent.id, "price": agent.price })
+                );
             }
         }
         other => panic!("unknown command {other}"),
@@ -236,6 +246,8 @@ fn add_handler(worker: Worker, given: &Value) -> Worker {
     let options = with(options, given, |options, name, value| match name {
         "price" => options.price(text(value)),
         "floor" => options.floor(text(value)),
+        "metered" if value == true => options.metered(),
+        "deal_lifetime" => options.deal_lifetime(Duration::from_secs(value.as_u64().unwrap())),
         "handoffs" if value == true => options.handoffs(),
         _ => options,
     });
