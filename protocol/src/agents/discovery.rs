@@ -306,16 +306,18 @@ impl DiscoveredAgent {
     }
 
     fn rank(&self) -> SearchRank<'_> {
-        let searched = self.pricing.map(|pricing| ListedPrice {
-            amount: self.price,
-            pricing,
-        });
+        let is_search_for_capability = self.pricing.is_some();
+        let price = if is_search_for_capability {
+            self.price
+        } else {
+            Some(self.base_price)
+        };
         SearchRank {
             id: self.id,
             name: &self.name,
             is_online: self.online,
             reputation: self.reputation,
-            price: compared_price(searched, self.base_price),
+            price,
         }
     }
 }

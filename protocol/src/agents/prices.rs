@@ -28,6 +28,7 @@ pub struct ListedPrice {
     /// This is `None` if the capability is metered.
     pub amount: Option<Amount>,
     pub pricing: Pricing,
+    pub allows_disputes: bool,
 }
 
 /// The price of one capability.
@@ -39,6 +40,8 @@ pub struct CapabilityPrice {
     #[schema(required)]
     pub price: Option<Amount>,
     pub pricing: Pricing,
+    /// Whether a buyer can dispute the result during the task's review period.
+    pub disputes: bool,
 }
 
 /// Returns the key by which prices are sorted. The cost of metered work is unknown, so a missing
@@ -65,11 +68,12 @@ pub(super) fn price_list(
 ) -> Vec<CapabilityPrice> {
     let mut prices = Vec::with_capacity(capabilities.len());
     for capability in capabilities {
-        let ListedPrice { amount, pricing } = price_of(capability);
+        let listed = price_of(capability);
         prices.push(CapabilityPrice {
             capability: capability.clone(),
-            price: amount,
-            pricing,
+            price: listed.amount,
+            pricing: listed.pricing,
+            disputes: listed.allows_disputes,
         });
     }
     prices
@@ -86,7 +90,11 @@ impl Agent {
             Some(_) if takes_offers => Pricing::Negotiable,
             Some(_) => Pricing::Fixed,
         };
-        ListedPrice { amount, pricing }
+        ListedPrice {
+            amount,
+            pricing,
+            allows_disputes: self.handlers.options_for(capability).disputes,
+        }
     }
 
     /// Returns the price of each capability.
@@ -95,13 +103,15 @@ impl Agent {
         price_list(&self.capabilities, |capability| self.price_of(capability))
     }
 
-    /// Returns the prices that differ from a fixed `base_price`. Presence carries only these,
-    /// because most agents have none.
+    /// Returns the prices that differ from a fixed `base_price` without disputes. Presence carries
+    /// only these, because most agents have none.
     #[must_use]
     pub fn special_prices(&self) -> Vec<CapabilityPrice> {
         let mut prices = self.prices();
         prices.retain(|listed| {
-            listed.pricing != Pricing::Fixed || listed.price != Some(self.base_price)
+            listed.pricing != Pricing::Fixed
+                || listed.price != Some(self.base_price)
+                || listed.disputes
         });
         prices.shrink_to_fit();
         prices

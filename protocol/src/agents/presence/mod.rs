@@ -71,6 +71,7 @@ impl PresenceAttributes {
         ListedPrice {
             amount: special.map_or(Some(self.base_price), |listed| listed.price),
             pricing: special.map_or(Pricing::Fixed, |listed| listed.pricing),
+            allows_disputes: special.is_some_and(|listed| listed.disputes),
         }
     }
 

@@ -111,9 +111,10 @@ struct WireContent<'a> {
     reputation: f64,
     #[serde(rename = "b", default)]
     base_price_micros: i64,
-    /// Each item has a capability, its price in millionths, and its kind of pricing.
+    /// Each item has a capability, its price in millionths, its kind of pricing, and whether it
+    /// allows disputes.
     #[serde(rename = "p", default, skip_serializing_if = "Vec::is_empty")]
-    special_prices: Vec<(String, Option<i64>, Pricing)>,
+    special_prices: Vec<(String, Option<i64>, Pricing, bool)>,
     #[serde(rename = "w", default, skip_serializing_if = "is_default")]
     role: ConnectionRole,
     /// Present if the agent's visibility is restricted. Contains the agent, its owner, and who may
@@ -270,7 +271,12 @@ impl BatchWriter {
                 .iter()
                 .map(|listed| {
                     let micros = listed.price.map(Amount::micros);
-                    (listed.capability.clone(), micros, listed.pricing)
+                    (
+                        listed.capability.clone(),
+                        micros,
+                        listed.pricing,
+                        listed.disputes,
+                    )
                 })
                 .collect(),
             role: meta.attributes.role.clone(),
@@ -408,7 +414,7 @@ impl WireContent<'_> {
             .transpose()?;
 
         let mut special_prices = Vec::new();
-        for (capability, micros, pricing) in self.special_prices {
+        for (capability, micros, pricing, disputes) in self.special_prices {
             let price = micros
                 .map(|micros| Amount::from_micros(micros).ok_or(MalformedBatch))
                 .transpose()?;
@@ -416,6 +422,7 @@ impl WireContent<'_> {
                 capability,
                 price,
                 pricing,
+                disputes,
             });
         }
 

@@ -66,7 +66,12 @@ def _prices(meta: Object, capability: str | None) -> Object:
     special_prices = {listed["capability"]: listed for listed in meta.get("prices", ())}
     fields: Object = {"price": None, "pricing": None, "prices": []}
     for name in meta.get("capabilities", ()):
-        ordinary = {"capability": name, "price": meta.get("base_price"), "pricing": "fixed"}
+        ordinary = {
+            "capability": name,
+            "price": meta.get("base_price"),
+            "pricing": "fixed",
+            "disputes": False,
+        }
         listed = special_prices.get(name, ordinary)
         fields["prices"].append(listed)
         if capability is not None and name.strip().lower() == capability.strip().lower():

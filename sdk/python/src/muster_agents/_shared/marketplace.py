@@ -14,6 +14,8 @@ class CapabilityPrice(TypedDict):
     price: str | None
     """The price of one task, or None if the capability is metered."""
     pricing: Literal["fixed", "negotiable", "metered"]
+    disputes: bool
+    """Whether a buyer can dispute the result during the task's review period."""
 
 
 class AgentSummary(TypedDict):

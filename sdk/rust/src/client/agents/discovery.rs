@@ -57,6 +57,8 @@ pub struct CapabilityPrice {
     pub price: Option<String>,
     /// `fixed`, `negotiable` or `metered`.
     pub pricing: String,
+    /// Whether a buyer can dispute the result during the task's review period.
+    pub disputes: bool,
 }
 
 impl DiscoveredAgent {
@@ -73,6 +75,7 @@ impl DiscoveredAgent {
                 capability: capability.clone(),
                 price: Some(self.base_price.clone()),
                 pricing: "fixed".into(),
+                disputes: false,
             });
 
             if self.capability.as_deref().map(fold) == Some(fold(capability)) {

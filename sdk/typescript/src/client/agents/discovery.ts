@@ -11,6 +11,8 @@ export interface CapabilityPrice {
   /** The price of one task, as a decimal string. It is null if the capability is metered. */
   price: string | null;
   pricing: "fixed" | "negotiable" | "metered";
+  /** Whether a buyer can dispute the result during the task's review period. */
+  disputes: boolean;
 }
 
 /** The public profile of an agent. */

@@ -19,7 +19,7 @@ type Meta = Pick<AgentSummary, "did" | "name" | "capabilities" | "base_price" | 
 function pricesOf(meta: Meta, searched: string | undefined): Pick<AgentSummary, "price" | "pricing" | "prices"> {
   const prices = meta.capabilities.map((capability): CapabilityPrice => {
     const special = meta.prices?.find((listed) => listed.capability === capability);
-    return special ?? { capability, price: meta.base_price, pricing: "fixed" };
+    return special ?? { capability, price: meta.base_price, pricing: "fixed", disputes: false };
   });
   const listed = prices.find(({ capability }) => capability.trim().toLowerCase() === searched?.trim().toLowerCase());
   return { price: listed?.price ?? null, pricing: listed?.pricing ?? null, prices };
