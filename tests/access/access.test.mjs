@@ -6,6 +6,7 @@ import { after, before, describe, test } from "node:test";
 import { isDeepStrictEqual } from "node:util";
 import WebSocket from "ws";
 import { Cast, PUSHES, REQUESTS, TOOLS, TOPICS } from "./lib/access.mjs";
+import { PRIVATE, Trade } from "./lib/purchases.mjs";
 import { UNKNOWN_ID } from "../harness/ids.mjs";
 import { Poller } from "../harness/longpoll.mjs";
 import { headersOf, initialize, LEGACY, modern, said, send } from "../harness/mcp.mjs";
@@ -22,6 +23,14 @@ const COLUMNS = {
   Topics: [...KINDS, "end user"],
   Pushes: ["owner", "party", "other", "connect", ...WITH_CONNECT],
   Tools: [...KINDS, ...WITH_CONNECT, "end user"],
+  "Between owners": [
+    "buyer, child",
+    "seller, child",
+    "buyer, cleanup",
+    "seller, cleanup",
+    "buyer, purchase",
+    "seller, purchase",
+  ],
 };
 /** Where these are refused, it is for their credential and changes nothing, so they can ask about the same thing. */
 const SHARING = ["revoked", "expired", ...SCOPES, "none", "end user", "other end user"];
@@ -250,6 +259,45 @@ describe("who is let in", () => {
       }
       return String(answer.status);
     });
+  });
+
+  test("a buyer and a seller may do what the table says, and the buyer learns nothing of the seller's work", async () => {
+    const { paths } = await (await fetch(`${server.url}/api/v1/openapi.json`)).json();
+    const ofOneTask = Object.entries(paths).filter(([path]) => path.includes("/tasks/{id}"));
+    const names = ofOneTask.flatMap(([path, item]) =>
+      Object.keys(item).map((method) => `${method.toUpperCase()} ${path.replace("/api/v1", "")}`),
+    );
+    const all = table("Between owners");
+    assertWhole(all, names);
+
+    const trade = await Trade.between(cast);
+    const wrong = [];
+    await each(all, async ({ name, expected }) => {
+      const [method, path] = name.split(" ");
+      const { in: at, query, body } = await make(name, cast);
+      const tasks = await trade.tasks();
+      const ask = ({ key, token }, id) => {
+        const target = path.replaceAll(/\{(\w+)\}/g, (_, part) => (part === "id" ? id : at[part]));
+        return server.request(method, `/api/v1${target}?${new URLSearchParams(query)}`, { key, token, body });
+      };
+
+      for (const [column, cell] of Object.entries(expected)) {
+        const [side, subject] = column.split(", ");
+        const agent = trade[side];
+        const answer = await ask(path.startsWith("/admin") ? agent.owner : agent, tasks[subject]);
+        // The same request serves for every task, so whoever is let in may still be told that it does not fit.
+        const outcome = answer.status < 300 || [409, 422].includes(answer.status) ? "yes" : String(answer.status);
+        if (outcome !== cell) wrong.push(`${name}, ${column}: ${outcome}, not ${cell}`);
+        if (side === "seller") continue;
+
+        const owners = await ask(agent.owner, tasks[subject]);
+        if (subject !== "purchase" && owners.status < 300) wrong.push(`${name}, ${column}: its owner is let in`);
+        const seen = answer.text + owners.text;
+        if (seen.includes(PRIVATE) || (subject === "purchase" && seen.includes(tasks.child)))
+          wrong.push(`${name}, ${column}: sees ${seen}`);
+      }
+    });
+    if (wrong.length > 0) assert.fail(`not as access.md has it:\n${wrong.sort().join("\n")}`);
   });
 
   /** Joins, and perhaps pushes, as somebody: `yes`, `named` or the reason. */

@@ -29,6 +29,7 @@
 //   ["fatal", text]                 Raises Fatal.
 //   ["write", text]  ["part", part] task.write and task.part.
 //   ["receive", name]               The body of task.receive.
+//   ["approve", prompt, to]         The result of task.approve.
 //   ["discover", capability, FILTERS]     task.discover, as a list of `{id, capability}`.
 //   ["negotiate", TARGET, {offer, limit?, capability?, timeout?}]   `{agreement_id, provider_agent_id, capability, amount}`.
 //                                   The timeout is in seconds.
@@ -57,6 +58,7 @@
 
 import { after, before, describe, test } from "node:test";
 import { Server } from "../../harness/server.mjs";
+import { BOUNDARY_CASES } from "./boundary-cases.mjs";
 import { CHILD_STREAM_CASES, DROPPED_CALL_CASES } from "./child-stream-cases.mjs";
 import { DEAL_CASES } from "./deal-cases.mjs";
 import { DEPARTURE_CASES } from "./departure-cases.mjs";
@@ -70,6 +72,7 @@ import { SHORT_GRACE } from "./project.mjs";
 import { SELLER_CASES } from "./seller-cases.mjs";
 
 const CASES = {
+  ...BOUNDARY_CASES,
   ...CHILD_STREAM_CASES,
   ...DEAL_CASES,
   ...DEPARTURE_CASES,

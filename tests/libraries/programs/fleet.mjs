@@ -50,6 +50,7 @@ const INSTRUCTIONS = {
   fatal: (_, text) => Promise.reject(new Fatal(text)),
   write: (task, text) => task.write(text),
   part: (task, part) => task.part(part),
+  approve: (task, prompt, to) => task.approve(prompt, { to }),
   receive: async (task, name) => (await task.receive(name)).body,
   discover: async (...args) => listed(await discover(...args)),
   async negotiate(...args) {

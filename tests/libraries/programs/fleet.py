@@ -71,6 +71,8 @@ async def follow(task, instruction):
             raise Fatal(text)
         case ["write" | "part" | "publish" | "charge" as method, *arguments]:
             await getattr(task, method)(*arguments)
+        case ["approve", prompt, to]:
+            return await task.approve(prompt, to=to)
         case ["receive", name]:
             return (await task.receive(name)).body
         case ["discover", capability, filters]:

@@ -149,6 +149,7 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
         "fatal" => return Err(Error::fatal(text(a))),
         "write" => task.write(text(a)).await?.into(),
         "part" => task.part(a.clone()).await?.into(),
+        "approve" => task.approve(text(a)).to(text(b)).await?.into(),
         "receive" => task.receive(text(a)).await?.body,
         "discover" => shown(&filtered(task.discover(text(a)), b).await?),
         "negotiate" => json!(negotiate(task, a, b).await?),

@@ -1,0 +1,272 @@
+// The boundary between owners: what a buyer sees of a seller's work, what it can end or delete, and whom a question reaches.
+
+import assert from "node:assert/strict";
+import { describe, test } from "node:test";
+import { cookieOf, submit } from "../harness/admin.mjs";
+import { muster } from "../harness/cli.mjs";
+import { act, answers, appFor, Chat, chunksOf, delegate, idsOf, write } from "../harness/conversations.mjs";
+import { Files } from "../harness/files.mjs";
+import { onQueues } from "../harness/queues.mjs";
+import { restAt } from "../harness/rest.mjs";
+import { until } from "../harness/server.mjs";
+import { commit, record } from "../harness/step-records.mjs";
+
+const SECRET = "house-style";
+const ERROR = { type: "Fatal", message: "no", details: { traceback: `at ${SECRET}`, step: SECRET, field: "topic" } };
+const PUBLIC_ERROR = { type: "Fatal", message: "no", details: { field: "topic" } };
+
+const assertKeptPrivate = (...seen) => assert.doesNotMatch(JSON.stringify(seen), new RegExp(SECRET));
+
+describe("between a buyer and a seller", () => {
+  const world = onQueues();
+  const rest = restAt(() => world.server);
+
+  /** A purchase that the seller's worker has claimed. `order` submits it, by default as a task for that worker. */
+  async function purchase({ order, ...terms } = {}) {
+    const [buyer, seller] = [await world.fleet(), await world.fleet()];
+    const worker = await seller.worker({ slots: 4, records: {} });
+    const target = { capability: seller.capability, provider_agent_id: worker.agent.id, ...terms };
+    const task = await (order ? order(buyer, target) : buyer.give(target));
+    const claim = await worker.next();
+
+    /** Creates a child that the same worker runs, and returns its claim. */
+    const childOf = async (parent) => {
+      await delegate(worker, parent, { input: SECRET });
+      return worker.next();
+    };
+    const atSeller = ({ task: { id } }) => seller.ok(worker.agent, `GET /${id}`);
+    return { buyer, seller, worker, task, claim, childOf, atSeller };
+  }
+
+  async function consolePage(user, path) {
+    const headers = { cookie: await cookieOf(world.server, user.token) };
+    return (await world.server.request("GET", `/console/${path}`, { headers })).text;
+  }
+
+  test("a traceback reaches the seller, but no event, stream, report or parent of the buyer", async () => {
+    let parent;
+    let planner;
+    const order = async (fleet, target) => {
+      planner = await fleet.worker({ records: {} });
+      await fleet.give();
+      parent = await planner.next();
+      return delegate(planner, parent, { ...target, key: "order" });
+    };
+    const { buyer, seller, worker, task, claim, atSeller } = await purchase({ order });
+    await act(worker, "fail", claim, { error: ERROR, retry: false });
+
+    const shown = await buyer.show(task);
+    assert.deepEqual([shown.error, shown.failed_step], [PUBLIC_ERROR, undefined]);
+    const repeat = { children: [{ task: { capability: seller.capability, key: "order" } }] };
+    const [{ child }] = await buyer.ok(planner.agent, `POST /${parent.task.id}/children`, repeat);
+    assert.deepEqual(child.error, PUBLIC_ERROR);
+    assertKeptPrivate(
+      await planner.next("task.failed"),
+      await buyer.ok(buyer.client, `GET /${task.id}/stream?after=0`),
+      await rest.ok("GET", `/admin/tasks/${task.id}`, buyer.owner),
+      await rest.ok("GET", "/admin/failures", buyer.owner),
+      await consolePage(buyer.owner, `tasks/${task.id}`),
+    );
+
+    const own = await atSeller(claim);
+    assert.deepEqual([own.error, own.failed_step], [ERROR, SECRET]);
+    assert.match(await consolePage(seller.owner, `tasks/${task.id}`), new RegExp(`at ${SECRET}`));
+  });
+
+  test("the error of a task that ran out of tries, or never had a queue entry, names no step either", async () => {
+    const { buyer, seller, worker, task, claim, atSeller } = await purchase({ tries_max: 2 });
+    await act(worker, "fail", claim, { error: ERROR, retry: true, retry_in_ms: 0 });
+    await act(worker, "fail", await worker.next(), { error: ERROR, retry: true });
+
+    const shown = await buyer.show(task);
+    assert.deepEqual([shown.error.type, shown.error.details.last_error], ["tries_exhausted", PUBLIC_ERROR]);
+    assertKeptPrivate(shown, await buyer.ok(buyer.client, `GET /${task.id}/timeline`));
+    assert.deepEqual((await atSeller(claim)).error.details.last_error, ERROR);
+
+    const plain = await seller.agent();
+    const direct = await buyer.give({ capability: seller.capability, provider_agent_id: plain.id });
+    await seller.ok(plain, `PUT /${direct.id}/fail`, { error: ERROR });
+    assert.deepEqual((await buyer.show(direct)).error, PUBLIC_ERROR);
+  });
+
+  test("the buyer finds no child, and reads a child's stream only once it is announced", async () => {
+    const { buyer, seller, worker, task, claim, childOf } = await purchase();
+    const child = await childOf(claim);
+    const grandchild = await childOf(child);
+    const listed = async (fleet, who) => idsOf(await fleet.ok(who, `GET ?parent_task_id=${task.id}`));
+    assert.deepEqual([await listed(buyer, buyer.client), await listed(buyer, buyer.owner)], [[], []]);
+    assert.deepEqual(await listed(seller, worker.agent), [child.task.id]);
+
+    const readStatus = async ({ task: { id } }) => (await buyer.ask(buyer.client, `GET /${id}/stream?after=0`)).status;
+    assert.equal(await readStatus(child), 404);
+    const line = await buyer.line(buyer.client, { topic: `task_stream:${child.task.id}`, mount: "/socket/agent" });
+    assert.equal(line.joined.reason, "unauthorized");
+
+    await write(worker, claim, { type: "task", id: "part", task_id: child.task.id });
+    assert.deepEqual([await readStatus(child), await readStatus(grandchild)], [200, 404]);
+    assert.equal(await buyer.refusal(buyer.client, `GET /${child.task.id}`), "NOT_FOUND");
+  });
+
+  test("a file of the seller's child is the seller's until the seller delivers it", async () => {
+    const { buyer, worker, task, claim, childOf } = await purchase();
+    const child = await childOf(claim);
+    const file = await new Files(world.server, worker.agent).upload("draft", { task_id: child.task.id });
+    const buyersFiles = new Files(world.server, buyer.client);
+    assert.equal((await buyersFiles.fetch(file)).status, 404);
+    assert.equal((await buyersFiles.fetch(file, { task_id: task.id })).status, 404);
+
+    await act(worker, "complete", claim, { output: file });
+    assert.equal(String(await buyersFiles.read(file, { task_id: task.id })), "draft");
+  });
+
+  test("cancelling an open purchase stops the seller's children, but cancelling a completed one does not", async () => {
+    const open = await purchase();
+    const helper = await open.childOf(open.claim);
+    await open.buyer.ok(open.buyer.client, `POST /${open.task.id}/cancel`);
+    await until("the child is cancelled", async () => (await open.atSeller(helper)).status === "cancelled");
+
+    const { buyer, worker, task, claim, childOf, atSeller } = await purchase();
+    const bookkeeping = await childOf(claim);
+    await act(worker, "complete", claim);
+    await buyer.ok(buyer.client, `POST /${task.id}/cancel`, { descendants: true });
+    assert.equal((await atSeller(bookkeeping)).status, "in_progress");
+  });
+
+  const ERASURES = {
+    task: ({ task }) => `/tasks/${task.id}`,
+    "end user": () => "/external-clients/ada",
+    agent: ({ buyer }) => `/agents/${buyer.client.id}`,
+  };
+  for (const [subject, pathOf] of Object.entries(ERASURES)) {
+    test(`the seller's children outlive the erasure of the buyer's ${subject}`, async () => {
+      const deal = await purchase({ external_client: "ada" });
+      const { buyer, seller, worker, task, claim, childOf, atSeller } = deal;
+      const child = await childOf(claim);
+      const grandchild = await childOf(child);
+      assert.equal(grandchild.task.external_client, "ada");
+      await act(worker, "complete", claim);
+
+      await rest.ok("DELETE", pathOf(deal), buyer.client);
+      assert.equal(await seller.refusal(worker.agent, `GET /${task.id}`), "NOT_FOUND");
+      const outline = ({ status, parent_task_id, external_client }) => [status, parent_task_id, external_client];
+      assert.deepEqual(outline(await atSeller(child)), ["in_progress", undefined, null]);
+      assert.deepEqual(outline(await atSeller(grandchild)), ["in_progress", child.task.id, null]);
+
+      // The detached tree still works as a tree.
+      await act(worker, "release", grandchild, { questions: [{ id: "go", kind: "input" }] });
+      assert.deepEqual(idsOf((await atSeller(child)).questions), [`${grandchild.task.id}:go`]);
+      await seller.ok(worker.agent, `POST /${child.task.id}/cancel`, { descendants: true });
+      await seller.ok(worker.agent, `DELETE /${child.task.id}`);
+      assert.equal(await seller.refusal(worker.agent, `GET /${grandchild.task.id}`), "NOT_FOUND");
+    });
+  }
+
+  test("the seller's children keep their content when an end user deletes the conversation", async () => {
+    let chat;
+    const order = async (fleet, { provider_agent_id, capability }) => {
+      const app = await appFor(fleet, { targets: [provider_agent_id] });
+      chat = new Chat(fleet, "chat", app.user("ada"));
+      return chat.send("Hello", { provider_agent_id, capability });
+    };
+    const { buyer, worker, claim, childOf, atSeller } = await purchase({ order });
+    const [ended, running] = [await childOf(claim), await childOf(claim)];
+    await act(worker, "complete", ended, { output: "kept" });
+    await act(worker, "complete", claim);
+    assert.equal(await buyer.refusal(chat.who, `GET /${ended.task.id}/stream?after=0`), "NOT_FOUND");
+
+    await chat.ok("DELETE");
+    assert.equal((await atSeller(claim)).input, null);
+    assert.deepEqual([(await atSeller(ended)).output, (await atSeller(running)).status], ["kept", "in_progress"]);
+  });
+
+  test("an erased seller's children do not pass to the buyer", async () => {
+    const { buyer, seller, worker, task, claim, childOf } = await purchase();
+    await act(worker, "complete", await childOf(claim));
+    await act(worker, "complete", claim);
+    await rest.ok("DELETE", `/agents/${worker.agent.id}`, seller.owner);
+
+    assert.deepEqual(idsOf(await buyer.ok(buyer.owner, "GET ?descendants=true")), [task.id]);
+  });
+
+  const forProvider = (id) => ({ id, kind: "approval", prompt: SECRET, to: "provider" });
+
+  for (const [how, terms] of [
+    ["addressed", {}],
+    ["queued for anybody", { provider_agent_id: undefined, audience: "anybody" }],
+  ]) {
+    test(`only the seller sees and answers a question for the provider (${how})`, async () => {
+      const { buyer, seller, worker, task, claim, atSeller } = await purchase(terms);
+      await commit(worker, claim, [record(1, "go", { kind: "approval", status: "waiting", question: "go" })]);
+      await act(worker, "release", claim, { questions: [forProvider("go")] });
+
+      const shown = await buyer.show(task);
+      assert.deepEqual([shown.questions, shown.input_needed, shown.waiting_for], [[], false, ["provider"]]);
+      assert.deepEqual(await rest.ok("GET", "/questions", buyer.owner), []);
+      assertKeptPrivate(await consolePage(buyer.owner, `tasks/${task.id}`));
+      const answer = [`POST /${task.id}/answers`, answers("go", true, { reason: SECRET })];
+      assert.equal(await buyer.refusal(buyer.owner, ...answer), "FORBIDDEN");
+      const reassignment = { provider_agent_id: (await buyer.agent({ capabilities: [seller.capability] })).id };
+      assert.equal((await buyer.ask(buyer.client, `POST /${task.id}/reassign`, reassignment)).status, 409);
+
+      assert.deepEqual((await atSeller(claim)).questions, [forProvider("go")]);
+      const [listed] = await rest.ok("GET", "/questions", seller.client);
+      assert.deepEqual([listed.id, listed.to, listed.task_id], ["go", "provider", task.id]);
+      assert.deepEqual(await seller.ok(seller.client, ...answer), { questions: [] });
+      assert.deepEqual(await seller.ok(seller.owner, ...answer), { questions: [] });
+
+      const again = await worker.next();
+      assert.equal(again.records.records[0].outcome.value, true);
+      await act(worker, "complete", again);
+      const chunks = await chunksOf(buyer, task);
+      assert.deepEqual(
+        chunks.filter(({ part }) => ["wait", "answer"].includes(part?.type)),
+        [],
+      );
+    });
+  }
+
+  test("the seller answers in the console, and the operator on the command line", async () => {
+    const { seller, worker, task, claim } = await purchase();
+    await act(worker, "release", claim, { questions: [forProvider("one"), forProvider("two")] });
+    assert.match(await consolePage(seller.owner, `tasks/${task.id}`), new RegExp(`${SECRET}.*Approve`, "s"));
+    const headers = { origin: world.server.url, cookie: await cookieOf(world.server, seller.owner.token) };
+    await submit(world.server, `tasks/${task.id}/answer`, { question: "one", value: "yes" }, headers);
+
+    const env = { MUSTER_URL: world.server.url, MUSTER_ADMIN_TOKEN: world.server.adminToken };
+    const { stdout } = await muster(["task", "show", task.id], { env });
+    assert.deepEqual(stdout.match(/id \w+, for the provider/g), ["id two, for the provider"]);
+    await muster(["task", "answer", task.id, "two", "no"], { env });
+    assert.equal((await worker.next()).task.id, task.id);
+  });
+
+  test("a question for another owner gets a warning, whose text only the seller reads", async () => {
+    const { buyer, worker, task, claim, childOf, atSeller } = await purchase();
+    const questions = [{ id: "go", kind: "approval", to: "owner" }];
+    const child = await childOf(claim);
+    await act(worker, "renew", child, { questions });
+    await act(worker, "renew", claim, { questions });
+
+    const shown = await buyer.show(task);
+    assert.deepEqual([idsOf(shown.questions), shown.warnings[0].code], [["go"], "question_for_other_owner"]);
+    assert.match((await atSeller(claim)).warnings[0].remedy, /to="provider"/);
+    assert.equal((await atSeller(child)).warnings, undefined);
+  });
+
+  test("only a question that the buyer can answer pauses its deadline", async () => {
+    const ask = async ({ to, isInChild }) => {
+      const deal = await purchase({ deadline_ms: 100_000 });
+      const { worker, claim, childOf } = deal;
+      const asking = isInChild ? await childOf(claim) : claim;
+      await act(worker, "release", asking, { questions: [{ id: "go", kind: "approval", to }] });
+      if (isInChild) await act(worker, "release", claim, { tasks: [asking.task.id] });
+      return deal;
+    };
+    const running = [await ask({ to: "provider" }), await ask({ to: "owner", isInChild: true })];
+    const paused = [await ask({ to: "owner" }), await ask({ isInChild: true })];
+    await world.advance(200_000);
+
+    for (const { buyer, task } of running)
+      assert.equal((await buyer.reaches(task, "failed")).error.type, "deadline_exceeded");
+    for (const { buyer, task } of paused) assert.equal((await buyer.show(task)).status, "pending");
+  });
+});
