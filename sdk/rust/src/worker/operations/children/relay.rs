@@ -10,10 +10,10 @@
 //! If the child discards output that the parent has already copied, the parent starts a new attempt
 //! to discard its copy too.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::creation::fetch_child;
 use super::relayed_parts::{RelayedItem, RelayedParts};
