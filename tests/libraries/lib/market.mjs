@@ -122,9 +122,9 @@ export class Market {
     return market;
   }
 
-  async member({ funds, capabilities = [PLAN.task], price = "0", name } = {}) {
+  async member({ funds, capabilities = [PLAN.task], price = "0", name, more } = {}) {
     const owner = await this.server.user();
-    const agent = await this.server.agent({ owner, capabilities, price, name });
+    const agent = await this.server.agent({ owner, capabilities, price, name, more });
     if (funds) await credit(this.server, agent, funds);
     return new Member(this, owner, agent);
   }

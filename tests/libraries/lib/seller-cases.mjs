@@ -44,7 +44,7 @@ export const SELLER_CASES = {
       ...[1, 2, 3].map(() => market.member({ capabilities: ["write"] })),
     ]);
     const closed = await server.agent({ owner: silent.owner, price: "2", more: { takes_work_from: "owner" } });
-    await server.ok("POST", `/api/v1/admin/agents/${suspended.id}/suspend`, { token: server.adminToken, body: {} });
+    await server.setStatus(suspended, "suspended");
     await keyless.start({ handlers: [{ task: "write", price: "2" }] }, { MUSTER_SIGNING_KEY: "" }).says(/Serving/);
 
     const ask = (seller, more) => trying(negotiate(seller, "write", "2", more));
@@ -69,11 +69,11 @@ export const SELLER_CASES = {
   },
 
   async "a message is sent under any version that the agents share, and is signed if that version requires it"(market) {
-    const [sender, other] = await Promise.all([market.serving(PLAN), market.member()]);
-    await sender.ok("PUT", "/agents/me", { protocol_versions: ["1.0.0", "1.1.0", "2.0.0"] });
+    const sender = await market.member({ more: { protocol_versions: ["1.0.0", "1.1.0", "2.0.0"] } });
+    await sender.worker(PLAN);
     const recipients = await Promise.all(
       [["2.0.0"], ["1.1.0", "2.0.0"], ["1.0.0", "2.0.0"], ["1.0.0"]].map((protocol_versions) =>
-        market.server.agent({ owner: other.owner, more: { protocol_versions } }),
+        market.member({ more: { protocol_versions } }),
       ),
     );
     const sends = recipients.map(({ did }) => ["send", did, "note", { é: [1.5, "\n"], b: null }]);
