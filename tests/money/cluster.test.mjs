@@ -12,6 +12,7 @@ import { HANDLER_CASES } from "./lib/handler-cases.mjs";
 import { Market } from "./lib/market.mjs";
 import { PAID_WORK_CASES, SETTINGS } from "./lib/paid-work-cases.mjs";
 import { PRICE_CASES } from "./lib/price-cases.mjs";
+import { delivered, refund, REFUND_CASES } from "./lib/refund-cases.mjs";
 
 describe("money on two nodes", () => {
   const world = onCluster({ count: 2, balancer: false });
@@ -161,12 +162,31 @@ describe("paid work on three nodes", () => {
     assert.deepEqual([answers.map(({ error }) => error?.code), plain.status], [Array(5).fill("UPGRADE_PENDING"), 200]);
   });
 
+  test("refunds and disputes wait until no node of the previous format is active", async () => {
+    const market = await Market.open(world.nodes, world.open);
+    const task = await delivered(market);
+    await world.cluster.postgres.query(
+      "INSERT INTO clocks (node, ahead_ms, at, format) VALUES ('older', 0, now(), 56)",
+    );
+    const answers = [
+      await market.ask(market.seller, "PUT /agents/me", { handlers: { write: { disputes: true } } }),
+      await market.ask(market.planner, `POST /tasks/${task.id}/dispute`, { reason: "empty" }),
+      await refund(market, task, {}),
+    ];
+    await world.cluster.postgres.query("DELETE FROM clocks WHERE node = 'older'");
+    assert.deepEqual(
+      answers.map(({ error }) => error?.code),
+      Array(3).fill("UPGRADE_PENDING"),
+    );
+  });
+
   for (const [name, check] of Object.entries({
     ...PAID_WORK_CASES,
     ...HANDLER_CASES,
     ...ESCROW_CASES,
     ...DEPARTURE_CASES,
     ...PRICE_CASES,
+    ...REFUND_CASES,
   }))
     test(name, async () => check(await Market.open(world.nodes, world.open)));
 });

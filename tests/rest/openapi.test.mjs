@@ -218,6 +218,17 @@ describe("the OpenAPI document", () => {
     await v1("GET /admin/ledger/stranded", operator);
     await v1("POST /admin/ledger/stranded/{id}/release", { ...operator, id: stranded.id, body: {} });
 
+    await v1("PUT /agents/me", { ...as(provider), body: { handlers: { code: { disputes: true } } } });
+    const disputed = async () => {
+      const { id } = await v1("POST /tasks", { ...as(client), body: { ...order, review_ms: 3_600_000 } });
+      await v1("PUT /tasks/{id}/complete", { ...as(provider), id, body: {} });
+      return v1("POST /tasks/{id}/dispute", { ...as(client), id, body: { reason: "empty" } });
+    };
+    const { id: withdrawn } = await disputed();
+    await v1("POST /tasks/{id}/dispute/withdraw", { ...as(client), id: withdrawn });
+    await v1("POST /tasks/{id}/refund", { ...as(provider), id: withdrawn, body: { amount: "0.5", key: "half" } });
+    await v1("POST /admin/tasks/{id}/resolve", { ...operator, id: (await disputed()).id, body: { refund: "0.5" } });
+
     const acting = { token: owner.token };
     const hire = () =>
       v1("POST /agents/{did}/hire", {

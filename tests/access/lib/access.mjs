@@ -11,6 +11,7 @@ import { credit, Pair, signingAgent, strandEscrow } from "../../harness/money.mj
 import { accept, offer } from "../../harness/negotiations.mjs";
 import { join, push } from "../../harness/phoenix.mjs";
 import { DAY_MS } from "../../harness/time.mjs";
+import { REFUND_REQUESTS } from "./refunds.mjs";
 
 const IDLE_RULE = { match: { org: "none" }, running: 1 };
 
@@ -569,6 +570,7 @@ export const REQUESTS = {
   "POST /unbegun-work": () => ({ body: { connection: "1", holding: [] } }),
   "GET /tasks/dead-letters": nothing,
   "GET /tasks/{id}": onTask(),
+  ...REFUND_REQUESTS,
   "POST /tasks/{id}/accept": async (cast) => ({
     in: await cast.ok(`PUT /tasks/${(await cast.task()).id}/complete`, cast.provider, {}),
   }),

@@ -7,7 +7,7 @@
 //
 // With `{handlers: [HANDLER]}` it is a worker with a drain timeout of 1 s, whose library logs "Serving". If it cannot
 // start, it prints the error on stderr and exits with a code other than 0. A HANDLER is
-// `{task: name, price?, floor?, handoffs?, slots?, script?}` or `{on: type, slots?, script?}`, with 10 slots by default.
+// `{task: name, price?, floor?, handoffs?, disputes?, slots?, script?}` or `{on: type, slots?, script?}`, with 10 slots by default.
 // It runs its own `script`, or else the task's `input.script`, or else an empty one, and returns the script's result.
 // A `task` may also have `metered`, and a `deal_lifetime` in seconds.
 // The HANDLER `{unregister: name}` instead removes the handler of an earlier deployment.
@@ -39,6 +39,9 @@
 //   ["publish", channel, data]      task.publish.
 //   ["vote", team, question, options, seconds]   The winner, or null.
 //   ["charge", amount]              task.charge.
+//   ["refund", id, amount?, key?]   The amount that task.refund has returned.
+//   ["dispute", id, reason]  ["withdraw_dispute", id]   The status of the dispute.
+//   ["accept", id]                  task.accept.
 //
 // FILTERS are `{online?, status?, min_price?, max_price?, min_reputation?, sort_by?, limit?}`. A TARGET is a string,
 // which is passed as it is (a capability, an id or a DID), or a "discover" instruction, which stands for the library's own
@@ -52,6 +55,8 @@
 //   ["balance"]  ["analytics"]      What the library gives without arguments, under the server's field names.
 //   ["quote", capability]           `[price, pricing, the number of prices]` of the first agent that client.discover finds.
 //   ["deal_status", id]  ["withdraw_deal", id]  ["benchmarks", capability]   The library's result.
+//   ["refund", …]  ["dispute", …]  ["withdraw_dispute", …]  ["accept", …]   Like the instructions, on the client.
+//   ["disputed_tasks"]              The ids of the tasks.
 //   ["team", name, member ids]      The id of the team that create_team makes.
 //   ["watch", capability]           Prints `{watched: type, id, price}` for each change, and never ends. Agents
 //                                   that are online when it begins come first, as "online".
@@ -69,6 +74,7 @@ import { MESSAGE_CASES } from "./message-cases.mjs";
 import { PAYMENT_CASES } from "./payment-cases.mjs";
 import { PHOENIX_CASES } from "./phoenix-cases.mjs";
 import { SHORT_GRACE } from "./project.mjs";
+import { REFUND_CASES } from "./refund-cases.mjs";
 import { SELLER_CASES } from "./seller-cases.mjs";
 
 const CASES = {
@@ -80,6 +86,7 @@ const CASES = {
   ...MESSAGE_CASES,
   ...PAYMENT_CASES,
   ...PHOENIX_CASES,
+  ...REFUND_CASES,
   ...SELLER_CASES,
 };
 

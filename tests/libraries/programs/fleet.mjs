@@ -23,6 +23,14 @@ async function targetOf(caller, target) {
   return name === "discover" ? (await discover(caller, ...args))[0] : negotiate(caller, ...args);
 }
 
+/** These work on a task and on a client. */
+const PAYMENTS = {
+  refund: async (caller, id, amount, key) => (await caller.refund(id, { amount, key })).amount,
+  accept: (caller, id) => caller.accept(id),
+  dispute: async (caller, id, reason) => (await caller.dispute(id, reason)).status,
+  withdraw_dispute: async (caller, id) => (await caller.withdrawDispute(id)).status,
+};
+
 const INSTRUCTIONS = {
   value: (_, value) => value,
   async list(task, ...instructions) {
@@ -65,6 +73,7 @@ const INSTRUCTIONS = {
   publish: (task, channel, data) => task.publish(channel, data),
   vote: (task, team, question, options, seconds) => task.vote(team, question, options, { timeoutMs: seconds * 1_000 }),
   charge: (task, amount) => task.charge(amount),
+  ...PAYMENTS,
 };
 
 const run = async (task, script) => (await INSTRUCTIONS.list(task, ...script)).at(-1) ?? null;
@@ -75,6 +84,8 @@ const COMMANDS = {
   send: async (client, target, type, payload, key) =>
     client.send(await targetOf(client, target), type, payload, { key }),
   balance: (client) => client.balance(),
+  ...PAYMENTS,
+  disputed_tasks: async (client) => (await client.disputedTasks()).map(({ id }) => id),
   analytics: (client) => client.analytics(),
   async quote(client, capability) {
     const [{ price, pricing, prices }] = await client.discover(capability);

@@ -73,6 +73,13 @@ async def follow(task, instruction):
             await getattr(task, method)(*arguments)
         case ["approve", prompt, to]:
             return await task.approve(prompt, to=to)
+        case ["refund", id, *more]:
+            amount, key = [*more, None, None][:2]
+            return (await task.refund(id, amount, key=key))["amount"]
+        case ["dispute" | "withdraw_dispute" as method, *arguments]:
+            return (await getattr(task, method)(*arguments))["status"]
+        case ["accept", id]:
+            await task.accept(id)
         case ["receive", name]:
             return (await task.receive(name)).body
         case ["discover", capability, filters]:
@@ -128,6 +135,15 @@ def obey(client, command):
             return [agent["price"], agent["pricing"], len(agent["prices"])]
         case ["deal_status" | "withdraw_deal" | "benchmarks" as method, argument]:
             return getattr(client, method)(argument)
+        case ["refund", id, *more]:
+            amount, key = [*more, None, None][:2]
+            return client.refund(id, amount, key=key)["amount"]
+        case ["dispute" | "withdraw_dispute" as method, *arguments]:
+            return getattr(client, method)(*arguments)["status"]
+        case ["accept", id]:
+            client.accept(id)
+        case ["disputed_tasks"]:
+            return [task["id"] for task in client.disputed_tasks()]
         case ["team", name, members]:
             return client.create_team(name, members)["id"]
         case ["watch", capability]:

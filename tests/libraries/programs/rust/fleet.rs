@@ -188,6 +188,14 @@ async fn execute(task: &Task, instruction: &Value) -> Result<Value> {
                 .into()
         }
         "charge" => task.charge(text(a)).await?.into(),
+        "refund" => task
+            .refund(text(a), b.as_str(), c.as_str())
+            .await?
+            .amount
+            .into(),
+        "accept" => task.accept(text(a)).await?.into(),
+        "dispute" => task.dispute(text(a), text(b)).await?.status.into(),
+        "withdraw_dispute" => task.withdraw_dispute(text(a)).await?.status.into(),
         other => panic!("unknown instruction {other}"),
     })
 }
@@ -212,6 +220,18 @@ async fn request(muster: &Client, command: &Value) -> Result<Value> {
             .await?
             .into(),
         "balance" => json!(muster.balance().await?),
+        "refund" => muster
+            .refund(text(a), b.as_str(), c.as_str())
+            .await?
+            .amount
+            .into(),
+        "accept" => muster.accept(text(a)).await?.into(),
+        "dispute" => muster.dispute(text(a), text(b)).await?.status.into(),
+        "withdraw_dispute" => muster.withdraw_dispute(text(a)).await?.status.into(),
+        "disputed_tasks" => {
+            let tasks = muster.disputed_tasks(100).await?;
+            tasks.iter().map(|task| task["id"].clone()).collect()
+        }
         "analytics" => json!(muster.analytics(None).await?),
         "quote" => {
             let agents = muster.agents(text(a)).await?;
@@ -250,6 +270,7 @@ fn add_handler(worker: Worker, given: &Value) -> Worker {
         "metered" if value == true => options.metered(),
         "deal_lifetime" => options.deal_lifetime(Duration::from_secs(value.as_u64().unwrap())),
         "handoffs" if value == true => options.handoffs(),
+        "disputes" if value == true => options.disputes(),
         _ => options,
     });
 
