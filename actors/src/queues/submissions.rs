@@ -290,7 +290,7 @@ impl Submissions {
     pub async fn submit_turn(&self, turn: NewTurn) -> Result<AddedTurn, Refusal> {
         let task = turn.job.as_created.clone().ok_or(ErrorCode::Internal)?;
         if !task.payment.is_escrow_optional {
-            return self.store_turn(turn).await;
+            return Box::pin(self.store_turn(turn)).await;
         }
 
         let refusal = match Box::pin(self.store_turn(turn.clone())).await {

@@ -34,12 +34,12 @@ pub async fn prepare_release(
     release: &StrandedRelease,
 ) -> Result<LedgerEntry, SqlFailure> {
     let query = format!(
-        "SELECT l.kind, l.side, l.holder, l.balance FROM ledger_accounts l
+        "SELECT l.kind, l.account, l.side, l.holder, l.balance FROM ledger_accounts l
         WHERE l.kind IN ('escrow', 'channel', 'agent', 'user') AND l.account = ?1 AND {IS_STRANDED}"
     );
     let read = |row: &mut Row<'_>| {
         let kind: String = row.take()?;
-        let account = LedgerAccount::from_key(&kind, release.id, row.take()?, row.take()?);
+        let account = LedgerAccount::from_key(&kind, row.take()?, row.take()?, row.take()?);
         let balance: Amount = row.take()?;
         Ok((account.ok_or_else(damaged_row_error)?, balance))
     };
