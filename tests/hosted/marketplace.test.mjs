@@ -69,6 +69,18 @@ describe("hosted agents in the marketplace", { concurrency: 2 }, () => {
     assert.equal(task.chunks().length, count + 1);
   });
 
+  test("a strict agent runs an unpaid task only for its own owner", async (t) => {
+    const own = await World.ofTest(t);
+    await own.host("strict-provider.mjs");
+    const colleague = await customerOf(own);
+    const stranger = await customerOf({ ...own, owner: await own.server.user() });
+    const order = { provider_agent_id: own.agent.id, capability: "code", price: "1" };
+
+    const rejected = await stranger.outcome(await stranger.ask("POST", "/tasks", order), "failed");
+    await colleague.outcome(await colleague.ask("POST", "/tasks", order), "completed");
+    assert.deepEqual([rejected.error.details.warning, runsOf(rejected, [own.hosting])], ["price_unpaid", 0]);
+  });
+
   test("a hiring is a notice and a task", async () => {
     await becomes(customer.seesOnline, true);
     const { hiring, task } = await customer.ask("POST", `/agents/${world.agent.id}/hire`, { input: {} });
