@@ -107,6 +107,20 @@ describe("between a buyer and a seller", () => {
     assert.equal(await buyer.refusal(buyer.client, `GET /${child.task.id}`), "NOT_FOUND");
   });
 
+  test("the result of the seller's own vote is not among the events that the buyer sees", async () => {
+    const { buyer, seller, worker, task } = await purchase();
+    const team = await rest.ok("POST", "/teams", worker.agent, { name: "Staff" });
+    const vote = { question: "Which?", options: [SECRET, "plain"], task_id: task.id };
+    const { vote_id } = await rest.ok("POST", `/teams/${team.id}/votes`, worker.agent, vote);
+    await rest.ok("POST", `/teams/${team.id}/votes/${vote_id}/ballot`, worker.agent, { option: SECRET });
+    const names = async (fleet, who) => (await fleet.ok(who, `GET /${task.id}/events`)).map(({ name }) => name);
+    await until("the vote has ended", async () => (await names(seller, worker.agent)).length > 0);
+
+    await buyer.ok(buyer.client, `POST /${task.id}/events`, { name: "paid" });
+    assert.deepEqual(await names(buyer, buyer.client), ["paid"]);
+    assertKeptPrivate(await rest.ok("GET", `/admin/tasks/${task.id}`, buyer.owner));
+  });
+
   test("a file of the seller's child is the seller's until the seller delivers it", async () => {
     const { buyer, worker, task, claim, childOf } = await purchase();
     const child = await childOf(claim);

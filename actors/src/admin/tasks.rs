@@ -9,6 +9,7 @@ use muster_protocol::admin::{AgentRef, ListFilter, StoredList};
 use muster_protocol::agents::handlers::ON_VOTE;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::UserId;
+use muster_protocol::tasks::access::is_workers_event;
 use muster_protocol::tasks::lifecycle::periods::{TaskPeriod, periods};
 use muster_protocol::tasks::record::{Task, TaskReader};
 
@@ -93,8 +94,15 @@ impl Admin {
         let events = Box::pin(tasks.events.previews(task, inspector)).await?;
 
         let mut usage = self.core.usage.task_usage(task).await?;
+        let mut awaited_events: Vec<String> = task
+            .queue
+            .iter()
+            .flat_map(|record| &record.waits.awaited_events)
+            .cloned()
+            .collect();
         if !tasks.access.may_see_work(task, inspector).await? {
             usage.steps.clear();
+            awaited_events.retain(|name| !is_workers_event(name));
         }
 
         let view = task.view_for(TaskReader::administrator(user));
@@ -121,12 +129,7 @@ impl Admin {
             last_seq: output.as_ref().map_or(0, |output| output.last_seq),
             parts: output.and_then(|output| output.parts),
             questions: view.questions.into_iter().flatten().cloned().collect(),
-            awaited_events: task
-                .queue
-                .iter()
-                .flat_map(|record| &record.waits.awaited_events)
-                .cloned()
-                .collect(),
+            awaited_events,
             events,
             error_reason: view.error_reason,
         })

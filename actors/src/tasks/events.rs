@@ -22,6 +22,7 @@ use muster_protocol::base::json::Json;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::limit;
 use muster_protocol::queues::batch::Batch;
+use muster_protocol::tasks::access::is_workers_event;
 use muster_protocol::tasks::bulk::BulkRefusal;
 use muster_protocol::tasks::damage;
 use muster_protocol::tasks::events::event::{
@@ -204,11 +205,7 @@ impl TaskEvents {
         if let Some(name) = &filter.name {
             check_name(name, "name")?;
         }
-        let events = self
-            .context
-            .store
-            .task_events(task.id, task.status, filter)
-            .await?;
+        let events = Box::pin(self.visible_page(task, filter, inspector)).await?;
 
         let is_worker = matches!(inspector, TaskInspector::Agent(agent) if agent == task.provider && agent != NOBODY);
         // If an event's stored headers are corrupt, the store returns a placeholder instead. Do not
@@ -230,15 +227,56 @@ impl TaskEvents {
             .collect())
     }
 
+    /// Returns the first page that has an event for the caller, because an empty page marks the end
+    /// of the list.
+    async fn visible_page(
+        &self,
+        task: &Task,
+        mut filter: EventFilter,
+        inspector: TaskInspector,
+    ) -> StoreResult<Vec<StoredEvent>> {
+        loop {
+            let store = &self.context.store;
+            let mut events = store
+                .task_events(task.id, task.status, filter.clone())
+                .await?;
+            let Some(last) = events.last() else {
+                return Ok(events);
+            };
+
+            filter.after = last.number;
+            self.hide_workers_events(task, &mut events, inspector)
+                .await?;
+            if !events.is_empty() {
+                return Ok(events);
+            }
+        }
+    }
+
+    async fn hide_workers_events(
+        &self,
+        task: &Task,
+        events: &mut Vec<StoredEvent>,
+        inspector: TaskInspector,
+    ) -> StoreResult<()> {
+        let is_private = |event: &StoredEvent| is_workers_event(&event.name);
+        if events.iter().any(is_private) && !self.access.may_see_work(task, inspector).await? {
+            events.retain(|event| !is_private(event));
+        }
+        Ok(())
+    }
+
     pub async fn previews(
         &self,
         task: &Task,
         inspector: TaskInspector,
     ) -> StoreResult<Vec<TaskEvent>> {
-        let events = self
+        let mut events = self
             .context
             .store
             .event_previews(task.id, task.status, PREVIEWS_MAX)
+            .await?;
+        self.hide_workers_events(task, &mut events, inspector)
             .await?;
         let may_see = self.may_see_callbacks(task, &events, inspector).await?;
         Ok(events

@@ -11,7 +11,7 @@
 //! | | Buyer | Seller | Rule |
 //! | --- | --- | --- | --- |
 //! | Status, stream, result, error type and message | yes | yes | [`roles`] |
-//! | Steps, usage by step, cleanups | no | yes | [`may_see_work`], [`may_see_cleanup`] |
+//! | Steps, usage by step, deals, cleanups | no | yes | [`may_see_work`], [`may_see_cleanup`] |
 //! | Logs | no | yes | [`may_read_log`] |
 //! | Tracebacks, questions for the provider | no | yes | [`Task::view_for`] |
 //! | The seller's children | no | yes | [`roles`], [`may_list_all_children`] |
@@ -26,6 +26,7 @@ mod tests;
 use serde::Deserialize;
 
 use super::cleanups::progress::StoredCleanup;
+use super::events::event::DEAL_PREFIX;
 use super::record::questions::{Respondent, TaskAnswer, TaskQuestion};
 use super::record::queue_record::QueueAudience;
 use super::record::warnings::NewWarning;
@@ -160,6 +161,13 @@ pub fn may_see_cleanup(reader: TaskReader, cleanup: &StoredCleanup) -> bool {
     let owner = viewer.owner.map(|owner| *owner.as_bytes());
     let agent = viewer.agent.map(|agent| *agent.as_bytes());
     owner.or(agent) == Some(cleanup.owner)
+}
+
+/// Returns whether an event with this name is part of the worker's work. Such an event reports on one
+/// of the worker's own negotiations or votes.
+#[must_use]
+pub fn is_workers_event(name: &str) -> bool {
+    name.starts_with(DEAL_PREFIX)
 }
 
 /// Returns whether the reader may read a log line. Unlike steps, logs are hidden even from the other
