@@ -64,11 +64,9 @@ impl Conversations {
         request: TurnRequest,
     ) -> Result<(TurnView, bool), Refusal> {
         let keyed_request = request.key.is_some().then(|| Box::new(request.clone()));
-        match (
-            self.new_turn(sender, name, request, None).await,
-            keyed_request,
-        ) {
-            (Ok((turn, _quota_guard)), _) => self.submit_turn(sender, turn).await,
+        let built_turn = Box::pin(self.new_turn(sender, name, request, None)).await;
+        match (built_turn, keyed_request) {
+            (Ok((turn, _quota_guard)), _) => Box::pin(self.submit_turn(sender, turn)).await,
             // The provider may have changed its terms since an earlier request with this key.
             (Err(refusal), Some(request))
                 if matches!(
@@ -138,15 +136,12 @@ impl Conversations {
     ) -> Result<(TurnView, bool), Refusal> {
         let sender = TurnSender::Agent(client);
         let (turn, _) = self.new_turn(sender, name, request, chain).await?;
-        self.submit_turn(
-            sender,
-            NewTurn {
-                poster: Some(poster),
-                cannot_be_resent: true,
-                ..turn
-            },
-        )
-        .await
+        let turn = NewTurn {
+            poster: Some(poster),
+            cannot_be_resent: true,
+            ..turn
+        };
+        Box::pin(self.submit_turn(sender, turn)).await
     }
 
     async fn submit_turn(

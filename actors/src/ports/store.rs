@@ -475,8 +475,9 @@ pub trait AccountStore: Send + Sync + 'static {
         except: &HashSet<AgentId>,
         limit: usize,
     ) -> StoreResult<Vec<Agent>>;
-    /// Lists the active agents that have a capability and that everybody may see.
-    async fn public_sellers(&self, capability: String) -> StoreResult<Vec<Seller>>;
+    /// Lists the active agents that have a capability and that everybody may see. If there are more
+    /// than `limit`, those with the lowest reputations may be left out.
+    async fn public_sellers(&self, capability: String, limit: usize) -> StoreResult<Vec<Seller>>;
     /// Lists the capabilities of active public agents, each with its number of agents, most common
     /// first.
     async fn capabilities(&self, limit: usize) -> StoreResult<Vec<(String, u64)>>;

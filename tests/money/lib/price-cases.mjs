@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { isDeepStrictEqual } from "node:util";
 import { assertRefused } from "../../harness/rest.mjs";
 import { until } from "../../harness/server.mjs";
+import { record } from "../../harness/step-records.mjs";
 import { range } from "../../harness/streams.mjs";
 
 const declare = (market, handlers, agent = market.seller) =>
@@ -141,7 +142,7 @@ export const PRICE_CASES = {
       price: "4",
     });
     const first = await sellers.worker({ agent: seller, records: {} });
-    const records = [{ number: 0, kind: "step", key: "draft", name: "draft", status: "completed", value: 1 }];
+    const records = [record(1, "draft")];
     assert.deepEqual(await first.say("release", await first.next(), { records, events: { go: 0 } }), {});
     first.close();
 

@@ -16,6 +16,8 @@ use super::Analytics;
 use crate::ports::store::analytics::AnalyticsQuery;
 use crate::ports::store::{Seller, StoreResult};
 
+/// The most sellers from which the sample is taken.
+const SELLERS_MAX: usize = 200_000;
 /// In a larger market, the medians come from a sample of this many rivals.
 const RIVALS_MAX: usize = 500;
 /// A rival with more agents is represented by a sample of this many.
@@ -85,7 +87,7 @@ impl Analytics {
         let sellers = self
             .context
             .store
-            .public_sellers(capability.clone())
+            .public_sellers(capability.clone(), SELLERS_MAX)
             .await?;
         let rivals = sample_rivals(sellers, agent.owner);
 

@@ -15,3 +15,12 @@ CREATE INDEX departures_due ON departures (due_at);
 ALTER TABLE agreements ADD COLUMN expires_at INTEGER;
 -- A withdrawn agreement counts as used, so that a withdrawal and a new task compete for one row.
 ALTER TABLE used_agreements ADD COLUMN withdrawn_at INTEGER;
+
+-- The capability's price, by which searches filter and sort: -1 if it is metered, and NULL if it is unknown. An older release
+-- changes an agent's prices without updating this column, so the trigger marks them as unknown.
+ALTER TABLE agent_capabilities ADD COLUMN price INTEGER;
+CREATE TRIGGER agents_forget_prices AFTER UPDATE OF handlers, base_price, own_base_price ON agents
+WHEN old.handlers IS NOT new.handlers OR old.base_price <> new.base_price OR old.own_base_price IS NOT new.own_base_price
+BEGIN
+    UPDATE agent_capabilities SET price = NULL WHERE agent = new.id;
+END;

@@ -3,10 +3,10 @@
 use std::collections::HashSet;
 
 use muster_protocol::agents::audience::Viewer;
-use muster_protocol::agents::discovery::DiscoveryQuery;
+use muster_protocol::agents::discovery::{DiscoveryQuery, SortBy};
 
 use super::*;
-use crate::tables::agents;
+use crate::tables::agents::search;
 
 /// Inserts many agents, each with a different capability.
 const MANY: &str = "
@@ -23,15 +23,24 @@ async fn a_capability_is_looked_up_by_an_index() {
     let store = open(&server.database("many")).await;
     add_agent(&store, 1, None).await;
     let _none = server.query("many", MANY);
-    let plan = pool(&store).read(|c| async move {
+    let plans = pool(&store).read(|c| async move {
         let names = values!["C77", "c77"];
-        Ok(plan(&c, agents::search::CAPABLE_AGENTS, &names).await)
+        let mut plans = vec![plan(&c, search::SELLERS_WITHOUT_STORED_PRICE, &names).await];
+        for sort_by in [SortBy::Reputation, SortBy::Price, SortBy::Name] {
+            let mut values = vec![Value::Null, Value::Null, Value::Null];
+            values.extend(values!["C77", "c77", 0.0_f64, 0_i64, i64::MAX]);
+            values.extend([Value::Ids(Vec::new()), Value::Int(9)]);
+            plans.push(plan(&c, &search::best_sellers_query(sort_by), &values).await);
+        }
+        Ok(plans)
     });
-    let plan = plan.await.unwrap();
-    assert!(
-        plan.contains("capabilities_by_folded") && !plan.contains("Seq Scan"),
-        "{plan}"
-    );
+
+    for plan in plans.await.unwrap() {
+        assert!(
+            plan.contains("capabilities_by_folded") && !plan.contains("Seq Scan"),
+            "{plan}"
+        );
+    }
 
     let query = DiscoveryQuery {
         capability: Some("c77".into()),

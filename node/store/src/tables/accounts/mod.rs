@@ -289,9 +289,13 @@ impl AccountStore for SqlStore {
             .await
     }
 
-    async fn public_sellers(&self, capability: String) -> StoreResult<Vec<Seller>> {
+    async fn public_sellers(&self, capability: String, limit: usize) -> StoreResult<Vec<Seller>> {
+        let query = DiscoveryQuery {
+            capability: Some(capability),
+            ..DiscoveryQuery::default()
+        };
         self.read_list(transaction!(|sql| {
-            agents::search::sellers(sql, &capability, &Viewer::default(), &HashSet::new()).await
+            agents::search::sellers(sql, &query, &Viewer::default(), &HashSet::new(), limit).await
         }))
         .await
     }

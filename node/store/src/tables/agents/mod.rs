@@ -1,7 +1,7 @@
 //! Stores agents' profiles, and records which agents have blocked each other.
 //!
 //! The table `agent_capabilities` has a row for each capability of an agent. Its column `folded`
-//! holds the normalized name. The table `agents` also has a placeholder row with the id [`NOBODY`],
+//! holds the normalized name, and `price` its price. The table `agents` also has a placeholder row with the id [`NOBODY`],
 //! to which other rows refer when they have no agent.
 
 pub(crate) mod credential_rows;
@@ -161,13 +161,14 @@ async fn insert_capabilities(sql: &Sql<'_>, agent: &Agent) -> Result<(), SqlFail
         Vec::from(values![
             capability.clone(),
             agent.id,
-            normalized(capability)
+            normalized(capability),
+            search::stored_price(agent, capability)
         ])
     };
 
     let rows: Vec<_> = agent.capabilities.iter().map(row).collect();
     sql.execute_for_each(
-        "INSERT INTO agent_capabilities (capability, agent, folded) VALUES (?1, ?2, ?3)",
+        "INSERT INTO agent_capabilities (capability, agent, folded, price) VALUES (?1, ?2, ?3, ?4)",
         &rows,
     )
     .await?;
@@ -329,7 +330,9 @@ pub async fn update_agent(
         departures::record(sql, updated).await?;
     }
 
-    if previous.capabilities != updated.capabilities {
+    let has_new_prices = previous.handlers != updated.handlers
+        || previous.default_price() != updated.default_price();
+    if has_new_prices || previous.capabilities != updated.capabilities {
         sql.execute(
             "DELETE FROM agent_capabilities WHERE agent = ?1",
             &values![previous.id],

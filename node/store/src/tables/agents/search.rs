@@ -1,9 +1,10 @@
 //! Searches the stored agents for discovery. A *seller* is an active agent that has a given
 //! capability, and the *viewer* is whoever makes the search.
 //!
-//! The price of a capability is stored only in the JSON column `agents.handlers`, which nodes of
-//! every release keep up to date. A search for a capability therefore finds the sellers by an
-//! index, reads a few columns of each, and ranks them in Rust. Only the best sellers are read whole.
+//! The column `agent_capabilities.price` is a copy of each capability's price, by which the database
+//! ranks the sellers. An older release does not write that copy, and a trigger clears it when such
+//! a release changes a price. The sellers without a copy are read with their handlers, and are
+//! ranked in Rust. Only the best sellers of both kinds are read whole.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,6 +15,7 @@ use muster_protocol::agents::capability::normalized;
 use muster_protocol::agents::discovery::{Availability, DiscoveryQuery, SortBy};
 use muster_protocol::agents::prices::listed_amount;
 use muster_protocol::agents::ranking::{SearchRank, best_matches};
+use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::AgentId;
 
 use super::{COLUMNS, read_agent, read_handlers};
@@ -24,10 +26,21 @@ use crate::tables::json_markers;
 /// one agent can take many kilobytes.
 const SELLERS_PER_QUERY: usize = 2_000;
 
-/// Finds the agents that have a capability. The query matches the normalized name, and also the
-/// original name, because older nodes do not store the normalized one.
-pub const CAPABLE_AGENTS: &str =
-    "SELECT agent FROM agent_capabilities WHERE capability = ?1 OR folded = ?2";
+/// The stored price of a metered capability.
+const METERED: i64 = -1;
+
+/// Finds the sellers whose price can only be learnt from their handlers. Like every search, it
+/// matches the normalized name and also the original name, because older nodes do not store the
+/// normalized one.
+pub const SELLERS_WITHOUT_STORED_PRICE: &str = "SELECT agent FROM agent_capabilities
+    WHERE (capability = ?1 OR folded = ?2) AND price IS NULL
+      AND (SELECT handlers FROM agents WHERE id = agent) <> '{}'";
+
+/// Returns the value of the column `agent_capabilities.price`.
+pub(super) fn stored_price(agent: &Agent, capability: &str) -> i64 {
+    listed_amount(&agent.handlers, agent.default_price(), capability)
+        .map_or(METERED, Amount::micros)
+}
 
 /// Returns the condition that an agent is active, and that the viewer may see it. The condition uses
 /// the parameters `?1` to `?3`, whose values come from [`viewer_values`].
@@ -48,28 +61,94 @@ fn viewer_values(viewer: &Viewer) -> Vec<Value<'static>> {
     ])
 }
 
-fn sellers_query() -> String {
+/// Builds the query for the best sellers whose price is known to the database. An agent without
+/// handlers needs no stored price, because all its capabilities cost its base price.
+pub fn best_sellers_query(sort_by: SortBy) -> String {
+    let price =
+        "coalesce(offered.price, CASE WHEN coalesce(handlers, '{}') = '{}' THEN base_price END)";
+    let order = match sort_by {
+        SortBy::Reputation => format!("reputation DESC, {price} = {METERED}, {price}, id"),
+        SortBy::Price => format!("{price} = {METERED}, {price}, id"),
+        SortBy::Name => "name, id".to_owned(),
+    };
+    // The grouping merges the spellings under which one agent may list a capability. On SQLite,
+    // `CROSS JOIN` makes the query start from the capability's index.
     format!(
-        "SELECT id, owner, name, reputation, coalesce(own_base_price, base_price), handlers
-         FROM agents WHERE id = ANY(?4) AND {}",
+        "SELECT id, owner, name, reputation, {price}
+         FROM (SELECT agent, max(price) AS price FROM agent_capabilities WHERE capability = ?4 OR folded = ?5 GROUP BY agent) AS offered
+         CROSS JOIN agents
+         WHERE id = offered.agent AND {}
+           AND reputation >= ?6 AND {price} BETWEEN ?7 AND ?8 AND id <> ALL(?9)
+         ORDER BY {order} LIMIT ?10",
         is_listed_for_viewer()
     )
 }
 
-/// Returns the sellers of a capability that the viewer may see, in no particular order.
+/// Returns sellers that the viewer may see, in no particular order. The result includes the best
+/// `limit` matches of the query, and may also include sellers that do not match.
 pub async fn sellers(
+    sql: &Sql<'_>,
+    query: &DiscoveryQuery,
+    viewer: &Viewer,
+    except: &HashSet<AgentId>,
+    limit: usize,
+) -> Result<Vec<Seller>, SqlFailure> {
+    // No capability contains NUL, and PostgreSQL rejects it in text.
+    let Some(capability) = query
+        .capability
+        .as_deref()
+        .filter(|name| !name.contains('\0'))
+    else {
+        return Ok(Vec::new());
+    };
+    let mut sellers = sellers_without_stored_price(sql, capability, viewer, except).await?;
+
+    let filters = query.filters.clone().unwrap_or_default();
+    let lowest_price = if filters.allows_price(None) {
+        METERED
+    } else {
+        filters.min_price.map_or(0, Amount::micros)
+    };
+    // A seller's price may have been stored since the first query.
+    let skipped_ids = except
+        .iter()
+        .copied()
+        .chain(sellers.iter().map(|seller| seller.id));
+    let mut values = viewer_values(viewer);
+    values.extend(values![
+        capability.to_owned(),
+        normalized(capability),
+        filters.min_reputation.unwrap_or(f64::MIN),
+        lowest_price,
+        filters.max_price.map_or(i64::MAX, Amount::micros),
+        Value::ids(skipped_ids),
+        limit,
+    ]);
+
+    let read_seller = |row: &mut Row<'_>| {
+        Ok(Seller {
+            id: row.take()?,
+            owner: row.take()?,
+            name: row.take()?,
+            reputation: row.take()?,
+            price: Amount::from_micros(row.take()?),
+        })
+    };
+    let statement = best_sellers_query(query.sort_by);
+    sellers.extend(sql.many(&statement, &values, read_seller).await?);
+    Ok(sellers)
+}
+
+async fn sellers_without_stored_price(
     sql: &Sql<'_>,
     capability: &str,
     viewer: &Viewer,
     except: &HashSet<AgentId>,
 ) -> Result<Vec<Seller>, SqlFailure> {
-    // No capability contains NUL, and PostgreSQL rejects it in text.
-    if capability.contains('\0') {
-        return Ok(Vec::new());
-    }
-
     let names = values![capability, normalized(capability)];
-    let mut ids: Vec<AgentId> = sql.many(CAPABLE_AGENTS, &names, |row| row.take()).await?;
+    let mut ids: Vec<AgentId> = sql
+        .many(SELLERS_WITHOUT_STORED_PRICE, &names, |row| row.take())
+        .await?;
     ids.retain(|id| !except.contains(id));
     // An agent may list one capability in several spellings.
     ids.sort_unstable();
@@ -91,7 +170,11 @@ pub async fn sellers(
         })
     };
 
-    let query = sellers_query();
+    let query = format!(
+        "SELECT id, owner, name, reputation, coalesce(own_base_price, base_price), handlers
+         FROM agents WHERE id = ANY(?4) AND {}",
+        is_listed_for_viewer()
+    );
     let mut sellers = Vec::new();
     for batch in ids.chunks(SELLERS_PER_QUERY) {
         let mut values = viewer_values(viewer);
@@ -109,12 +192,11 @@ pub async fn find_agents(
     except: &HashSet<AgentId>,
     limit: usize,
 ) -> Result<Vec<Agent>, SqlFailure> {
-    let mut agents = match &query.capability {
-        Some(capability) => {
-            let sellers = sellers(sql, capability, viewer, except).await?;
-            read_best_sellers(sql, query, &sellers, limit).await?
-        }
-        None => find_by_base_price(sql, query, viewer, except, limit).await?,
+    let mut agents = if query.capability.is_some() {
+        let sellers = sellers(sql, query, viewer, except, limit).await?;
+        read_best_sellers(sql, query, &sellers, limit).await?
+    } else {
+        find_by_base_price(sql, query, viewer, except, limit).await?
     };
 
     // The SQL only searched the text of `visible_to` for the viewer's id, so check the parsed value
@@ -200,13 +282,20 @@ mod tests {
 
     #[test]
     fn a_capability_and_its_sellers_are_looked_up_by_indexes() {
-        let capable_plan = plan(CAPABLE_AGENTS, 2).join("\n");
-        for index in ["capabilities_by_folded (folded=?)", "(capability=?)"] {
-            assert!(capable_plan.contains(index), "{capable_plan}");
+        let mut plans = vec![plan(SELLERS_WITHOUT_STORED_PRICE, 2).join("\n")];
+        for sort_by in [SortBy::Reputation, SortBy::Price, SortBy::Name] {
+            plans.push(plan(&best_sellers_query(sort_by), 10).join("\n"));
         }
 
-        let sellers_plan = plan(&sellers_query(), 4).join("\n");
-        assert!(sellers_plan.contains("(id=?)"), "{sellers_plan}");
-        assert!(!sellers_plan.contains("agents_by_rank"), "{sellers_plan}");
+        for plan in plans {
+            for index in [
+                "capabilities_by_folded (folded=?)",
+                "(capability=?)",
+                "(id=?)",
+            ] {
+                assert!(plan.contains(index), "{plan}");
+            }
+            assert!(!plan.contains("SCAN agent"), "{plan}");
+        }
     }
 }
