@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use muster_protocol::agents::agent::Agent;
 use muster_protocol::agents::handlers::ON_VOTE;
+use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::{AgentId, TaskId};
 use muster_protocol::base::json::Json;
 use muster_protocol::base::time::Timestamp;
@@ -31,6 +32,16 @@ use crate::ports::store::deals::{Deal, DealWait, DealWrites};
 use crate::ports::store::storage::RECORD_BYTES;
 use crate::ports::store::{StoreError, StoreResult};
 use crate::queues::Queues;
+
+/// Rewords the error about a full queue, because the queue belongs to the other agent's owner.
+fn blame_recipient(refusal: Refusal) -> Refusal {
+    if refusal.code != ErrorCode::LimitReached {
+        return refusal;
+    }
+    let message =
+        "this agent's owner has too many open tasks (`queue.open_per_owner_max`). Try again later";
+    Refusal::field(ErrorCode::LimitReached, "to_agent_id", message)
+}
 
 pub struct DealEffects {
     context: Arc<Context>,
@@ -235,7 +246,7 @@ impl DealEffects {
             .quota
             .admit(quota_key(&task))
             .await
-            .map_err(|refusal| StoreError::Refused(Box::new(refusal)))?;
+            .map_err(|refusal| StoreError::Refused(Box::new(blame_recipient(refusal))))?;
         Ok(task)
     }
 }
