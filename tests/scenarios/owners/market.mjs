@@ -68,6 +68,7 @@ const REFUND_ACTIONS = ["refund", "dispute", "relent", "decide"];
 
 /** For each feature that a release may lack: whether a field, or an operation in a list, uses that feature. */
 export const MARKET_FEATURES = {
+  strict: (name) => name === "strict",
   refunds: (name, value) => name === "disputes" || REFUND_ACTIONS.includes(value?.kind),
   "provider-questions": (_, value) => value?.kind === "ask",
   unregister: (name) => name === "byLibrary",

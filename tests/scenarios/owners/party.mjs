@@ -77,7 +77,7 @@ export class Party {
     const settings = {
       key: this.asTrader.key,
       seed: this.signer.seed.toString("hex"),
-      strict: setup.strict ?? false,
+      strict: setup.strict,
       secret: this.secret,
       chore: run.unique(CHORE),
       handlers: { ...this.#handlers({ slots }), [run.unique(CHORE)]: { slots } },

@@ -142,7 +142,7 @@ export class MarketRun {
     const shown = [];
     for (const task of tasks.reverse()) {
       const { id, input, status, waiting_for, escrow, price, up_to, charged, error } = task;
-      const ending = error && { type: error.type, message: error.message };
+      const ending = error && { type: error.type, message: error.message ?? error.reason };
       const warned = Number(price) > 0 && escrow === "none" ? await this.#readWarnings(task) : undefined;
       shown.push({ op: input.op, id, status, waiting_for, escrow, price, up_to, charged, error: ending, warned });
     }
