@@ -32,8 +32,10 @@ pub fn open_dispute_tag_id() -> [u8; 16] {
     derive_id(&[b"open dispute"])
 }
 
-/// A provider's request to return a payment.
+/// A provider's request to return a payment. Unknown fields are rejected, because a misspelt `amount` would otherwise
+/// refund everything.
 #[derive(Debug, Default, Deserialize, utoipa::ToSchema)]
+#[serde(deny_unknown_fields)]
 pub struct RefundRequest {
     /// The amount that the client gets back. Defaults to everything that has not been refunded yet.
     pub amount: Option<Amount>,
