@@ -198,8 +198,9 @@ onSoundNode("refunds with a platform fee", ["ledger.platform_fee_bps=1000", "dri
     const task = await disputed(market, { price: "10" });
     const undisputed = await delivered(market, { price: "5", review_ms: REVIEW_MS });
     await refund(market, undisputed, { amount: "1", key: "k" });
-    await world.server.restart();
-    await asOperator("POST", "/drills/clock", { advance_ms: 2 * REVIEW_MS });
+    await world.server.kill();
+    await world.server.startAgain();
+    await world.server.advanceClock(2 * REVIEW_MS);
     await until("the other payment", async () => (await balances(market)).join() === "86,10,3.6");
     assertRefused(await market.ask(market.planner, `POST /tasks/${task.id}/accept`), 409, "TASK_DISPUTED");
 

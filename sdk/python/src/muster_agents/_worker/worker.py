@@ -226,13 +226,13 @@ class Worker:
 
         Set `price` to charge for each task. The buyer must then put that amount in escrow, or negotiate a deal first.
         If you also set `floor`, the worker negotiates automatically and never agrees to less than `floor`. An order
-        that Muster has accepted keeps its price if you change `price` later. Set `deal_lifetime` to limit how long a buyer
-        has to use a negotiated deal. If the handler calls `task.charge` instead of having a price, set `metered=True`, so
-        that discovery tells buyers.
-        Without `floor`, the worker answers each offer by insisting on `price`.
+        that Muster has accepted keeps its price if you change `price` later. Set `deal_lifetime` to limit how long a
+        buyer has to use a negotiated deal. If the handler calls `task.charge` instead of having a price, set
+        `metered=True`, so that discovery tells buyers. Without `floor`, the worker answers each offer by insisting on
+        `price`.
 
-        Set `disputes=True` to let a buyer dispute a result during the task's review period (`review_ms`). The price then
-        stays in escrow until you refund it, the buyer withdraws, or the operator decides.
+        Set `disputes=True` to let a buyer dispute a result during the task's review period (`review_ms`). The price
+        then stays in escrow until you refund it, the buyer withdraws, or the operator decides.
 
         Set `handoffs=True` to accept handoffs automatically and run them with this handler. A handoff is a
         `task_handoff` message in which another agent offers you a task.
