@@ -303,9 +303,10 @@ export const ACTIONS = {
     run.search = { good, maxPrice, online };
     run.note("search");
   },
-  async skip(run) {
-    await run.world.skip();
+  /** The entry comes first, because workers react as soon as the clock has moved. */
+  skip(run) {
     run.note("skip");
+    return run.world.skip();
   },
 };
 

@@ -10,7 +10,9 @@ import { CHORE, GOODS, operationsOf } from "./market.mjs";
 import { Party } from "./party.mjs";
 
 /** The market is first read several times in quick succession, and then once a second. */
-const QUICK_READS = 8;
+const QUICK_READS = 5;
+const SILENCE_MS = 150;
+const LINES_MAX = 5_000;
 /**
  * How many slow reads in a row must be equal before a violation counts. Something that has yet to happen gets longer,
  * because the server may keep a task from a worker that has lost it for 30 seconds.
@@ -203,6 +205,15 @@ export class MarketRun {
     };
   }
 
+  /** A market whose workers print lines is not worth reading. Returns the length of the log. */
+  async #waitForSilence() {
+    for (let length = -1; ; await sleep(SILENCE_MS)) {
+      if (length === this.log.length) return length;
+      if (this.log.length > LINES_MAX) throw new Error("the workers do not stop printing");
+      length = this.log.length;
+    }
+  }
+
   /**
    * Reads the market until its state keeps all guarantees, or until a state that violates one no longer changes. The checker
    * therefore also decides when the market has come to rest.
@@ -214,10 +225,10 @@ export class MarketRun {
     let previous = "";
     let equalReads = 0;
 
-    for (let reads = 0; ; reads += 1) {
+    for (;;) {
       this.hosts.throwIfCrashed();
       for (const party of this.parties.values()) await party.restartIfFailed();
-      const lines = this.log.length;
+      const lines = await this.#waitForSilence();
       const state = await this.#read();
       const text = JSON.stringify([state, this.log.length]);
       equalReads = text === previous ? equalReads + 1 : 0;
@@ -234,7 +245,7 @@ export class MarketRun {
         return;
       }
       if (Date.now() - begun > GIVE_UP_MS) throw new Error("the market did not come to rest");
-      await sleep(equalReads < QUICK_READS ? 150 + 30 * Math.min(reads, 10) : 1_000);
+      await sleep(equalReads < QUICK_READS ? equalReads * SILENCE_MS : 1_000);
     }
   }
 }
