@@ -110,7 +110,7 @@ describe("between a buyer and a seller", () => {
   test("the result of the seller's own vote is not among the events that the buyer sees", async () => {
     const { buyer, seller, worker, task } = await purchase();
     const team = await rest.ok("POST", "/teams", worker.agent, { name: "Staff" });
-    const vote = { question: "Which?", options: [SECRET, "plain"], task_id: task.id };
+    const vote = { question: "Which?", options: [SECRET, "plain"], waiting_task_id: task.id };
     const { vote_id } = await rest.ok("POST", `/teams/${team.id}/votes`, worker.agent, vote);
     await rest.ok("POST", `/teams/${team.id}/votes/${vote_id}/ballot`, worker.agent, { option: SECRET });
     const names = async (fleet, who) => (await fleet.ok(who, `GET /${task.id}/events`)).map(({ name }) => name);
