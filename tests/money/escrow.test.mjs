@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { test } from "node:test";
 import { cookieOf, submit } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
-import { appFor } from "../harness/conversations.mjs";
+import { appFor, Chat } from "../harness/conversations.mjs";
 import { assertSound, money, strandEscrow } from "../harness/money.mjs";
 import { onNodeWith } from "../harness/node.mjs";
 import { assertRefused } from "../harness/rest.mjs";
@@ -27,9 +27,10 @@ onNodeWith({ finalCheck: assertSound })("escrow", SETTINGS, (world) => {
   test("an end user does not see that a price is unpaid", async () => {
     const { buyers } = await open();
     const app = await appFor(buyers);
-    const task = await buyers.give({ price: "1", external_client: "ada" });
-    const shown = await world.ok("GET", `/tasks/${task.id}`, await app.user("ada"));
-    assert.deepEqual([task.warnings.length, shown.warnings], [1, undefined]);
+    const turn = await new Chat(buyers).send("hello", { price: "1", external_client: "ada" });
+    const shown = await world.ok("POST", `/tasks/${turn.id}/cancel`, app.user("ada"), {});
+    assert.equal((await buyers.show(turn)).warnings[0].code, "price_unpaid");
+    assert.deepEqual([shown.id, shown.warnings], [turn.id, undefined]);
   });
 
   test("the buyer is refunded if an older release has erased the seller during the review", async () => {
