@@ -7,12 +7,10 @@ use muster_protocol::agents::audience::Viewer;
 use muster_protocol::base::error_code::{ErrorCode, Refusal};
 use muster_protocol::base::ids::TaskId;
 use muster_protocol::join_rules::ReaderIdentity;
-use muster_protocol::streams::chunk::Chunk;
 use muster_protocol::tasks::access as policy;
 use muster_protocol::tasks::record::TaskParties;
 
 use super::StreamService;
-use crate::ports::store::StoreResult;
 
 impl StreamService {
     /// Checks that a principal may read a task's stream, and returns the identity to read it with.
@@ -68,18 +66,27 @@ impl StreamService {
         Ok(ReaderIdentity::GRANTED)
     }
 
-    async fn has_announced(&self, parent: TaskId, child: TaskId) -> StoreResult<bool> {
-        let head = self
-            .registry
-            .context
-            .store
-            .stream_head(parent, 0, 0)
-            .await?;
-        let mut is_announced = false;
-        let check = |chunk: &Chunk| is_announced |= policy::announces(&chunk.body, child);
-        self.registry
-            .visit_stored_chunks(parent, 0, head.last_seq, check)
-            .await?;
-        Ok(is_announced)
+    /// Searches the parent's stream as its readers get it, which may be ahead of the store. The search
+    /// costs no more than reading that stream, which the viewer may do anyway.
+    async fn has_announced(&self, parent: TaskId, child: TaskId) -> Result<bool, Refusal> {
+        let bytes_max = self.registry.context.limits.stream_read_bytes_max;
+        let mut page = self.read(parent, Some(0), bytes_max).await?;
+
+        // Later chunks are ignored, so that a busy stream cannot keep the search going.
+        let end_seq = page.last_seq;
+        loop {
+            if page
+                .chunks
+                .iter()
+                .any(|(_, body)| policy::announces(body, child))
+            {
+                return Ok(true);
+            }
+            let after = match page.chunks.last() {
+                Some((seq, _)) if *seq < end_seq => *seq,
+                _ => return Ok(false),
+            };
+            page = self.read(parent, Some(after), bytes_max).await?;
+        }
     }
 }
