@@ -6,7 +6,7 @@ import { cookieOf, submit } from "../harness/admin.mjs";
 import { muster } from "../harness/cli.mjs";
 import { assertSound } from "../harness/money.mjs";
 import { onNodeWith } from "../harness/node.mjs";
-import { collect, join } from "../harness/phoenix.mjs";
+import { collect } from "../harness/phoenix.mjs";
 import { assertRefused } from "../harness/rest.mjs";
 import { until } from "../harness/server.mjs";
 import { LOOPBACK, Receiver } from "../rest/lib/receiver.mjs";
@@ -37,9 +37,8 @@ onSoundNode("refunds and disputes", [LOOPBACK, "webhooks.poll_ms=50", "alerts.ev
       const receiver = await Receiver.start();
       t.after(() => receiver.end());
       await market.ok(party, "POST /webhooks", { url: receiver.url, events: names });
-      const topic = (await world.connections.socket(world.server, "/socket", party.key)).channel(`agent:${party.id}`);
+      const topic = await world.connections.agent(world.server, party);
       listeners.push({ receiver, events: names.map((name) => collect(topic, name)) });
-      assert.equal((await join(topic)).status, "ok");
     }
 
     const task = await disputed(market);

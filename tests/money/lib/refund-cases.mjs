@@ -37,11 +37,11 @@ export const REFUND_CASES = {
   async "simultaneous refunds count once for each key, and never exceed the payment"(market) {
     for (const terms of [{}, { review_ms: REVIEW_MS }]) {
       const task = await delivered(market, terms);
-      const repeats = await Promise.all(range(6).map(() => refund(market, task, { amount: "1", key: "same" })));
+      const repeats = await Promise.all(range(1, 6).map(() => refund(market, task, { amount: "1", key: "same" })));
       assert.deepEqual(repeats.map(({ data }) => data?.duplicate).sort(), [false, true, true, true, true, true]);
       assertRefused(await refund(market, task, { amount: "2", key: "same" }), 422, "IDEMPOTENCY_MISMATCH");
 
-      const others = await Promise.all(range(6).map((n) => refund(market, task, { amount: "1", key: `${n}` })));
+      const others = await Promise.all(range(1, 6).map((n) => refund(market, task, { amount: "1", key: `${n}` })));
       assert.deepEqual(others.map(({ status }) => status).sort(), [200, 200, 200, 409, 409, 409]);
       assert.equal((await refund(market, task, { amount: "1", key: "same" })).data.duplicate, true);
       assert.deepEqual(await balances(market), ["100", "0", "0"]);
@@ -57,7 +57,7 @@ export const REFUND_CASES = {
   async "a dispute is closed once when the buyer, the seller and the operator act at the same time"(market) {
     const [node] = market.nodes;
     let returned = 0;
-    for (const _ of range(4)) {
+    for (const _ of range(1, 4)) {
       const task = await disputed(market);
       const decision = { token: node.adminToken, body: { refund: "1" } };
       const answers = await Promise.all([
