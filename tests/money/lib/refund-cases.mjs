@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { act, delegate } from "../../harness/conversations.mjs";
-import { money } from "../../harness/money.mjs";
+import { credit, money } from "../../harness/money.mjs";
 import { assertRefused } from "../../harness/rest.mjs";
 import { range } from "../../harness/streams.mjs";
 
@@ -85,6 +85,24 @@ export const REFUND_CASES = {
     const woken = await market.worker.next();
     assertRefused(await market.buy(woken, "4.000001"), 409, "BUDGET_SPENT");
     assert.equal((await market.buy(woken, "4")).status, 201);
+  },
+
+  async "a seller's own dispute goes on when its buyer deletes the purchase"(market) {
+    const { planner, seller } = market;
+    const supplier = await market.nodes[0].agent();
+    await market.ok(supplier, "PUT /agents/me", { handlers: { code: { disputes: true } } });
+    await credit(market.nodes[0], seller, "2");
+    const purchase = await order(market);
+    const terms = { provider_agent_id: supplier.id, capability: "code", price: "2", review_ms: REVIEW_MS };
+    const { id } = await market.ok(seller, "POST /tasks", { ...terms, parent_task_id: purchase.id });
+    await market.ok(supplier, `PUT /tasks/${id}/complete`);
+    await market.ok(seller, `POST /tasks/${id}/dispute`, { reason: "empty" });
+    await market.complete(purchase);
+
+    await market.ok(planner, `DELETE /tasks/${purchase.id}`);
+    assert.equal((await market.ok(supplier, "GET /tasks?disputed=true"))[0].id, id);
+    await market.ok(supplier, `POST /tasks/${id}/refund`);
+    assert.deepEqual(await balances(market), ["96", "0", "6"]);
   },
 
   async "an order keeps the right to a dispute, whether it named the seller or was claimed"(market) {
