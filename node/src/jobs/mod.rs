@@ -87,6 +87,9 @@ fn job_table(app: &App) -> Vec<PeriodicJob<App>> {
         // before the index existed.
         job!("team index", EveryMs(1_000), |app| app.core.teams.index_older_entries().await?)
             .skipping(skips_unless_first_node),
+        // Adds the prices that an older release has written to the index by which agents are found.
+        job!("price index", EveryMs(60_000), |app| app.core.agents.store_missing_prices().await?)
+            .skipping(skips_unless_first_node),
         // Reports the open tasks whose agent has been absent for too long.
         job!("stalled tasks", PauseMs(stalls_ms), |app| app.core.stalls.check().await?),
         // Stores which task notifications each agent and user has received, so that a client that

@@ -208,14 +208,14 @@ export const PRICE_CASES = {
     const addRival = async (owner, price, more) => {
       const rival = await nodes[0].agent({ owner, price, capabilities: [capability], more });
       if (more) return;
-      const task = await market.ok(planner, "POST /tasks", { provider_agent_id: rival.id });
+      const task = await market.ok(planner, "POST /tasks", { provider_agent_id: rival.id, price });
       await market.ok(rival, `PUT /tasks/${task.id}/complete`, { output: null });
     };
 
-    for (const price of ["1", "2", "3", "10"]) {
+    for (const price of ["0.1", "0.2", "0.3", "1"]) {
       const owner = await nodes[0].user();
       await addRival(owner, price);
-      await addRival(owner, "500");
+      await addRival(owner, "5");
     }
     await addRival(sellers.owner, "7");
     await addRival(await nodes[0].user(), "7", { visible_to: "owner" });
@@ -223,10 +223,10 @@ export const PRICE_CASES = {
     assert.deepEqual(agent, { success_rate: null, avg_duration_ms: null, price: "4" });
     assert.deepEqual(median, { success_rate: null, avg_duration_ms: null, price: null });
 
-    await addRival(await nodes[0].user(), "99");
+    await addRival(await nodes[0].user(), "9");
     await until("every node has saved its counts", async () => (await compare()).median.success_rate === 1);
     const topic = await sellers.line(seller, { topic: `analytics:agent:${seller.id}` });
-    assert.equal((await topic.push("request_benchmarks", { capability })).median.price, "5");
+    assert.equal((await topic.push("request_benchmarks", { capability })).median.price, "0.5");
     const unknown = await market.ask(seller, "GET /analytics/agents/me/benchmarks?capability=other");
     assertRefused(unknown, 422, "VALIDATION_ERROR", { field: "capability" });
   },

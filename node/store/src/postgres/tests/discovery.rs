@@ -51,5 +51,10 @@ async fn a_capability_is_looked_up_by_an_index() {
         .await
         .unwrap();
     assert_eq!(found.len(), 1);
+
+    // The inserted rows have no stored price. Each call stores the prices of other agents.
+    let first = store.store_missing_prices(None, 3).await.unwrap();
+    let second = store.store_missing_prices(None, 3).await.unwrap();
+    assert!(first.is_some() && second > first);
     store.close().await;
 }

@@ -4,7 +4,8 @@
 //! The column `agent_capabilities.price` is a copy of each capability's price, by which the database
 //! ranks the sellers. An older release does not write that copy, and a trigger clears it when such
 //! a release changes a price. The sellers without a copy are read with their handlers, and are
-//! ranked in Rust. Only the best sellers of both kinds are read whole.
+//! ranked in Rust, until a periodic job has written the copy. Only the best sellers of both kinds are
+//! read whole.
 
 use std::collections::{HashMap, HashSet};
 
@@ -18,7 +19,7 @@ use muster_protocol::agents::ranking::{SearchRank, best_matches};
 use muster_protocol::base::amount::Amount;
 use muster_protocol::base::ids::AgentId;
 
-use super::{COLUMNS, read_agent, read_handlers};
+use super::{COLUMNS, read_agent, read_capabilities, read_handlers};
 use crate::sql::{Row, Sql, SqlFailure, Value, values};
 use crate::tables::json_markers;
 
@@ -40,6 +41,47 @@ pub const SELLERS_WITHOUT_STORED_PRICE: &str = "SELECT agent FROM agent_capabili
 pub(super) fn stored_price(agent: &Agent, capability: &str) -> i64 {
     listed_amount(&agent.handlers, agent.default_price(), capability)
         .map_or(METERED, Amount::micros)
+}
+
+/// Returns the agents after `after` that have a capability without a stored price, ordered by id.
+pub async fn agents_with_missing_prices(
+    sql: &Sql<'_>,
+    after: Option<AgentId>,
+    limit: usize,
+) -> Result<Vec<AgentId>, SqlFailure> {
+    let query = "SELECT DISTINCT agent FROM agent_capabilities WHERE agent > ?1 AND price IS NULL ORDER BY agent LIMIT ?2";
+    let after = after.unwrap_or(AgentId::from_bytes([0; 16]));
+    sql.many(query, &values![after, limit], |row| row.take())
+        .await
+}
+
+/// Writes the stored prices of these agents. An agent that another transaction has locked is
+/// skipped, because its prices may be changing.
+pub async fn store_prices(sql: &Sql<'_>, agents: &[AgentId]) -> Result<(), SqlFailure> {
+    let query = "SELECT id, coalesce(own_base_price, base_price), capabilities, handlers
+        FROM agents WHERE id = ANY(?1) FOR NO KEY UPDATE SKIP LOCKED";
+    let read_prices = |row: &mut Row<'_>| {
+        let id: AgentId = row.take()?;
+        let default_price: Amount = row.take()?;
+        let capabilities = read_capabilities(row)?;
+
+        let mut prices: Vec<Vec<Value<'static>>> = Vec::new();
+        // An agent whose handlers cannot be read keeps an unknown price, and does not hold up the others.
+        if let Ok(handlers) = read_handlers(row) {
+            for capability in capabilities {
+                let price = listed_amount(&handlers, default_price, &capability)
+                    .map_or(METERED, Amount::micros);
+                prices.push(Vec::from(values![capability, id, price]));
+            }
+        }
+        Ok(prices)
+    };
+
+    let ids = [Value::ids(agents.iter().copied())];
+    let rows = sql.many(query, &ids, read_prices).await?.concat();
+    let update = "UPDATE agent_capabilities SET price = ?3 WHERE capability = ?1 AND agent = ?2";
+    sql.execute_for_each(update, &rows).await?;
+    Ok(())
 }
 
 /// Returns the condition that an agent is active, and that the viewer may see it. The condition uses
