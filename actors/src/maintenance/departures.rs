@@ -199,6 +199,7 @@ impl Departures {
     async fn cancel_orders(&self, provider: AgentId) -> Result<(), Refusal> {
         let filter = TaskFilter {
             provider: Some(provider),
+            includes_blocked: true,
             ..TaskFilter::default()
         };
         Box::pin(self.cancel_open_tasks(provider, filter, departures::order_outcome)).await

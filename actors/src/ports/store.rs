@@ -261,6 +261,9 @@ pub struct TaskFilter {
     /// Matches the tasks that have an open question for their owner. The match is approximate, and
     /// may include a few other tasks.
     pub asks_owner: bool,
+    /// Whether a provider's list of pending tasks includes those that it cannot start yet, such as
+    /// parked tasks.
+    pub includes_blocked: bool,
     /// Matches the tasks that have an open dispute.
     pub is_disputed: bool,
     /// Matches the open tasks that have ever asked this viewer's side a question as their provider.

@@ -70,8 +70,9 @@ async function awaitVote(market, team) {
 /** Gives the seller an order in every state, removes the seller, and expects refunds and a parent that wakes. */
 async function checkOrders(market, remove, reason) {
   const { planner, seller, sellers } = market;
+  await update(market, { base_price: "0" });
   const { data: direct } = await order(market, { price: "4" });
-  await market.ok(seller, `POST /tasks/${direct.id}/stream`, { content: "begun" });
+  await market.ok(seller, `POST /tasks/${direct.id}/chunk`, { content: "begun" });
   const worker = await serve(market, sellers.capability);
   const plan = await market.plan();
   const { data: parked } = await market.buy(plan, "4", { capability: sellers.capability });
@@ -116,7 +117,7 @@ export const DEPARTURE_CASES = {
 
   async "a shorter list of capabilities ends only their orders, and a removed price ends none"(market) {
     const { capability } = market.sellers;
-    await update(market, { add_capabilities: ["film"], handlers: { [capability]: { price: "4" } } });
+    await update(market, { base_price: "0", add_capabilities: ["film"], handlers: { [capability]: { price: "4" } } });
     const { data: kept } = await order(market, { price: "4" });
     const { data: unlisted } = await order(market, { capability: "never-listed" });
     // These fill more than one page of the job that ends them.

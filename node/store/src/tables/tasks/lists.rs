@@ -319,6 +319,7 @@ pub fn apply_filter(mut tasks: TaskListBuilder, filter: &TaskFilter) -> ListBuil
     // limit (`limited`).
     if let (Some(TaskStatus::Pending), Some(agent)) =
         (filter.status, filter.agent.or(filter.provider))
+        && !filter.includes_blocked
     {
         let agent = list.bind(agent);
         let phase = "coalesce((SELECT phase FROM work WHERE work.id = tasks.id), '')";
