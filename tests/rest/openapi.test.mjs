@@ -224,9 +224,9 @@ describe("the OpenAPI document", () => {
       await v1("PUT /tasks/{id}/complete", { ...as(provider), id, body: {} });
       return v1("POST /tasks/{id}/dispute", { ...as(client), id, body: { reason: "empty" } });
     };
-    const { id: withdrawn } = await disputed();
-    await v1("POST /tasks/{id}/dispute/withdraw", { ...as(client), id: withdrawn });
-    await v1("POST /tasks/{id}/refund", { ...as(provider), id: withdrawn, body: { amount: "0.5", key: "half" } });
+    const { id: undisputed } = await disputed();
+    await v1("POST /tasks/{id}/dispute/withdraw", { ...as(client), id: undisputed });
+    await v1("POST /tasks/{id}/refund", { ...as(provider), id: undisputed, body: { amount: "0.5", key: "half" } });
     await v1("POST /admin/tasks/{id}/resolve", { ...operator, id: (await disputed()).id, body: { refund: "0.5" } });
 
     const acting = { token: owner.token };
