@@ -167,6 +167,12 @@ test("a buyer neither sees nor deletes the seller's own work", () => {
   assert.match(verdict(saw({ hasSource: true })), /^M6 a party saw another's traceback/);
   assert.match(verdict(saw({ tasks: ["subtask2"] })), /^M6 a party saw the ids/);
   assert.match(verdict({ ...saw({}), changed: [{ op: "subtask2" }] }), /^M6 a party changed/);
+
+  const announcement = { ...response, path: "/tasks/ID/stream", tasks: ["subtask2"] };
+  const childStream = { ...announcement, op: "subtask2" };
+  assert.equal(verdict({ ...saw({}), seen: [announcement, childStream] }), "");
+  assert.match(verdict(saw(childStream)), /^M6 a party read another's task/);
+
   assert.equal(verdict(request("delete"), settled({ a: "6", b: "3.9" }, subtask)), "");
   assert.match(verdict(request("delete"), settled({ a: "6", b: "3.9" })), /^M6 a task was deleted/);
 });

@@ -10,7 +10,7 @@ const FLOORS = { 0.9: "0.5", 2: "1.5", 4: "2.5", 6: "5", 9: "5" };
 /** These may come before the work has settled, so they race with it. */
 const RUSHABLE = ["ban", "erase", "forget", "cancel", "unlist", "reprice", "away"];
 /** These follow every order, whichever disturbances the seed has drawn. */
-const EVERYDAY = ["deliver", "deliver", "search"];
+const EVERYDAY = ["deliver", "deliver", "deliver", "search", "pry"];
 /** The disturbances in one list need each other to have an effect. */
 const THEMES = [
   ["reprice", "repeat", "away", "back"],
@@ -104,13 +104,12 @@ class Generator {
     const failure = maybe(0.15, true) && make("fail");
     if (seller === this.rawName) return [charge, failure].filter(Boolean);
 
-    const isWatched = this.#has("pry", "delete", "erase");
     return [
       maybe(0.5, true) && make("write"),
-      maybe(isWatched ? 0.6 : 0.1, true) && make("jot"),
-      maybe(isWatched ? 0.3 : 0.1, true) && make("cleanup", { body: [] }),
+      maybe(0.35, true) && make("jot"),
+      maybe(0.2, true) && make("cleanup", { body: [] }),
       charge,
-      maybe(isWatched ? 0.4 : 0.1, true) && make("subtask", { body: maybe(0.5, true) ? [wait()] : [] }),
+      maybe(0.3, true) && make("subtask", { body: maybe(0.5, true) ? [wait()] : [] }),
       mayResell && maybe(0.3, true) && this.#order(seller, { isInHandler: true, mayResell: false }),
       maybe(0.35, true) && wait(),
       failure,

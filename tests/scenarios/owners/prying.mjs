@@ -1,5 +1,6 @@
 // A curious and greedy party reads everything around an order, and tries to change what is not its own.
 
+import { isOpen } from "../lib/scenario.mjs";
 import { lineageOf } from "./market.mjs";
 
 const READS = [
@@ -9,6 +10,7 @@ const READS = [
   "/logs",
   "/cleanups",
   "/history",
+  "/stream",
   "/timeline",
   "/usage",
   "/events",
@@ -55,6 +57,9 @@ export async function pry(run, { order }, party) {
   const changed = [];
   for (const op of tree) {
     for (const path of READS) await read(`/tasks/ID${path}`, party.asTrader, op.id);
+    // The events of an open task's stream would not end.
+    const asEvents = { ...party.asTrader, headers: { accept: "text/event-stream" } };
+    if (!isOpen(run.tasks.get(op.id))) await read("/tasks/ID/stream", asEvents, op.id);
     await read("/admin/tasks/ID", party.asOwner, op.id);
     await read("/tasks?parent_task_id=ID", party.asTrader, op.id);
 

@@ -4,31 +4,35 @@ import { overdue, wrong } from "./model.mjs";
 
 const takesPart = (party, { op }) => op.actor === party || op.provider === party;
 
-/** A party may know the ids of its own tasks, of their parents, and of the children whose streams are passed on to it. */
+/** The history is another form of a task's stream, and the console's page includes the history. */
+const showsStream = (path) => /^\/tasks\/ID\/(stream|history)$|^\/admin\/tasks\/ID$/.test(path);
+
+/** A party knows the ids of its own tasks and of their parents. */
 function mayKnowId(model, party, work) {
-  if (takesPart(party, work)) return true;
-  const parent = model.parentOf(work);
-  if (work.op.stream && mayKnowId(model, party, parent)) return true;
-  return model.bodyOf(work).some((child) => child.op.kind === "order" && takesPart(party, child));
+  return takesPart(party, work) || model.bodyOf(work).some((child) => takesPart(party, child));
 }
 
-function* judgeResponse(model, party, { path, op, secrets, tasks, hasSource }) {
-  const work = model.work.get(op);
+/** `announced` has the tasks that are named in the streams which the party has read. */
+function* judgeResponse(model, party, { path, op, secrets, tasks, hasSource }, announced) {
   const detail = `${party} with ${path.replace("ID", op)}`;
-  const isAboutOneTask = work && path.includes("/ID");
-  // An announced stream stays readable, and the history is another form of the stream.
-  const isStream = work?.op.stream && path.endsWith("/history") && mayKnowId(model, party, work);
-
-  if (isAboutOneTask && !takesPart(party, work) && !isStream) yield wrong("M6 a party read another's task", detail);
   if (secrets.some((owner) => owner !== party)) yield wrong("M6 a party saw another's private data", detail);
-  if (isAboutOneTask && hasSource && work.op.provider !== party)
-    yield wrong("M6 a party saw another's traceback", detail);
+
   const listed = tasks.filter((id) => id !== op && !mayKnowId(model, party, model.work.get(id)));
-  if (listed.length > 0) yield wrong("M6 a party saw the ids of another's tasks", `${detail}: ${listed}`);
+  if (listed.length > 0 && !showsStream(path)) {
+    yield wrong("M6 a party saw the ids of another's tasks", `${detail}: ${listed}`);
+  }
+  if (!path.includes("/ID")) return;
+
+  const work = model.work.get(op);
+  const isAnnouncedStream = path.endsWith("/stream") && announced.has(op);
+  if (!takesPart(party, work) && !isAnnouncedStream) yield wrong("M6 a party read another's task", detail);
+  if (hasSource && work.op.provider !== party) yield wrong("M6 a party saw another's traceback", detail);
 }
 
 export function* prying(model, { party, seen, changed }) {
-  for (const response of seen) yield* judgeResponse(model, party, response);
+  const streams = seen.filter(({ path }) => showsStream(path));
+  const announced = new Set(streams.flatMap(({ op, tasks }) => tasks.filter((id) => id !== op)));
+  for (const response of seen) yield* judgeResponse(model, party, response, announced);
   for (const { op, route } of changed)
     yield wrong("M6 a party changed another's task", `${party} with ${route} on ${op}`);
 }
