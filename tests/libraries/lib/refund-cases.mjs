@@ -53,13 +53,16 @@ export const REFUND_CASES = {
     ]);
     await buyer.sees(`/tasks/${poor}`, (task) => task.dispute);
 
-    const refund = ["refund", poor, "1"];
-    const tooMuch = trying(["refund", poor, "3"]);
-    const apology = await seller.submit(["list", refund, refund, tooMuch, ["note", "paid"], ["gate", "a"]]);
+    const refundTwice = (amount) => {
+      const refund = ["refund", poor, amount];
+      return ["list", refund, refund, trying(["refund", poor, "3"]), ["note", "paid"], ["gate", "a"]];
+    };
+    const apology = await seller.submit(refundTwice("1"));
     await market.noted(apology, "paid");
     await Promise.all([seller.process.kill(), buyer.process.kill()]);
     await market.openGate("a");
-    await Promise.all([seller.worker(DRAW, PLAN), buyer.worker(PLAN)]);
+    // The replay passes another amount, which must not lead to further refunds.
+    await Promise.all([seller.worker(DRAW, { ...PLAN, script: [refundTwice("0.5")] }), buyer.worker(PLAN)]);
 
     const [first, second, rejected] = await resultOf(apology);
     assert.deepEqual([first, second], ["1", "1"]);
