@@ -253,6 +253,7 @@ pub async fn markers_match_the_records_that_have_their_fact(store: &dyn Store) {
     record.is_follow_up = true;
     record.is_instruction = true;
     record.wakes_parent = true;
+    record.links.foreign_ancestor_count = 1;
     record.waits.is_orphaned = true;
     record.waits.paused_at = Some(at(0));
     record.waits.open_questions.push(question_for_owner());

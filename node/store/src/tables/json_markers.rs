@@ -55,6 +55,8 @@ pub enum TaskMarker {
     FollowUp,
     /// The task handles a message, an offer or a vote of another owner.
     FromStranger,
+    /// The task descends from a task that another owner has submitted.
+    ForeignAncestor,
     /// A worker has claimed the task at least once.
     HasWorkers,
     /// The task is a conversation turn whose message only the worker sees.
@@ -71,11 +73,12 @@ pub enum TaskMarker {
 
 impl TaskMarker {
     #[cfg(test)]
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::AsksOwner,
         Self::Cleanup,
         Self::Erased,
         Self::FollowUp,
+        Self::ForeignAncestor,
         Self::FromStranger,
         Self::HasWorkers,
         Self::Instruction,
@@ -94,6 +97,7 @@ impl TaskMarker {
             Self::Erased => r#""is_erased":true"#,
             Self::FollowUp => r#""is_follow_up":true"#,
             Self::FromStranger => r#""stranger":"#,
+            Self::ForeignAncestor => r#""foreign_ancestor_count":"#,
             Self::HasWorkers => r#""workers":"#,
             Self::Instruction => r#""is_instruction":true"#,
             Self::Orphaned => r#""is_orphaned":true"#,
@@ -113,6 +117,7 @@ impl TaskMarker {
             Self::Erased => record.is_erased,
             Self::FollowUp => record.is_follow_up,
             Self::FromStranger => record.links.stranger.is_some(),
+            Self::ForeignAncestor => record.links.foreign_ancestor_count > 0,
             Self::HasWorkers => !record.recent_workers.is_empty(),
             Self::Instruction => record.is_instruction,
             Self::Orphaned => record.waits.is_orphaned,

@@ -66,6 +66,13 @@ impl Task {
         }
     }
 
+    /// Returns whether this task descends from a task that another side has submitted.
+    #[must_use]
+    pub fn has_foreign_ancestor(&self) -> bool {
+        let record = self.queue.as_ref();
+        record.is_some_and(|record| record.links.foreign_ancestor_count > 0)
+    }
+
     /// Returns the agent that is running the task, or that ran it last.
     #[must_use]
     pub fn last_working_agent(&self) -> Option<AgentId> {

@@ -126,6 +126,11 @@ pub struct TaskView<'a> {
     pub waiting_for_cleanup: Option<&'a AwaitedCleanup>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parent_task_id: Option<TaskId>,
+    /// True if the task is part of a seller's work for another owner. That owner can read the task's stream only if a
+    /// `task` part in the parent's stream names the task.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_private: bool,
     /// The conversation. Present only on a turn.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub conversation_id: Option<ConversationId>,
@@ -349,6 +354,7 @@ impl Task {
             held_by: queue.and_then(|queue| queue.waits.blocking_rule()),
             waiting_for_cleanup: self.awaited_cleanup(),
             parent_task_id: self.parent(),
+            is_private: self.has_foreign_ancestor(),
             conversation_id: self.conversation_if_turn(),
             previous_task_id: self
                 .conversation_if_turn()

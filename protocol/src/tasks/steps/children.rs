@@ -33,6 +33,11 @@ pub struct ChildOutcome {
     pub error: Option<Json>,
     /// When it ended, whatever its status; `null` while it is open.
     pub completed_at: Option<Timestamp>,
+    /// True if the task is part of a seller's work for another owner. That owner can read the task's stream only if a
+    /// `task` part in the parent's stream names the task.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    #[schema(required = false)]
+    pub is_private: bool,
 }
 
 impl ChildOutcome {
@@ -54,6 +59,7 @@ impl ChildOutcome {
             output_omitted,
             error: child.error.clone(),
             completed_at: child.ended_at,
+            is_private: child.has_foreign_ancestor(),
         }
     }
 }

@@ -21,7 +21,16 @@ from .._shared.values import timestamp_ms
 if TYPE_CHECKING:
     from .attempt import Attempt
 
-_CHILD_FIELDS = ("id", "capability", "status", "output", "output_omitted", "error", "completed_at")
+_CHILD_FIELDS = (
+    "id",
+    "capability",
+    "status",
+    "output",
+    "output_omitted",
+    "is_private",
+    "error",
+    "completed_at",
+)
 
 
 class Outcomes:

@@ -56,7 +56,10 @@ class MapResult(Generic[Input, Output]):
     error: TaskFailed | None = None
 
 
-def _task_part(child: Child) -> Part:
+def _task_part(child: Child, is_streamed: bool = False) -> Part:
+    # Naming a child lets another owner read the child's stream, so only a streamed child is named to a buyer.
+    if child.get("is_private") and not is_streamed:
+        return {"type": "task", "id": digest(child["id"]), "name": "private", "status": child["status"]}
     return {
         "type": "task",
         "id": child["id"],
@@ -165,13 +168,13 @@ async def _run_child(
             # Restore the `task` part that describes the child. The child's copied output refers to this part,
             # so the call's record must include it.
             child_task = await attempt.api.request("GET", path_of("tasks", child_id))
-            scope.permanent_parts.append(_task_part(child_task | {"status": "pending"}))
+            scope.permanent_parts.append(_task_part(child_task | {"status": "pending"}, is_streamed))
     else:
         child = await _create_child(attempt, scope, _child_request(task, scope.key, record))
         if scope.operation.variant:
             _check_child(child, task)
         child_id = child["id"]
-        await attempt.begin(scope, {"child": child_id}, _task_part(child))
+        await attempt.begin(scope, {"child": child_id}, _task_part(child, is_streamed))
 
     # A record from an older release has no digest (hash of the input). The server does not attach the child's
     # outcome to such a record, so we fetch the child. Such a record may also have `text`, which means that
@@ -200,9 +203,9 @@ async def _run_child(
         scope.is_new_failure = True
 
     if scope.is_new_failure and scope.unfinished_parts:
-        attempt.replay.record_failed_stream(scope, end, _task_part(outcomes.child(child_id)))
+        attempt.replay.record_failed_stream(scope, end, _task_part(outcomes.child(child_id), is_streamed))
     elif text is None:
-        await attempt.finish(scope, end, _task_part(outcomes.child(child_id)))
+        await attempt.finish(scope, end, _task_part(outcomes.child(child_id), is_streamed))
     else:
         attempt.replay.record(scope, {**end, "order": scope.order, "ended_ms": scope.started_ms})
 

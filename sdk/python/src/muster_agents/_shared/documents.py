@@ -120,6 +120,7 @@ class ParkedTask(TypedDict):
 
 
 class Child(TaskSummary, total=False):
+    is_private: bool | None
     output: Any
     output_omitted: bool | None
     error: Any

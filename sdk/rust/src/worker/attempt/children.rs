@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::json::or_default;
+use crate::worker::replay::digests::digest;
 
 /// The fields of a child task that its parent needs.
 #[derive(Clone, Deserialize)]
@@ -30,6 +31,9 @@ pub struct ChildTask {
     pub output_omitted: bool,
     #[serde(default)]
     pub error: Value,
+    /// True if the child is part of this worker's work for another owner.
+    #[serde(default, deserialize_with = "or_default")]
+    pub is_private: bool,
     /// The things that the child is waiting for.
     #[serde(default, deserialize_with = "or_default")]
     pub waiting_for: Vec<IgnoredAny>,
@@ -40,8 +44,13 @@ impl ChildTask {
         !matches!(self.status.as_str(), "pending" | "in_progress")
     }
 
-    /// Returns the part that shows this child in its parent's stream.
-    pub fn part(&self) -> Value {
+    /// Returns the part that shows this child in its parent's stream. Naming a child lets another owner
+    /// read the child's stream, so only a streamed child is named to a buyer.
+    pub fn part(&self, is_streamed: bool) -> Value {
+        if self.is_private && !is_streamed {
+            let id = digest(json!(self.id));
+            return json!({ "type": "task", "id": id, "name": "private", "status": self.status });
+        }
         json!({ "type": "task", "id": self.id, "task_id": self.id, "name": self.capability, "status": self.status })
     }
 }

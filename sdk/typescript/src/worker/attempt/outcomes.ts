@@ -14,6 +14,7 @@ export interface RecordPage {
 
 export type Child = Pick<TaskView, "id" | "capability" | "status" | "output" | "error"> & {
   output_omitted?: boolean;
+  is_private?: boolean;
   completed_at?: string | null;
 };
 type Outcome = Part | Child;
@@ -89,8 +90,10 @@ export class Outcomes {
     }
   }
 
-  childEnded({ id, capability, status, output, output_omitted = false, error, completed_at }: Child): void {
-    if (this.#addOutcome(`child:${id}`, { id, capability, status, output, output_omitted, error }, completed_at)) {
+  childEnded(child: Child): void {
+    const { id, capability, status, output, output_omitted = false, is_private = false, error } = child;
+    const outcome = { id, capability, status, output, output_omitted, is_private, error };
+    if (this.#addOutcome(`child:${id}`, outcome, child.completed_at)) {
       this.#attempt.children.onChildEnded();
     }
   }

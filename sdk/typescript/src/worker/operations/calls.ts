@@ -70,13 +70,11 @@ export type MapResult<Input = Json, Output = Json> = { index: number; input: Inp
   | { error: TaskFailed; output?: undefined }
 );
 
-const taskPart = ({ id, capability, status }: Child): Part => ({
-  type: "task",
-  id,
-  task_id: id,
-  name: capability,
-  status,
-});
+function taskPart({ id, capability, status, is_private }: Child, isStreamed = false): Part {
+  // Naming a child lets another owner read the child's stream, so only a streamed child is named to a buyer.
+  if (is_private && !isStreamed) return { type: "task", id: digest(id), name: "private", status };
+  return { type: "task", id, task_id: id, name: capability, status };
+}
 
 /** Whether a call's child has ended. A failed child counts too, because another try would find the same child. */
 const hasCallEnded = (
@@ -178,13 +176,14 @@ async function awaitChildEnd(attempt: Attempt, scope: Scope, id: string, streams
 
 async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: StepRecord | undefined): Promise<void> {
   const { outcomes, replay } = attempt;
-  if (task.stream) restoreRelay(scope, task, record);
+  const isStreamed = Boolean(task.stream);
+  if (isStreamed) restoreRelay(scope, task, record);
 
   let id = record?.status === "waiting" ? record.child : undefined;
   if (!id) {
     const child = await createChild(attempt, scope, creationRequest(task, scope.key, record));
     id = child.id;
-    await attempt.commitWaiting(scope, { child: id }, taskPart(child));
+    await attempt.commitWaiting(scope, { child: id }, taskPart(child, isStreamed));
   }
 
   const text = record?.state?.text;
@@ -197,7 +196,7 @@ async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: Ste
     if (hasEnded(child)) outcomes.childEnded(child);
   }
 
-  const child = await awaitChildEnd(attempt, scope, id, Boolean(task.stream));
+  const child = await awaitChildEnd(attempt, scope, id, isStreamed);
   const end = await outcomeFields(attempt, child, text);
   if (end.status === "caught") {
     scope.buffered = [];
@@ -207,12 +206,12 @@ async function runCall(attempt: Attempt, scope: Scope, task: Fields, record: Ste
   if (end.status === "caught" && scope.unfinished.length > 0) {
     // A commit would make the failed child's unfinished output permanent.
     const error = new ChildFailed(end.error);
-    replay.recordFailure(scope, error, end, taskPart(child));
+    replay.recordFailure(scope, error, end, taskPart(child, isStreamed));
     await attempt.save(scope);
     throw error;
   }
 
-  if (text === undefined) await attempt.finish(scope, end, taskPart(child));
+  if (text === undefined) await attempt.finish(scope, end, taskPart(child, isStreamed));
   else replay.record(scope, { ...end, order: scope.order, ended_ms: scope.startedMs });
 }
 

@@ -120,7 +120,8 @@ async fn ended_children(
 
     let is_small = format!("coalesce(octet_length(output), 0) <= {CHILD_OUTPUT_BYTES_MAX}");
     let query = format!(
-        "SELECT id, capability, status, CASE WHEN {is_small} THEN output END, NOT ({is_small}), error, ended_at FROM {ENDED_CHILDREN}"
+        "SELECT id, capability, status, CASE WHEN {is_small} THEN output END, NOT ({is_small}), error, ended_at, {} FROM {ENDED_CHILDREN}",
+        TaskMarker::ForeignAncestor.select_record_if_marked("queue")
     );
     let read = |row: &mut Row<'_>| {
         let id = row.take()?;
@@ -132,6 +133,7 @@ async fn ended_children(
             output_omitted: row.take()?,
             error: damaged::read_document(row.cell()?, id),
             completed_at: row.take()?,
+            is_private: TaskMarker::ForeignAncestor.holds_in(row.cell()?)?,
         };
 
         // If the child's output is corrupt, report the child as failed. The parent would otherwise

@@ -255,7 +255,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         _ => {
             let child = create_child(operation, &listener, submission).await?;
             operation
-                .commit_wait(Some(child.part()), |record| {
+                .commit_wait(Some(child.part(is_streamed)), |record| {
                     record.child = Some(child.id.clone())
                 })
                 .await?;
@@ -270,8 +270,13 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
         .read(|record| record.state.text.clone().zip(Some(record.order)))
         .flatten()
     {
-        let end =
-            ChildEnd::read(attempt, fetch_child(attempt, &id).await?, Some(known_text)).await?;
+        let end = ChildEnd::read(
+            attempt,
+            fetch_child(attempt, &id).await?,
+            Some(known_text),
+            is_streamed,
+        )
+        .await?;
 
         let replay = &mut attempt.state.lock().replay;
         let record = replay.record(key, RecordStatus::Completed);
@@ -302,7 +307,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
             // part. Save that part in the record too, because a retry of this task writes the saved
             // output to a new stream. The announcement must come before the child's output there as
             // well.
-            let mut part = fetch_child(attempt, &id).await?.part();
+            let mut part = fetch_child(attempt, &id).await?.part(is_streamed);
             part["status"] = "pending".into();
             attempt
                 .state
@@ -325,7 +330,7 @@ async fn run_child(operation: &Operation, submission: Submission) -> Result {
     operation
         .await_outcome_order(&format!("child:{id}"))
         .await?;
-    let end = ChildEnd::read(attempt, child, None).await?;
+    let end = ChildEnd::read(attempt, child, None, is_streamed).await?;
     if is_streamed && end.outcome.is_err() {
         let replay = &mut attempt.state.lock().replay;
         let scope = replay.scope_mut(key);
@@ -358,8 +363,9 @@ impl ChildEnd {
         attempt: &Attempt,
         mut child: ChildTask,
         known_text: Option<String>,
+        is_streamed: bool,
     ) -> Result<Self> {
-        let part = child.part();
+        let part = child.part(is_streamed);
         if child.status != "completed" {
             return Ok(Self {
                 child_id: child.id,

@@ -566,7 +566,7 @@ impl RunningMap {
                 .replay
                 .scope_mut(&pull.key)
                 .buffered
-                .push(child.part().into());
+                .push(child.part(false).into());
 
             state
                 .outcomes
@@ -625,7 +625,7 @@ impl RunningMap {
                 .copied()
                 .unwrap_or_default();
 
-            let end = ChildEnd::read(&self.attempt, child, None).await?;
+            let end = ChildEnd::read(&self.attempt, child, None, false).await?;
             self.listener
                 .until(|inbox| Some(inbox.ended.pop_front()))
                 .await?;
