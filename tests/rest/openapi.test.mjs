@@ -218,7 +218,11 @@ describe("the OpenAPI document", () => {
     await v1("GET /admin/ledger/stranded", operator);
     await v1("POST /admin/ledger/stranded/{id}/release", { ...operator, id: stranded.id, body: {} });
 
-    await v1("PUT /agents/me", { ...as(provider), body: { handlers: { code: { disputes: true } } } });
+    await v1("PUT /agents/{id}", {
+      ...as(provider),
+      id: provider.id,
+      body: { handlers: { code: { disputes: true } } },
+    });
     const disputed = async () => {
       const { id } = await v1("POST /tasks", { ...as(client), body: { ...order, review_ms: 3_600_000 } });
       await v1("PUT /tasks/{id}/complete", { ...as(provider), id, body: {} });
