@@ -18,6 +18,9 @@ const forSeller = (market, more) => ({
   ...more,
 });
 
+/** Lets the seller take any price, even on a server that sets `tasks.require_base_price`. */
+const dropBasePrice = (market) => market.ok(market.seller, "PUT /agents/me", { base_price: "0" });
+
 /** Returns a task that the seller has completed, and whose payment is in review. */
 async function delivered(market, more) {
   const task = await market.ok(market.planner, "POST /tasks", forSeller(market, { ...IN_REVIEW, ...more }));
@@ -29,7 +32,7 @@ async function delivered(market, more) {
 async function earner(market) {
   const [node] = market.nodes;
   const owner = await node.user();
-  const agent = await node.agent({ owner });
+  const agent = await node.agent({ owner, price: "0" });
   const sale = { provider_agent_id: agent.id, capability: "code", price: "6" };
   const { id } = await market.ok(market.planner, "POST /tasks", sale);
   await market.ok(agent, `PUT /tasks/${id}/complete`, {});
@@ -116,6 +119,7 @@ export const ESCROW_CASES = {
   },
 
   async "an agent pays another owner from its earnings, and both sides see when they fall short"(market) {
+    await dropBasePrice(market);
     const { seller, nodes } = market;
     const studio = await earner(market);
     const paid = await market.ok(studio, "POST /tasks", forSeller(market, { price: "2" }));
@@ -140,6 +144,7 @@ export const ESCROW_CASES = {
   },
 
   async "simultaneous orders spend the earnings once, and the others run without escrow"(market) {
+    await dropBasePrice(market);
     const order = forSeller(market, { price: "2" });
     const ways = {
       tasks: (agent) => Promise.all(range(1, 8).map(() => market.ok(agent, "POST /tasks", order))),
@@ -171,6 +176,7 @@ export const ESCROW_CASES = {
   },
 
   async "a strict worker takes no unpaid task of another owner, and the buyer learns why"(market) {
+    await dropBasePrice(market);
     const { buyers, sellers, seller, backend } = market;
     const early = await buyers.give(forSeller(market, { price: "4" }));
     const worker = await sellers.worker({ agent: seller, slots: 5, ...STRICT });
@@ -194,11 +200,12 @@ export const ESCROW_CASES = {
     const claimedIds = worker.all("task.assigned").map(({ task }) => task.id);
     assert.deepEqual(claimedIds.sort(), acceptable.map(({ id }) => id).sort());
 
-    const lenient = await sellers.worker();
+    const lenient = await sellers.worker({ agent: await sellers.agent({ price: "0" }) });
     assert.equal((await lenient.next()).task.id, offered.id);
   },
 
   async "a cleanup runs, but buys only what the budget of its task has left"(market) {
+    await dropBasePrice(market);
     const { planner, buyers, worker } = market;
     async function cleanupOf(claim) {
       const request = { attempt: claim.attempt, step: "tidy", capability: buyers.capability };
