@@ -294,7 +294,9 @@ describe("the OpenAPI document", () => {
     });
     for (const route of ["", "/history", "/stream", "/timeline"])
       await v1(`GET /tasks/{id}${route}`, { ...as(client), id });
-    await v1("POST /tasks/{id}/answers", { ...as(client), id, body: { answers: [{ question: "q", value: true }] } });
+    const answer = { id, body: { answers: [{ question: "q", value: true }] } };
+    await v1("POST /tasks/{id}/answers", { ...as(client), ...answer });
+    await v1("POST /admin/tasks/{id}/answers", { ...operator, ...answer });
     await v1("PATCH /conversations/{name}", { ...chat, body: { title: "Greeting" } });
     for (const route of ["", "/{name}", "/{name}/turns"]) await v1(`GET /conversations${route}`, chat);
     await v1("POST /conversations/{name}/stop", chat);
