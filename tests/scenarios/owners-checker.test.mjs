@@ -168,13 +168,22 @@ test("a buyer neither sees nor deletes the seller's own work", () => {
   assert.match(verdict(saw({ tasks: ["subtask2"] })), /^M6 a party saw the ids/);
   assert.match(verdict({ ...saw({}), changed: [{ op: "subtask2" }] }), /^M6 a party changed/);
 
-  const announcement = { ...response, path: "/tasks/ID/stream", tasks: ["subtask2"] };
-  const childStream = { ...announcement, op: "subtask2" };
-  assert.equal(verdict({ ...saw({}), seen: [announcement, childStream] }), "");
-  assert.match(verdict(saw(childStream)), /^M6 a party read another's task/);
-
   assert.equal(verdict(request("delete"), settled({ a: "6", b: "3.9" }, subtask)), "");
   assert.match(verdict(request("delete"), settled({ a: "6", b: "3.9" })), /^M6 a task was deleted/);
+});
+
+test("a child's stream is readable only if the seller streams that child, and never with its private result", () => {
+  const stream = (id, tasks, secrets = []) => ({ path: "/tasks/ID/stream", op: id, tasks, secrets });
+  function verdict(isStreamed, ...seen) {
+    const child = op("order2", { seller: "c", good: "help", stream: isStreamed, body: [] });
+    return after([order({ body: [child] })])({ type: "pried", party: "a", seen, changed: [] });
+  }
+
+  const announcement = stream("order1", ["order2"]);
+  assert.equal(verdict(true, announcement, stream("order2", [])), "");
+  assert.match(verdict(true, announcement, stream("order2", [], ["c"])), /^M6 a party saw another's private data/);
+  assert.match(verdict(true, stream("order2", [])), /^M6 a party read another's task/);
+  assert.match(verdict(false, announcement), /^M6 a party saw the ids/);
 });
 
 test("a buyer's mistake is not the seller's failure", () => {

@@ -12,13 +12,14 @@ function mayKnowId(model, party, work) {
   return takesPart(party, work) || model.bodyOf(work).some((child) => takesPart(party, child));
 }
 
-/** `announced` has the tasks that are named in the streams which the party has read. */
+/** `announced` has the streamed children that are named in the streams which the party has read. */
 function* judgeResponse(model, party, { path, op, secrets, tasks, hasSource }, announced) {
   const detail = `${party} with ${path.replace("ID", op)}`;
   if (secrets.some((owner) => owner !== party)) yield wrong("M6 a party saw another's private data", detail);
 
-  const listed = tasks.filter((id) => id !== op && !mayKnowId(model, party, model.work.get(id)));
-  if (listed.length > 0 && !showsStream(path)) {
+  const isKnown = (id) => mayKnowId(model, party, model.work.get(id)) || (showsStream(path) && announced.has(id));
+  const listed = tasks.filter((id) => id !== op && !isKnown(id));
+  if (listed.length > 0) {
     yield wrong("M6 a party saw the ids of another's tasks", `${detail}: ${listed}`);
   }
   if (!path.includes("/ID")) return;
@@ -31,7 +32,8 @@ function* judgeResponse(model, party, { path, op, secrets, tasks, hasSource }, a
 
 export function* prying(model, { party, seen, changed }) {
   const streams = seen.filter(({ path }) => showsStream(path));
-  const announced = new Set(streams.flatMap(({ op, tasks }) => tasks.filter((id) => id !== op)));
+  const named = streams.flatMap(({ op, tasks }) => tasks.filter((id) => id !== op));
+  const announced = new Set(named.filter((id) => model.work.get(id).op.stream));
   for (const response of seen) yield* judgeResponse(model, party, response, announced);
   for (const { op, route } of changed)
     yield wrong("M6 a party changed another's task", `${party} with ${route} on ${op}`);
