@@ -59,7 +59,7 @@ onNode("the marketplace in commands and the console", [], (world) => {
     await world.connections.agent(world.server, cy);
     await until("Cy is online", async () => (await names("--online")) === "Cy");
     assert.equal(await names("--status", "offline"), "Bo,Al");
-    assert.match(await text(["discover", "rhyme"], buyer), /Cy +online +5 +2\.5 +did:\S+ +rhyme$/m);
+    assert.match(await text(["discover", "rhyme"], buyer), /Cy +online +5 +2\.5 +did:\S+ +rhyme +fixed$/m);
     await fails(["discover", "--max-price", ""], /an amount must be a non-negative decimal number/, buyer);
     await fails(["discover"], /Set MUSTER_CLIENT_KEY/, { key: "ap_wrong" });
   });
