@@ -36,6 +36,9 @@ const EXCUSED_ERROR_TYPES: &[&str] = &[
 /// The error has no type of its own, but every release uses this text, because replays depend on
 /// it.
 const SLEEP_PAST_DEADLINE: &str = "would end after the deadline that the task's caller has set";
+/// Earlier releases of the libraries reject a task that pays too little with this text, and do not
+/// set `client_fault`.
+const PRICE_NOT_MET: &str = ", or negotiate a deal";
 
 /// The fields of a task's error that decide the blame. Workers may send any JSON as `details`.
 #[derive(Default, Deserialize)]
@@ -105,6 +108,7 @@ fn names_client(error: &ErrorFields) -> bool {
         || details.client_fault
         || details.warning.as_deref() == Some("price_unpaid")
         || message.ends_with(SLEEP_PAST_DEADLINE)
+        || message.ends_with(PRICE_NOT_MET)
 }
 
 /// Returns whether a failure lowers the provider's reputation even if the client has another
@@ -155,7 +159,9 @@ mod tests {
     #[test]
     fn an_error_that_names_the_client_is_excused_even_after_retries() {
         let late_sleep = format!("a sleep of 9 ms {SLEEP_PAST_DEADLINE}");
+        let low_price = "submit the task with a price of 4, or negotiate a deal";
         for (error, is_excused) in [
+            (json!({"type": "Fatal", "message": low_price}), true),
             (json!({"type": "invalid_input", "details": [1]}), true),
             (json!({"type": "invalid_amount"}), true),
             (json!({"type": "budget_spent"}), true),
