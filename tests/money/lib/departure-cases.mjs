@@ -89,7 +89,7 @@ async function checkOrders(market, remove, reason) {
 
   await remove(market);
   await market.plannerHas("99", "0");
-  for (const id of [direct.id, parked.id, running.id, queued.id, handoff.task_id]) {
+  for (const id of [direct.id, parked.id, running.id, queued.id, handoff.task.id]) {
     const { status, error } = await market.ok(planner, `GET /tasks/${id}`);
     assert.deepEqual([status, error.reason], ["cancelled", reason]);
   }

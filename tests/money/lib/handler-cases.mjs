@@ -221,7 +221,7 @@ export const HANDLER_CASES = {
     assert.equal((await market.ok(seller, "GET /tasks")).length, 2);
   },
 
-  async "a raised base price applies to a task that the agent has begun, but a handler's price does not"(market) {
+  async "a paid task that the agent has begun continues after a rise of its price or base price"(market) {
     const { planner, seller, sellers } = market;
     const { capability } = sellers;
     const { id } = await market.ok(planner, "POST /tasks", { capability, audience: "anybody", price: "4" });
@@ -232,7 +232,7 @@ export const HANDLER_CASES = {
     await until("the seller continues", async () => (await claimed()).includes(id));
     await market.ok(seller, "PUT /agents/me", { base_price: "5", handlers: { [capability]: null } });
     await market.ok(seller, `POST /tasks/${id}/release`, { attempt: 2, delay_ms: 0 });
-    assert.deepEqual(await claimed(), []);
+    await until("the seller continues again", async () => (await claimed()).includes(id));
   },
 
   async "a task's vote closes with the last ballot, or without a winner when the task ends"(market) {
