@@ -24,6 +24,14 @@ const THEMES = [
   ["pry", "pry", "cancel"],
   ["skip", "cancel", "back"],
 ];
+/** These actions are refused unless others have come before them. They mostly get those, but not always. */
+const PREREQUISITES = {
+  accept: ["deliver"],
+  refund: ["deliver"],
+  dispute: ["deliver"],
+  relent: ["deliver", "dispute"],
+  decide: ["deliver", "dispute"],
+};
 
 class Generator {
   #count = 0;
@@ -217,12 +225,21 @@ class Generator {
       const subject = pick(latest);
       const disturb = () => {
         const kind = pick(maybe(0.3, EVERYDAY, this.disturbances));
-        return this.#disturbance(kind, maybe(0.75, subject, pick(purchases)));
+        const suitable = purchases.filter(({ order }) => suits(kind, order));
+        const target = maybe(0.75, suitable.includes(subject)) ? subject : (pick(suitable) ?? subject);
+        const prerequisites = maybe(0.75, PREREQUISITES[kind]) ?? [];
+        return [...prerequisites, kind].map((one) => this.#disturbance(one, target));
       };
-      actions.push(...some(1, 5, disturb));
+      actions.push(...some(1, 5, disturb).flat());
     }
     return actions;
   }
+}
+
+/** Whether an action can have an effect on an order. Only an order that was placed over REST has a key to repeat. */
+function suits(kind, order) {
+  if (["accept", "dispute", "relent", "decide"].includes(kind)) return order.review;
+  return kind !== "repeat" || order.party !== undefined;
 }
 
 function purchasesIn(op, buyer) {
