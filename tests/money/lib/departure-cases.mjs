@@ -84,7 +84,7 @@ async function checkOrders(market, remove, reason) {
   const { data: message } = await market.handOff();
   const handoff = await market.ok(planner, `GET /messages/${message.id}/handoff`);
   const { data: ofSameOwner } = await order(market, {}, sellers.client);
-  await market.worker.say("release", plan, { children: [parked.id] });
+  await market.worker.say("release", plan, { tasks: [parked.id] });
   await market.plannerHas("80", "19");
 
   await remove(market);
