@@ -90,6 +90,27 @@ onStrangersNode("a seller's record", ALERT_SETTINGS, (world) => {
     assert.deepEqual(await recordOf(seller), { reputation: 1, failed: 4, cancelled: 0 });
   });
 
+  test("each other owner lowers the reputation only once, and the seller's own owner every time", async () => {
+    const seller = await world.member();
+    const crash = (buyer, provider = seller) => fail(buyer, provider, { type: "KeyError" }, { price: "1" });
+    const stranger = await world.member({ credit: "3" });
+    await Promise.all([crash(stranger), crash(stranger), crash(stranger)]);
+    await crash(await world.member({ owner: stranger.owner, credit: "1" }));
+    assert.deepEqual(await recordOf(seller), { reputation: 1, failed: 4, cancelled: 0 });
+
+    await crash(await world.member({ credit: "1" }));
+    assert.equal((await recordOf(seller)).reputation, 2);
+
+    const colleague = await world.member({ owner: seller.owner, credit: "1" });
+    await crash(colleague);
+    await crash(colleague);
+    assert.equal((await recordOf(seller)).reputation, 4);
+
+    const otherSeller = await world.member();
+    await crash(stranger, otherSeller);
+    assert.equal((await recordOf(otherSeller)).reputation, 1);
+  });
+
   test("a short deadline and the hiring of an offline seller are not the seller's failures", async () => {
     const [buyer, seller] = [await world.member({ credit: "9" }), await world.member()];
     await world.order(buyer, seller, { price: "1", deadline_ms: 1 });

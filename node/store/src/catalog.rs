@@ -114,6 +114,8 @@ pub const TABLES: &[CatalogTable] = &[
         PerAgent("agent", &["public_key"])),
     table("departures", &[WithAccount("agent", OF_AGENT)], NotCounted),
     table("pending_outcomes", &[WithAccount("agent", OF_AGENT)], NotCounted),
+    table("failed_buyers", &[WithAccount("agent, buyer", "agent = ANY(?1) OR buyer = ANY(?1)")],
+        NotCounted),
     table("blocks", &[WithAccount("agent, other", "agent = ANY(?1) OR other = ANY(?1)")],
         NotCounted),
     table("heard", &[WithAccount("reader, node", "reader = ANY(?1)")], NotCounted),

@@ -28,3 +28,11 @@ $$;
 CREATE TRIGGER agents_forget_prices AFTER UPDATE OF handlers, base_price, own_base_price ON agents FOR EACH ROW
 WHEN ((old.handlers, old.base_price, old.own_base_price) IS DISTINCT FROM (new.handlers, new.base_price, new.own_base_price))
 EXECUTE FUNCTION agents_forget_prices();
+
+-- The buyers for which a failure has lowered the agent's reputation. A buyer is a user, or an agent without an owner.
+CREATE TABLE failed_buyers (
+    agent uuid NOT NULL,
+    buyer uuid NOT NULL,
+    PRIMARY KEY (agent, buyer)
+);
+CREATE INDEX failed_buyers_by_buyer ON failed_buyers (buyer);

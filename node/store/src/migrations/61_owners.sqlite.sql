@@ -24,3 +24,11 @@ WHEN old.handlers IS NOT new.handlers OR old.base_price <> new.base_price OR old
 BEGIN
     UPDATE agent_capabilities SET price = NULL WHERE agent = new.id;
 END;
+
+-- The buyers for which a failure has lowered the agent's reputation. A buyer is a user, or an agent without an owner.
+CREATE TABLE failed_buyers (
+    agent BLOB NOT NULL,
+    buyer BLOB NOT NULL,
+    PRIMARY KEY (agent, buyer)
+) STRICT, WITHOUT ROWID;
+CREATE INDEX failed_buyers_by_buyer ON failed_buyers (buyer);

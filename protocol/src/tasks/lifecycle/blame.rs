@@ -111,9 +111,10 @@ fn names_client(error: &ErrorFields) -> bool {
         || message.ends_with(PRICE_NOT_MET)
 }
 
-/// Returns whether a failure lowers the provider's reputation even if the client has another
-/// owner. The client must have put money in escrow. Otherwise, anybody could ruin a provider by
-/// repeating an input that its handler cannot process.
+/// Returns whether a failure can lower the provider's reputation even if the client has another
+/// owner. The client must have put money in escrow. The store counts only the first such failure
+/// for each owner. Otherwise, anybody could ruin a provider by repeating an input that its handler
+/// cannot process.
 #[must_use]
 pub fn lowers_reputation_between_owners(task: &Task) -> bool {
     task.payment.escrow != EscrowState::None && !is_failure_excused(task)

@@ -5,7 +5,7 @@
 //! A *direct* task bypasses the queues, and is sent straight to its provider (the agent that runs
 //! it). A *parked* task waits without a worker. A *rule* is an owner's limit that can delay a task.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::blame;
 use super::event::{ClaimEndReason, JobEffect};
@@ -13,6 +13,7 @@ use super::job::Job;
 use crate::base::ids::{AgentId, UserId};
 use crate::base::text::truncate_middle;
 use crate::base::time::Timestamp;
+use crate::tasks::position::owner_of_client;
 use crate::tasks::record::TaskStatus;
 use crate::tasks::record::queue_record::QueueAudience;
 
@@ -161,16 +162,30 @@ pub struct OutcomeCounts {
 pub struct NewOutcomes {
     /// The outcomes that count whoever owns the agent.
     certain: OutcomeCounts,
-    /// The client's owner for each failure that counts only within one owner.
-    owners_of_other_failures: Vec<UserId>,
+    /// The client's owner for each failure. Within one owner, every failure counts.
+    owners_of_failures: Vec<UserId>,
+    /// The buyers whose failed tasks may count even if the agent has another owner. A *buyer* is
+    /// the client's owner, or the client itself if it has no owner.
+    failed_buyers: BTreeSet<[u8; 16]>,
 }
 
 impl NewOutcomes {
+    /// Removes and returns the buyers whose failed tasks may count between owners. Only the store
+    /// knows whether the agent has failed a buyer before.
+    pub fn take_failed_buyers(&mut self) -> BTreeSet<[u8; 16]> {
+        std::mem::take(&mut self.failed_buyers)
+    }
+
+    /// Counts the agent's first failure for a buyer other than its own owner.
+    pub const fn count_first_failure(&mut self) {
+        self.certain.failed += 1;
+    }
+
     /// Returns the outcomes that count for an agent with this owner.
     #[must_use]
     pub fn counts_for(&self, owner: Option<UserId>) -> OutcomeCounts {
         let own_failures = self
-            .owners_of_other_failures
+            .owners_of_failures
             .iter()
             .filter(|client_owner| Some(**client_owner) == owner);
 
@@ -209,12 +224,13 @@ pub fn outcome_counts(jobs: &[Job]) -> BTreeMap<AgentId, NewOutcomes> {
                 // raise its reputation by running its own child tasks.
                 _ if agent == task.client => {}
                 TaskStatus::Completed => outcomes.entry(agent).or_default().certain.completed += 1,
-                TaskStatus::Failed if blame::lowers_reputation_between_owners(task) => {
-                    outcomes.entry(agent).or_default().certain.failed += 1;
-                }
                 TaskStatus::Failed => {
-                    let owners = &mut outcomes.entry(agent).or_default().owners_of_other_failures;
-                    owners.extend(task.client_owner);
+                    let added = outcomes.entry(agent).or_default();
+                    added.owners_of_failures.extend(task.client_owner);
+                    if blame::lowers_reputation_between_owners(task) {
+                        let buyer = owner_of_client(task.client, task.client_owner);
+                        added.failed_buyers.insert(buyer);
+                    }
                 }
                 _ => {}
             }

@@ -74,13 +74,17 @@ export function* deletions(model) {
   }
 }
 
-/** A failure counts if the seller's handler has caused it, and the buyer has put money in escrow. */
+const countBuyers = (orders) => new Set(orders.map(({ op }) => op.actor)).size;
+
+/** A failure counts once for each buyer, if the seller's handler has caused it and the buyer has put money in escrow. */
 export function* reputations(model, { failures }) {
   for (const [name, counted] of Object.entries(failures)) {
     const isOwnFailure = (order) => hasPlannedFailure(model, order) && !isUnpaid(order) && costOf(order) > 0;
     const own = model.orders.filter((order) => order.op.seller === name && isOwnFailure(order));
-    const least = own.filter(({ view }) => view?.status === "failed").length;
-    const most = least + own.filter(({ endedAt }) => !endedAt).length;
+    const failed = own.filter(({ view }) => view?.status === "failed");
+    const unfinished = own.filter(({ endedAt }) => !endedAt);
+    const least = countBuyers(failed);
+    const most = countBuyers([...failed, ...unfinished]);
     if (counted > most)
       yield wrong("M7 a seller is blamed for another's failure", `${name} has ${counted}, not ${most}`);
     if (counted < least)

@@ -158,15 +158,39 @@ any_node_before(PENDING_OUTCOMES_FORMAT));
     }
 }
 
+/// Counts a failure for each buyer of another owner that the agent has not failed before.
+///
+/// A failed task is refunded, so a buyer could repeat it for free. A completed task does not make
+/// the buyer's failures count again, because its price can be tiny. If two nodes insert the same
+/// row, the primary key lets only one of them count it. Both insert in the order of that key.
+async fn count_first_failures(
+    sql: &Sql<'_>,
+    outcomes: &mut BTreeMap<AgentId, NewOutcomes>,
+) -> Result<(), SqlFailure> {
+    let insert = "INSERT INTO failed_buyers (agent, buyer)
+        SELECT id, ?2 FROM agents WHERE id = ?1 AND coalesce(owner, id) <> ?2 ON CONFLICT DO NOTHING";
+    for (agent, added) in outcomes {
+        for buyer in added.take_failed_buyers() {
+            if sql.execute(insert, &values![*agent, buyer]).await? > 0 {
+                added.count_first_failure();
+            }
+        }
+    }
+
+    Ok(())
+}
+
 /// Adds the statements that count these outcomes to `writes`. Usually, they only increment the
 /// pending counts. If any agent needs a flush, this first locks and reads the rows of all the
 /// agents.
 pub async fn record_outcomes(
     sql: &Sql<'_>,
-    outcomes: &BTreeMap<AgentId, NewOutcomes>,
+    mut outcomes: BTreeMap<AgentId, NewOutcomes>,
     snapshot: &OutcomeSnapshot,
     writes: &mut CombinedWrites<'_>,
 ) -> Result<(), SqlFailure> {
+    count_first_failures(sql, &mut outcomes).await?;
+
     let increments: Option<Vec<_>> = outcomes
         .iter()
         .map(|(agent, added)| snapshot.increment_values(*agent, added))

@@ -118,7 +118,7 @@ async fn write_common_rows(
     let mut writes = CombinedWrites::default();
     outcomes::record_outcomes(
         sql,
-        &history::outcome_counts(jobs),
+        history::outcome_counts(jobs),
         &queue.outcomes,
         &mut writes,
     )
