@@ -202,6 +202,46 @@ describe("between a buyer and a seller", () => {
     assert.deepEqual(idsOf(await buyer.ok(buyer.owner, "GET ?descendants=true")), [task.id]);
   });
 
+  test("the buyer's agent that takes over a shared task gets none of the seller's children", async () => {
+    const terms = { provider_agent_id: undefined, audience: "anybody" };
+    const { buyer, seller, worker, task, claim, childOf } = await purchase(terms);
+    const child = await childOf(claim);
+    await act(worker, "complete", child);
+    const listChildren = `GET ?parent_task_id=${task.id}`;
+    assert.deepEqual(idsOf(await seller.ok(worker.agent, listChildren)), [child.task.id]);
+    await worker.push("work.ready", { slots: 0 });
+    await act(worker, "release", claim);
+
+    const successor = await buyer.agent({ capabilities: [seller.capability] });
+    await buyer.ok(successor, `POST /${task.id}/claim`);
+    assert.deepEqual(await buyer.ok(successor, listChildren), []);
+    assert.equal(await buyer.refusal(successor, `GET /${child.task.id}`), "NOT_FOUND");
+    assert.equal(await buyer.refusal(successor, `GET /${child.task.id}/stream?after=0`), "NOT_FOUND");
+  });
+
+  test("reassigning a purchase does not reveal the seller's cleanups", async () => {
+    const { buyer, seller, worker, task, claim } = await purchase();
+    await seller.ok(worker.agent, `POST /${task.id}/cleanups`, { attempt: 1, step: SECRET, capability: "unserved" });
+    await act(worker, "release", claim, { questions: [{ id: "go", kind: "approval" }] });
+    const successor = await buyer.agent({ capabilities: [seller.capability] });
+    await buyer.ok(buyer.client, `POST /${task.id}/reassign`, { provider_agent_id: successor.id });
+
+    for (const reader of [buyer.client, buyer.owner, successor])
+      assert.deepEqual(await buyer.ok(reader, `GET /${task.id}/cleanups`), { cleanups: [] });
+  });
+
+  test("the rejection of a retry's `from` says nothing about the seller's steps", async () => {
+    const { buyer, worker, task, claim } = await purchase();
+    await commit(worker, claim, [record(1, SECRET), record(2, SECRET), record(3, "start")]);
+    await act(worker, "fail", claim, { error: "no", retry: false });
+    const retry = (from) => buyer.ask(buyer.client, `POST /${task.id}/retry`, { from });
+
+    const { field, message } = (await retry("unknown")).error;
+    assert.equal(field, "from");
+    for (const from of [SECRET, "start"]) assert.equal((await retry(from)).error.message, message);
+    assert.equal((await retry(0)).status, 201);
+  });
+
   const forProvider = (id) => ({ id, kind: "approval", prompt: SECRET, to: "provider" });
 
   for (const [how, terms] of [

@@ -43,6 +43,7 @@ use muster_protocol::conversations::conversation::Conversation;
 use muster_protocol::conversations::request::ConversationPatch;
 use muster_protocol::tasks::lifecycle::event::JobEvent;
 use muster_protocol::tasks::record::TaskOutcome;
+use muster_protocol::tasks::refunds::check_none_disputed;
 use tokio_util::sync::CancellationToken;
 
 use crate::context::Context;
@@ -197,8 +198,11 @@ impl Conversations {
     }
 
     /// Stops a conversation, and erases its schedules and the content of its turns and their
-    /// descendants.
+    /// descendants. Fails with `erasure_blocked` if the payment for one of those tasks is disputed.
     pub async fn delete(&self, id: ConversationId) -> Result<(), Refusal> {
+        let disputed = self.store().disputed_tasks_of_conversation(id).await?;
+        check_none_disputed(&disputed)?;
+
         let delete_schedules = || {
             self.store()
                 .delete_schedules(ScheduleSelection::InConversation(id))

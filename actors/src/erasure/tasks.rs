@@ -16,6 +16,7 @@ use muster_protocol::base::ids::TaskId;
 use muster_protocol::cluster::feature::Feature;
 use muster_protocol::tasks::record::payment::EscrowState;
 use muster_protocol::tasks::record::{Task, TaskOutcome};
+use muster_protocol::tasks::refunds::check_none_disputed;
 use smol_str::SmolStr;
 
 use super::Erasure;
@@ -142,18 +143,7 @@ impl Erasure {
         selection: TaskSelection,
     ) -> Result<(), Refusal> {
         let disputed = self.core.store.disputed_tasks_in(selection).await?;
-        if disputed.is_empty() {
-            return Ok(());
-        }
-
-        let ids: Vec<String> = disputed.iter().map(TaskId::to_string).collect();
-        let message = format!(
-            "the data cannot be deleted while the payments for these tasks are disputed. Withdraw \
-             the disputes, or wait until they are resolved: {}",
-            ids.join(", ")
-        );
-        Err(Refusal::with_message(ErrorCode::ErasureBlocked, message)
-            .with_detail("disputed_tasks", &disputed))
+        check_none_disputed(&disputed)
     }
 
     /// Pays the provider of a task that is in review. The provider has done the work, and the client

@@ -48,7 +48,7 @@ impl StreamService {
         while !is_readable(&child) {
             let parent_id = child.parent.ok_or(ErrorCode::NotFound)?;
             let parent = self.parties(parent_id).await?.ok_or(ErrorCode::NotFound)?;
-            if !policy::may_follow_unannounced(viewer, &parent, &child) {
+            if !policy::may_follow_unannounced(viewer, &child) {
                 needed_announcements.push((parent_id, child_id));
             }
             child_id = parent_id;

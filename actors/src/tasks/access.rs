@@ -209,10 +209,16 @@ impl TaskAccess {
             let parent = if_found(store.task_without_input(parent).await)?;
             facts.parent_provider = parent.map(|parent| parent.provider);
         }
+        if facts.parent_provider == Some(agent) {
+            facts.caller_owner = self.context.side_of(agent).await?.owner;
+        }
 
         if task.parent().is_some() && policy::roles(actor, task, &facts).is_empty() {
             if task.status == TaskStatus::Completed {
                 facts.is_inherited_child = store.is_inherited_child(task.id, agent).await?;
+            }
+            if facts.is_inherited_child {
+                facts.caller_owner = self.context.side_of(agent).await?.owner;
             }
             let root = self.root_with_same_owner(task).await?;
             facts.root_client = root.map(|root| root.client_side());

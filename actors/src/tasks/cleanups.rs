@@ -145,7 +145,8 @@ impl TaskCleanups {
         for cleanup in self.context.store.cleanups(task.id).await? {
             let task_status = if may_see_cleanup(reader, &cleanup) {
                 cleanup.task_status()
-            } else if sees_work {
+            } else if sees_work && !cleanup.is_private {
+                // A seller's cleanup stays private even after the task has gone to another worker.
                 cleanup.shared_task_status(task)
             } else {
                 continue;

@@ -42,6 +42,10 @@ use crate::queues::{Submission, Submissions};
 const CANNOT_CONTINUE_HIDDEN_WORK: &str = "is required for this retry, because the provider cannot continue \
     where it stopped. Set `from` to \"start\" to run the whole task again, which may repeat its effects";
 
+/// Replaces the reasons why `from` is rejected, because they describe a seller's steps.
+const CANNOT_RESTART_HIDDEN_WORK: &str = "must be a point at which the provider can continue. Set `from` \
+    to 0 to run the whole task again, which may repeat its effects";
+
 const fn may_be_retried(task: &Task) -> bool {
     matches!(task.status, TaskStatus::Failed | TaskStatus::Cancelled)
 }
@@ -83,9 +87,18 @@ impl TaskRetries {
             ));
         }
 
+        let inspector = TaskInspector::Agent(client.id);
         if request.from.is_some() {
+            let sees_work = self.access.may_see_work(&original, inspector).await?;
             let refusal = match Box::pin(self.create(client, original, request, key)).await {
                 Ok(created) => return Ok(created),
+                Err(refusal) if !sees_work && refusal.field.as_deref() == Some("from") => {
+                    Refusal::field(
+                        ErrorCode::InvalidPayload,
+                        "from",
+                        CANNOT_RESTART_HIDDEN_WORK,
+                    )
+                }
                 Err(refusal) => refusal,
             };
             let task = Box::pin(self.admission.earlier_task_or(key, refusal)).await?;
@@ -109,7 +122,6 @@ impl TaskRetries {
         // one retry. The prefix must stay "bulk retry", because older nodes use this key for bulk
         // retries.
         let key = hash(&[b"bulk retry", id.as_bytes()]);
-        let inspector = TaskInspector::Agent(client.id);
         let has_records = newest.has_cleanups()
             || newest
                 .queue

@@ -82,6 +82,8 @@ impl Actor {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct RoleFacts {
     pub provider_owner: Option<UserId>,
+    /// The owner of the caller's agent. An agent takes over only the children of its own owner.
+    pub caller_owner: Option<UserId>,
     /// The agent that now runs the parent. It may have taken over from the child's own client.
     pub parent_provider: Option<AgentId>,
     /// Whether the task is a completed child that the caller reuses in a retry of the parent.
@@ -94,7 +96,9 @@ pub struct RoleFacts {
 pub fn roles(actor: Actor, task: &Task, facts: &RoleFacts) -> Vec<TaskRole> {
     let mut roles = Vec::new();
     let runs_parent = actor.agent.is_some() && actor.agent == facts.parent_provider;
-    if actor.acts_for(task.client_side()) || runs_parent || facts.is_inherited_child {
+    let shares_owner = facts.caller_owner.is_some() && facts.caller_owner == task.client_owner;
+    let has_taken_over = shares_owner && (runs_parent || facts.is_inherited_child);
+    if actor.acts_for(task.client_side()) || has_taken_over {
         roles.push(TaskRole::Client);
     }
 
@@ -183,21 +187,27 @@ pub fn may_read_log(reader: TaskReader, author: Side) -> bool {
 }
 
 /// Returns whether a caller with these roles in a task may list all of its children. Any other party
-/// lists only the children in which its own side takes part.
+/// lists only the children in which its own side takes part. So does the provider of a task from a
+/// shared queue, because another owner's worker may have had the task before.
 #[must_use]
-pub fn may_list_all_children(roles: &[TaskRole]) -> bool {
-    roles.contains(&TaskRole::Provider)
+pub fn may_list_all_children(roles: &[TaskRole], parent: &Task) -> bool {
+    let audience = parent.queue.as_ref().map(|record| record.options.audience);
+    let is_shared = matches!(
+        audience,
+        Some(QueueAudience::Anybody | QueueAudience::Team(_))
+    );
+    roles.contains(&TaskRole::Provider) && !is_shared
 }
 
 /// Returns whether a reader of the parent's stream may read the child's stream, even if the parent's
 /// stream does not announce the child.
 #[must_use]
-pub fn may_follow_unannounced(viewer: &Viewer, parent: &TaskParties, child: &TaskParties) -> bool {
+pub fn may_follow_unannounced(viewer: &Viewer, child: &TaskParties) -> bool {
     let childs_client = Side {
         agent: child.client,
         owner: child.client_owner,
     };
-    viewer.agent == Some(parent.provider) || childs_client.trusts(viewer)
+    childs_client.trusts(viewer)
 }
 
 /// Returns whether this chunk of a parent's stream is a `task` part that names the child.

@@ -18,6 +18,7 @@ use super::record::payment::EscrowState;
 use crate::base::amount::Amount;
 use crate::base::error_code::{ErrorCode, Refusal};
 use crate::base::idempotency::{derive_id, short_hash};
+use crate::base::ids::TaskId;
 use crate::base::text::hex;
 use crate::base::time::Timestamp;
 use crate::limits::Limits;
@@ -30,6 +31,25 @@ const REASON_CHARS_MAX: usize = 2_000;
 #[must_use]
 pub fn open_dispute_tag_id() -> [u8; 16] {
     derive_id(&[b"open dispute"])
+}
+
+/// Checks that a deletion covers no disputed task. Neither side may delete a dispute's evidence.
+///
+/// # Errors
+/// Fails with `erasure_blocked` unless `disputed` is empty.
+pub fn check_none_disputed(disputed: &[TaskId]) -> Result<(), Refusal> {
+    if disputed.is_empty() {
+        return Ok(());
+    }
+
+    let ids: Vec<String> = disputed.iter().map(TaskId::to_string).collect();
+    let message = format!(
+        "the data cannot be deleted while the payments for these tasks are disputed. Withdraw \
+         the disputes, or wait until they are resolved: {}",
+        ids.join(", ")
+    );
+    Err(Refusal::with_message(ErrorCode::ErasureBlocked, message)
+        .with_detail("disputed_tasks", disputed))
 }
 
 /// A provider's request to return a payment. Unknown fields are rejected, because a misspelt `amount` would otherwise

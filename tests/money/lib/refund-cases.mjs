@@ -26,6 +26,16 @@ export async function disputed(market, terms) {
   return market.ok(market.planner, `POST /tasks/${id}/dispute`, { reason: "<b>empty" });
 }
 
+/** Opens a dispute over the only turn of a new conversation. */
+export async function disputedTurn(market, name) {
+  await allowDisputes(market);
+  const target = { provider_agent_id: market.seller.id, capability: market.sellers.capability };
+  const request = { ...target, message: "hello", price: "4", review_ms: REVIEW_MS };
+  const turn = await market.ok(market.planner, `POST /conversations/${name}/turns`, request);
+  await market.complete(turn);
+  return market.ok(market.planner, `POST /tasks/${turn.id}/dispute`, { reason: "empty" });
+}
+
 export const refund = (market, { id }, body) => market.ask(market.seller, `POST /tasks/${id}/refund`, body);
 
 /** Returns the buyer's available money, the buyer's money in escrow, and the seller's available money. */
@@ -103,6 +113,16 @@ export const REFUND_CASES = {
     assert.equal((await market.ok(supplier, "GET /tasks?disputed=true"))[0].id, id);
     await market.ok(supplier, `POST /tasks/${id}/refund`);
     assert.deepEqual(await balances(market), ["96", "0", "6"]);
+  },
+
+  async "a conversation cannot be deleted while one of its turns is disputed"(market) {
+    const { planner } = market;
+    const { id } = await disputedTurn(market, "chat");
+    assertRefused(await market.ask(planner, "DELETE /conversations/chat"), 409, "ERASURE_BLOCKED");
+    assert.equal((await market.ok(planner, `GET /tasks/${id}`)).dispute.reason, "empty");
+
+    await market.ok(planner, `POST /tasks/${id}/dispute/withdraw`);
+    await market.ok(planner, "DELETE /conversations/chat");
   },
 
   async "an order keeps the right to a dispute, whether it named the seller or was claimed"(market) {

@@ -145,12 +145,14 @@ pub trait ConversationStore: Send + Sync + 'static {
     /// Stores the merged output of a turn that has ended.
     async fn save_folded_output(&self, task: TaskId, folded: AssembledOutput) -> StoreResult<()>;
     /// Lists the conversations that need to be erased. A conversation is listed if it is marked as
-    /// deleted, or if all of its tasks ended before `idle_since`.
+    /// deleted, or if all of its tasks ended before `idle_since` and none of them is disputed.
     async fn conversations_to_delete(
         &self,
         idle_since: Timestamp,
         limit: usize,
     ) -> StoreResult<Vec<ConversationId>>;
+    /// Returns some of the tasks with an open dispute that deleting the conversation would erase.
+    async fn disputed_tasks_of_conversation(&self, id: ConversationId) -> StoreResult<Vec<TaskId>>;
     /// Marks the conversation as deleted.
     async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation>;
     /// Marks these conversations as deleted, unless they are in use or have had a new turn since

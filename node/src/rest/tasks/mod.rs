@@ -324,22 +324,23 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
         ..TaskFilter::default()
     };
 
-    let parent_roles = match params.parent_task_id {
-        Some(parent) => roles_if_any(&app, &caller, parent).await?,
-        None => Vec::new(),
+    let parent = match params.parent_task_id {
+        Some(id) => load_if_visible(&app, &caller, id).await?,
+        None => None,
     };
 
     // A caller with a role in the parent task may list children in which it has no role. The tags
     // of those children are hidden from the caller, but filtering by tag would reveal them. So if
     // the request filters by tag, ignore the caller's roles in the parent.
-    let parent_roles = if filter.selection.tags.is_empty() {
-        parent_roles
-    } else {
-        Vec::new()
+    let (lists_all_children, parent_roles) = match parent {
+        Some((parent, roles)) if filter.selection.tags.is_empty() => {
+            (policy::may_list_all_children(&roles, &parent), roles)
+        }
+        _ => (false, Vec::new()),
     };
 
     match (caller.principal.agent, caller.principal.user) {
-        _ if policy::may_list_all_children(&parent_roles) => {}
+        _ if lists_all_children => {}
         (agent, _) if !parent_roles.is_empty() => match viewer_of(&caller).owner {
             Some(owner) => filter.user = Some(owner),
             None => filter.agent = agent,
@@ -405,9 +406,13 @@ pub async fn list(app: State, caller: Caller, Params(params): Params<TaskListPar
     })
 }
 
-/// Returns the caller's roles in a task. The list is empty if the task is missing or hidden from
+/// Loads a task with the caller's roles in it. Returns `None` if the task is missing or hidden from
 /// the caller.
-async fn roles_if_any(app: &App, caller: &Caller, id: TaskId) -> Result<Vec<TaskRole>, Refusal> {
+async fn load_if_visible(
+    app: &App,
+    caller: &Caller,
+    id: TaskId,
+) -> Result<Option<(Task, Vec<TaskRole>)>, Refusal> {
     match app
         .core
         .tasks
@@ -415,8 +420,8 @@ async fn roles_if_any(app: &App, caller: &Caller, id: TaskId) -> Result<Vec<Task
         .load_with_roles(TaskRequester::Account(&caller.principal), id)
         .await
     {
-        Err(refusal) if refusal.code == ErrorCode::NotFound => Ok(Vec::new()),
-        found => found.map(|(_, roles)| roles),
+        Err(refusal) if refusal.code == ErrorCode::NotFound => Ok(None),
+        found => found.map(Some),
     }
 }
 

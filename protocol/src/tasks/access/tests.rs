@@ -45,6 +45,27 @@ fn the_client_of_the_root_has_a_role_only_in_its_own_owners_children() {
 }
 
 #[test]
+fn an_agent_takes_over_only_the_children_of_its_own_owner() {
+    let child = task(SELLER, SELLER);
+    for (successor, is_client) in [(SELLERS_COLLEAGUE, true), (BUYERS_COLLEAGUE, false)] {
+        let actor = Actor {
+            agent: Some(successor.agent),
+            user: None,
+        };
+        for is_inherited_child in [false, true] {
+            let facts = RoleFacts {
+                caller_owner: successor.owner,
+                parent_provider: (!is_inherited_child).then_some(successor.agent),
+                is_inherited_child,
+                ..RoleFacts::default()
+            };
+            let found = roles(actor, &child, &facts);
+            assert_eq!(found.contains(&TaskRole::Client), is_client);
+        }
+    }
+}
+
+#[test]
 fn only_the_workers_side_sees_its_work_and_only_the_author_its_log() {
     let purchase = task(BUYER, SELLER);
     let expectations = [
@@ -77,10 +98,8 @@ fn two_agents_without_an_owner_are_two_sides() {
 
 #[test]
 fn a_buyer_follows_a_sellers_child_only_if_a_task_part_names_it() {
-    let purchase = task(BUYER, SELLER).parties();
     let child = task(SELLER, SELLERS_COLLEAGUE);
-    let may_follow =
-        |side: Side| may_follow_unannounced(&side.viewer(), &purchase, &child.parties());
+    let may_follow = |side: Side| may_follow_unannounced(&side.viewer(), &child.parties());
     assert!(!may_follow(BUYER));
     assert!(may_follow(SELLERS_COLLEAGUE));
 

@@ -6,6 +6,7 @@
 //! their descendants. The children of another owner's worker are not erased, but leave the
 //! conversation.
 
+use muster_actors::ports::store::erasure::LISTED_RECORDS_MAX;
 use muster_actors::ports::store::{ErasedTasks, LockPolicy};
 use muster_protocol::base::ids::{ConversationId, TaskId};
 use muster_protocol::base::json::Json;
@@ -53,6 +54,24 @@ fn has_recent_work(idle_since: &str) -> String {
     )
 }
 
+/// Returns a query for the disputed tasks that deleting a conversation would erase. `conversation` is
+/// an SQL expression. A disputed task keeps its queue entry, but no time is set at which its review ends.
+fn select_disputed(conversation: &str) -> String {
+    format!(
+        "SELECT tasks.id FROM tasks WHERE tasks.id = ANY(ARRAY(
+            SELECT turns.task FROM turns WHERE turns.conversation = {conversation}
+            UNION ALL SELECT c.id FROM tasks c WHERE c.conversation = {conversation} AND c.parent IS NOT NULL))
+        AND tasks.escrow = 'held' AND NOT {}
+        AND (SELECT 1 FROM work w WHERE w.id = tasks.id AND w.phase = 'in_review' AND w.due_at IS NULL) IS NOT NULL",
+        boundary::has_foreign_root()
+    )
+}
+
+pub async fn list_disputed(sql: &Sql<'_>, id: ConversationId) -> Result<Vec<TaskId>, SqlFailure> {
+    let query = format!("{} LIMIT {LISTED_RECORDS_MAX}", select_disputed("?1"));
+    sql.many(&query, &values![id], |row| row.take()).await
+}
+
 /// Returns how many tasks one transaction erases. The limit is low for SQLite, where all other
 /// writes wait for the transaction.
 const fn tasks_max(dialect: Dialect) -> usize {
@@ -77,10 +96,11 @@ pub async fn list_deletable(
     let query = format!(
         "SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = true ORDER BY id LIMIT ?2) AS marked UNION ALL
         SELECT * FROM (SELECT id FROM conversations WHERE is_deleted = false AND last_turn < ?1 AND open_turns = '[]'
-            AND NOT {} AND NOT {}
+            AND NOT {} AND NOT {} AND NOT EXISTS ({})
             ORDER BY last_turn LIMIT ?2) AS idle",
         has_recent_work("?3"),
-        is_needed_by_cleanup("?3")
+        is_needed_by_cleanup("?3"),
+        select_disputed("conversations.id")
     );
     // The list is kept short, because every erasure transaction locks all of the listed
     // conversations.
@@ -107,11 +127,13 @@ pub async fn mark_idle_deleted(
     let mut found = select(sql, "id = ANY(?1) FOR UPDATE SKIP LOCKED", &parameters[..1]).await?;
 
     // Check again that the conversations are idle. Since they were listed, a new turn may have been
-    // added, or a child task may have been retried and may have left a cleanup.
+    // added, or a child task may have been retried and may have left a cleanup. A task may also
+    // have been disputed.
     let query = format!(
-        "SELECT id FROM conversations WHERE id = ANY(?1) AND ({} OR {})",
+        "SELECT id FROM conversations WHERE id = ANY(?1) AND ({} OR {} OR EXISTS ({}))",
         has_recent_work("?2"),
-        is_needed_by_cleanup("?2")
+        is_needed_by_cleanup("?2"),
+        select_disputed("conversations.id")
     );
     let in_use: Vec<ConversationId> = sql.many(&query, &parameters, |row| row.take()).await?;
     found.retain(|conversation| {

@@ -429,6 +429,11 @@ impl ConversationStore for SqlStore {
             .await
     }
 
+    async fn disputed_tasks_of_conversation(&self, id: ConversationId) -> StoreResult<Vec<TaskId>> {
+        self.read(transaction!(|sql| erasure::list_disputed(sql, id).await))
+            .await
+    }
+
     async fn delete_conversation(&self, id: ConversationId) -> StoreResult<Conversation> {
         self.write(transaction!(|sql| erasure::mark_deleted(sql, id).await))
             .await
